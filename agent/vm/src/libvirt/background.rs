@@ -61,10 +61,6 @@ impl Inner {
         }
     }
 
-    async fn check_health(&self) {
-        self.set_host_error(health::check_host(&self.host).await.err());
-    }
-
     /// Sets or clears the host's error, and logs only changes.
     fn set_host_error(&self, refusal: Option<Refusal>) {
         let mut current = self.host_error.lock();
@@ -109,7 +105,7 @@ async fn check_forever(inner: Arc<Inner>) {
     let mut may_reload = inner.host.virsh.is_system();
     loop {
         // On the first call, libvirt probes every QEMU binary, which can take a minute.
-        inner.check_health().await;
+        inner.set_host_error(health::check_host(&inner.host).await.err());
         let is_healthy = inner.host_error.lock().is_none();
         let hook_error = if is_healthy { inner.replicas.prove_lock().await.err() } else { None };
         if hook_error.is_some() && std::mem::take(&mut may_reload) {

@@ -290,11 +290,6 @@ async fn read_domains(host: &Host, vms: &[VmId]) -> Result<BTreeMap<VmId, Domain
     Ok(domains)
 }
 
-async fn write_machine(host: &Host, vm: VmId) -> Result<Vec<Image>, Refusal> {
-    let description = host.query_definitions(vm).await?;
-    host.write_machine(vm, description).await
-}
-
 async fn refresh_entry(
     host: &Arc<Host>,
     old_entry: Option<Arc<Entry>>,
@@ -312,7 +307,7 @@ async fn refresh_entry(
         _ if domain.role == VmRole::Replica => Vec::new(),
         // The old entry and this call hold two references. A third is a hung inspection, so do not start another.
         Some(entry) if Arc::strong_count(&inspection_token) > 2 => entry.images.clone(),
-        _ => host.inspect_checked(&domain, Some(inspection_token.clone())).await,
+        _ => host.inspect_with(&domain, Some(inspection_token.clone()), true).await,
     };
     let mut machine = match domain.role {
         VmRole::Primary | VmRole::FailedOver => host.machine_disks(domain.id)?,
@@ -320,7 +315,7 @@ async fn refresh_entry(
     };
     // Each cycle rewrites the `machine` disk, but size queries need the file before the first cycle.
     if machine.iter().any(|machine| !machine.path.exists()) {
-        match write_machine(host, domain.id).await {
+        match host.write_current_machine(domain.id).await {
             Ok(written) => machine = written,
             Err(refusal) => {
                 tracing::warn!(vm = %domain.name, %refusal, "cannot save a VM's definition for replication")

@@ -69,17 +69,18 @@ pub(super) struct Host {
     pub clock: Arc<dyn Clock>,
 }
 
-/// A temporary file, deleted on drop, that passes XML to one `virsh` call.
-pub(super) struct XmlFile(PathBuf);
+/// A file that is deleted on drop.
+#[derive(Debug)]
+pub(super) struct TempFile(pub PathBuf);
 
-impl XmlFile {
-    /// Returns the path. It is valid UTF-8, because it is derived from the configuration file.
+impl TempFile {
+    /// Returns the path as an argument for `virsh`. It is valid UTF-8 if it is derived from the configuration file.
     pub(super) fn path(&self) -> String {
         self.0.to_string_lossy().into_owned()
     }
 }
 
-impl Drop for XmlFile {
+impl Drop for TempFile {
     fn drop(&mut self) {
         _ = fs::remove_file(&self.0);
     }
@@ -168,7 +169,7 @@ impl Host {
 
     /// Inspects the images of a VM's disks, refreshing any sizes that its QEMU reports.
     pub(super) async fn inspect_images(self: &Arc<Self>, domain: &Domain) -> Vec<Result<DiskImage, Refusal>> {
-        self.inspect_checked(domain, None).await
+        self.inspect_with(domain, None, true).await
     }
 
     /// Returns the readable disks. Fails only if none is readable, since the others may be excluded from replication.
@@ -182,31 +183,19 @@ impl Host {
 
     /// Like [`Host::inspect_images`], but uses cached sizes if there is a `token`. The catalog passes one, and the I/O
     /// thread holds it until it ends, so that the catalog can detect a hung inspection.
-    pub(super) async fn inspect_checked(
+    ///
+    /// With `checks_depth`, a disk whose backing chain is too long for a backup job is an error.
+    pub(super) async fn inspect_with(
         self: &Arc<Self>,
         domain: &Domain,
         token: Option<Arc<()>>,
+        checks_depth: bool,
     ) -> Vec<Result<DiskImage, Refusal>> {
         let version = *self.version.lock();
-        let graphs = domain.run.map(|_| domain.graphs.clone()).unwrap_or_default();
+        let graphs = domain.run.filter(|_| checks_depth).map(|_| domain.graphs.clone()).unwrap_or_default();
         let check = move |disk: &DiskImage| {
             graphs.get(disk.image.target.as_str()).map_or(Ok(()), |graph| graph.check_room_for_job(disk, version))
         };
-        self.inspect_with(domain, token, check).await
-    }
-
-    /// Like [`Host::inspect_images`], but accepts disks whose backing chain is too long for a backup job.
-    pub(super) async fn inspect_unchecked(self: &Arc<Self>, domain: &Domain) -> Vec<Result<DiskImage, Refusal>> {
-        self.inspect_with(domain, None, |_| Ok(())).await
-    }
-
-    /// Inspects the images, and applies `check`, which may block, under the same timeout.
-    async fn inspect_with(
-        self: &Arc<Self>,
-        domain: &Domain,
-        token: Option<Arc<()>>,
-        check: impl Fn(&DiskImage) -> Result<(), Refusal> + Send + 'static,
-    ) -> Vec<Result<DiskImage, Refusal>> {
         let mut disks = Vec::new();
         for disk in &domain.disks {
             disks.push((disk.clone(), self.qemu_only_disk_size(domain, disk, token.is_none()).await));
@@ -238,8 +227,8 @@ impl Host {
     }
 
     /// Writes `text` to a temporary file, which is deleted when the result is dropped.
-    pub(super) async fn xml_file(&self, text: String) -> Result<XmlFile, Refusal> {
-        let file = XmlFile(self.private_dir.join(format!("{}.xml", self.numbers.next()?)));
+    pub(super) async fn xml_file(&self, text: String) -> Result<TempFile, Refusal> {
+        let file = TempFile(self.private_dir.join(format!("{}.xml", self.numbers.next()?)));
         let path = file.0.clone();
         // Use mode 0600, because a definition can contain display passwords.
         let write = move || {

@@ -125,13 +125,13 @@ impl Host {
         })
     }
 
-    /// Queries the definitions and the autostart setting of `vm`.
-    pub(super) async fn query_definitions(&self, vm: VmId) -> Result<Definitions, Refusal> {
+    /// Like [`Host::write_machine`], but first queries the definitions and the autostart setting of `vm`.
+    pub(super) async fn write_current_machine(&self, vm: VmId) -> Result<Vec<Image>, Refusal> {
         let id = vm.to_string();
         let running = self.virsh.run(ASK, &["dumpxml", &id]).await?;
         let stored = self.virsh.run(ASK, &Definitions::dump_command(&id)).await?;
         let information = self.virsh.run(ASK, &["dominfo", &id]).await?;
-        Ok(Definitions::new(&running, &stored, &information))
+        self.write_machine(vm, Definitions::new(&running, &stored, &information)).await
     }
 
     /// Makes the QEMU of the running `vm` flush its UEFI variables, if they are in qcow2. The flash device never does,

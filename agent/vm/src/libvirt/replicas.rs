@@ -48,7 +48,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::durable::{folder_of, remove};
+use landfall_replica::image::durable::remove;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{sleep, timeout};
 
@@ -292,8 +292,7 @@ impl Replicas {
         let stopped_marker = self.hook.stopped_file(vm);
         blocking(move || {
             remove(&stopped_marker)?;
-            hook::create_folder(folder_of(&file))?;
-            hook::write_atomic(&file, &xml, 0o600)
+            hook::write_private(&file, &xml)
         })
         .await?;
         self.save_snapshots(vm, id).await?;
@@ -382,10 +381,7 @@ impl Replicas {
         let file = self.notes_file(vm);
         blocking(move || match serde_json::to_string(&notes) {
             Ok(text) if fs::read(&file).is_ok_and(|saved| saved == text.as_bytes()) => Ok(()),
-            Ok(text) if !notes.is_empty() => {
-                hook::create_folder(folder_of(&file))?;
-                hook::write_atomic(&file, &text, 0o600)
-            }
+            Ok(text) if !notes.is_empty() => hook::write_private(&file, &text),
             _ => remove(&file),
         })
         .await
@@ -393,13 +389,9 @@ impl Replicas {
 
     /// Drops the cached preflight result, the huge page claim and the notes of `vm`.
     async fn clear_vm_state(&self, vm: VmId) -> Result<(), Refusal> {
-        self.preflights().remove(&vm);
+        self.preflights.lock().remove(&vm);
         self.huge_pages.release(vm);
         self.set_notes(vm, Vec::new()).await
-    }
-
-    fn preflights(&self) -> parking_lot::MutexGuard<'_, BTreeMap<VmId, CachedPreflight>> {
-        self.preflights.lock()
     }
 
     fn origin(&self, vm: VmId) -> Origin {

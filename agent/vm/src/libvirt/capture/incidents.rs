@@ -22,13 +22,11 @@ pub(in crate::libvirt) struct Incidents(Mutex<BTreeMap<VmId, (Instant, Note)>>);
 impl Incidents {
     /// Records that `vm` was paused. `failure` is set if it could not be resumed.
     pub(super) fn record(&self, vm: VmId, failure: Option<Failure>) {
-        let (code, remedy) =
-            (codes::PAUSED_FOR_ROOM, "free up space on the file system that holds vm_service.path, or enlarge it");
         let (message, remedy) = match failure {
             None => (
                 "the VM was paused briefly, because scratch space ran out while Landfall was reading its disks"
                     .to_owned(),
-                remedy.to_owned(),
+                "free up space on the file system that holds vm_service.path, or enlarge it".to_owned(),
             ),
             Some(failure) => (
                 format!("the VM was paused when scratch space ran out, and cannot be resumed: {failure}"),
@@ -38,7 +36,8 @@ impl Incidents {
         tracing::error!(%vm, "{message}");
         let mut incidents = self.0.lock();
         if incidents.len() < INCIDENTS_MAX || incidents.contains_key(&vm) {
-            incidents.insert(vm, (Instant::now(), Note { vm, code: code.to_owned(), message, remedy }));
+            let note = Note { vm, code: codes::PAUSED_FOR_ROOM.to_owned(), message, remedy };
+            incidents.insert(vm, (Instant::now(), note));
         }
     }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant as Moment, sleep};
 
 use super::hung_storage::{image_paths, unless_storage_hangs};
 use super::incidents::Incidents;
-use super::job::{Job, LiveInstant, LiveSource};
+use super::job::{Job, LiveSource};
 use super::reader_locks::{VmGuard, VmLocks, shutdown_error};
 use super::scratch::CHECK_INTERVAL;
 use super::stopped_vm::{OfflineInstant, is_off, may_be_outdated};
@@ -232,7 +232,7 @@ impl Instants {
                     .remedy("upgrade the agent on this host to a version that can read running VMs, or stop the VM"));
             };
             let min_free = host.scratch.abort_threshold()?;
-            let frozen = frozen(Vec::new(), FreezeMethod::Cloned, Consistency::Crash);
+            let frozen = frozen(originals.clone(), FreezeMethod::Cloned, Consistency::Crash);
             let block_job = vm_state.description.block_job_error(vm);
             let read = self.open_running(frozen, vm_state, disk_images, request, watched_since).await;
             let (running, instant) = read.map_err(|why| block_job.filter(|job| job.code == why.code).unwrap_or(why))?;
@@ -292,9 +292,8 @@ impl Instants {
                 Err(why) => instant.not_at_rest = Some(why),
             }
         }
-        let LiveInstant { running, views, images } = job_result?;
-        (instant.views, instant.frozen.images) = (views, images);
-        Ok((running, instant))
+        let (running, views) = job_result?;
+        Ok((running, Instant { views, ..instant }))
     }
 
     /// Renews the job's lease, and aborts the view at `until` or when scratch space falls below `min_free` bytes.

@@ -20,7 +20,7 @@ use crate::instant::{Asked, Mark, View};
 use crate::libvirt::daemon::guard::{Cleanup, abort_job, job_socket};
 use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble};
 use crate::libvirt::disks::image::DiskImage;
-use crate::libvirt::host::{DomainState, Host, XmlFile};
+use crate::libvirt::host::{DomainState, Host, TempFile};
 use crate::libvirt::shutdown::kill_hung_qemu;
 use crate::libvirt::tracking::checkpoints::{Script, stale_bitmaps, write_checkpoint_xml};
 use crate::libvirt::tracking::marks::{BITMAP_PREFIX, MarkRecord, layers};
@@ -59,16 +59,6 @@ pub(in crate::libvirt) enum LiveSource {
     Idle(IdleInstant),
 }
 
-/// A newly opened point-in-time view of a running VM.
-pub(in crate::libvirt) struct LiveInstant {
-    /// The job or idle view, which the caller must end.
-    pub running: LiveSource,
-    /// The NBD exports of the writable disks.
-    pub views: Vec<View>,
-    /// The images of all disks, including read-only ones, which are read as files.
-    pub images: Vec<Image>,
-}
-
 /// The inputs for the XML of a backup job and its checkpoint.
 struct BackupPlan<'a> {
     number: u64,
@@ -81,14 +71,15 @@ struct BackupPlan<'a> {
 
 impl Job {
     /// Starts the backup job `number`, which exports the changes since the requested mark. The service has seen every
-    /// libvirt event of the VM since the view with the number `watched`.
+    /// libvirt event of the VM since the view with the number `watched`. Returns the source, which the caller must end,
+    /// and the NBD exports of the writable disks.
     pub(in crate::libvirt) async fn begin(
         host: &Arc<Host>,
         number: u64,
         vm_state: DomainState,
         disk_images: Vec<DiskImage>,
         (request, watched): (Asked, Option<u64>),
-    ) -> Result<LiveInstant, Refusal> {
+    ) -> Result<(LiveSource, Vec<View>), Refusal> {
         let vm = vm_state.domain.id;
         let (socket, path) = domain_socket(host, &vm_state.domain, number)?;
         let memory = MemoryBitmaps::query(&host.virsh, &vm_state.domain, &disk_images, host.uses_monitor).await;
@@ -107,13 +98,11 @@ impl Job {
             served_disks(&disk_images).map(|disk| host.scratch.file(number, disk.image.target.as_str())).collect();
         let mut job = Self { vm, socket, new_bitmap, memory, vm_state, disks: disk_images, scratch_files: files };
         host.guard.arm(&job.job_cleanup())?;
-        let opened = job.open(host, number, &path, since, request).await;
-        let images = job.disks.iter().map(|disk| disk.image.clone()).collect();
-        match opened {
-            Ok((views, None)) => Ok(LiveInstant { running: LiveSource::Job(Box::new(job)), views, images }),
+        match job.open(host, number, &path, since, request).await {
+            Ok((views, None)) => Ok((LiveSource::Job(Box::new(job)), views)),
             Ok((views, Some(idle))) => {
                 job.release(host);
-                Ok(LiveInstant { running: LiveSource::Idle(idle), views, images })
+                Ok((LiveSource::Idle(idle), views))
             }
             Err(refusal) => {
                 job.close(host, false).await;
@@ -373,7 +362,7 @@ impl BackupPlan<'_> {
         if let Some(checkpoint) = self.checkpoint() {
             files.push(host.xml_file(checkpoint).await?);
         }
-        let (id, paths) = (vm.to_string(), files.iter().map(XmlFile::path).collect::<Vec<String>>());
+        let (id, paths) = (vm.to_string(), files.iter().map(TempFile::path).collect::<Vec<String>>());
         let command: Vec<&str> = ["backup-begin", &id].into_iter().chain(paths.iter().map(String::as_str)).collect();
         let started = host.guard.guarded_virsh(&host.virsh).run(CHANGE, &command).await;
         if started.as_ref().is_err_and(|failure| failure.trouble == Trouble::Silent) {

@@ -10,11 +10,9 @@ use roxmltree::Document;
 
 use super::phrases::Phrase;
 use super::virsh::{ASK, Failure, Trouble, Virsh};
+use crate::libvirt::domain::AGENT_CHANNEL;
 use crate::libvirt::host::output_field;
 use crate::xml::child;
-
-/// The channel to QEMU's guest agent.
-const AGENT_CHANNEL: &str = "org.qemu.guest_agent.0";
 
 /// Fills in the cause of an unclassified `failure`, if `commands` name exactly one VM.
 pub(in crate::libvirt) async fn diagnose(virsh: &Virsh, commands: &[&[&str]], failure: Failure) -> Failure {

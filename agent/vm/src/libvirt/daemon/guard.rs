@@ -25,6 +25,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use super::diagnosis::diagnose;
 use super::leases::track_leases;
 use super::virsh::{ASK, CHANGE, Failure, Trouble, Virsh};
 use crate::codes;
@@ -284,7 +285,7 @@ pub(in crate::libvirt) async fn run_cleanup(virsh: &Virsh, cleanup: &Cleanup) {
             Cleanup::Server(pid, socket) => terminate_server(*pid, socket),
             Cleanup::Bitmap(vm, name) => remove_unmarked_bitmaps(virsh, *vm, name).await.is_ok(),
             Cleanup::Witnesses(vm) => cancel_witness_jobs(virsh, *vm).await.is_ok(),
-            Cleanup::Helper(id) => destroy_helper(virsh, *id).await.is_ok(),
+            Cleanup::Helper(id) => force_off(virsh, *id).await.is_ok(),
             Cleanup::Paused(vm) => try_resume(virsh, *vm).await,
             Cleanup::Frozen(vm) => {
                 run_agent_command(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_thaw_unneeded(&failure))
@@ -318,7 +319,8 @@ async fn try_resume(virsh: &Virsh, vm: VmId) -> bool {
     }
 }
 
-async fn destroy_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
+/// Forces the domain `id` off. Succeeds if it is off already, or does not exist.
+pub(in crate::libvirt) async fn force_off(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
     match virsh.run(CHANGE, &["destroy", &id.to_string()]).await {
         Ok(_) | Err(Failure { trouble: Trouble::NoDomain | Trouble::NotRunning, .. }) => Ok(()),
         Err(failure) => Err(failure),
@@ -327,7 +329,9 @@ async fn destroy_helper(virsh: &Virsh, id: VmId) -> Result<(), Failure> {
 
 /// Runs the `virsh` subcommand `command`, which talks to the guest agent of `vm`.
 pub(in crate::libvirt) async fn run_agent_command(virsh: &Virsh, vm: VmId, command: &str) -> Result<(), Failure> {
-    virsh.run_on_agent(vm, 20, &[command, &vm.to_string()]).await.map(drop)
+    let words = [command, &vm.to_string()];
+    let (_, Some(failure)) = virsh.run_on_agent(vm, 20, &words).await? else { return Ok(()) };
+    Err(diagnose(virsh, &[&words], failure).await)
 }
 
 /// Returns true if `failure` shows that Landfall has no freeze to undo.
@@ -372,7 +376,7 @@ pub(in crate::libvirt) async fn clean_up_leftovers(virsh: &Virsh) -> Result<Vec<
     let mut files_in_use = Vec::new();
     for vm in list_vms(virsh, &["list", "--uuid"]).await? {
         if is_helper(vm) {
-            drop(destroy_helper(virsh, vm).await);
+            drop(force_off(virsh, vm).await);
             continue;
         }
         // Skip the diagnosis, because this call fails for every VM that has no job.

@@ -235,20 +235,8 @@ impl Virsh {
 
     /// Runs a guest agent command with a timeout of `seconds`. By default, libvirt would block one of its few workers
     /// forever. The timeout is a per-VM setting, so commands are serialized and the default is restored afterwards.
+    /// Does not query the VM to classify a failure.
     pub(in crate::libvirt) async fn run_on_agent(
-        &self,
-        vm: VmId,
-        seconds: u32,
-        command: &[&str],
-    ) -> Result<String, Failure> {
-        match self.run_on_agent_undiagnosed(vm, seconds, command).await? {
-            (_, Some(failure)) => Err(diagnosis::diagnose(self, &[command], failure).await),
-            (printed, None) => Ok(printed),
-        }
-    }
-
-    /// Like `run_on_agent`, but does not query the VM to classify a failure.
-    pub(in crate::libvirt) async fn run_on_agent_undiagnosed(
         &self,
         vm: VmId,
         seconds: u32,

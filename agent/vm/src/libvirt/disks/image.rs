@@ -98,26 +98,21 @@ impl DiskImage {
 
 /// Fails for kinds of disks that cannot be captured consistently: LUNs, shared disks and transient disks.
 fn check_disk_kind(disk: &Disk) -> Result<(), Refusal> {
-    let refused = |code, why: String| disk_error(disk, code, &why);
-    if disk.is_lun {
-        return Err(refused(
+    let (code, why, remedy) = if disk.is_lun {
+        (
             codes::DISK_IS_LUN,
-            "is a SCSI passthrough LUN, which Landfall cannot snapshot".to_owned(),
+            "is a SCSI passthrough LUN, which Landfall cannot snapshot",
+            "use <disk device='disk'>, or ",
         )
-        .remedy(format!("use <disk device='disk'>, or {}", exclude_hint(disk))));
-    }
-    if disk.shareable {
-        return Err(refused(codes::DISK_SHARED, "is shared with other VMs, so it cannot be replicated".to_owned())
-            .remedy(exclude_hint(disk)));
-    }
-    if disk.transient {
-        return Err(refused(
-            codes::DISK_TRANSIENT,
-            "is transient (its changes are discarded when the VM stops)".to_owned(),
-        )
-        .remedy(format!("remove <transient/> from the disk's XML, or {}", exclude_hint(disk))));
-    }
-    Ok(())
+    } else if disk.shareable {
+        (codes::DISK_SHARED, "is shared with other VMs, so it cannot be replicated", "")
+    } else if disk.transient {
+        let remedy = "remove <transient/> from the disk's XML, or ";
+        (codes::DISK_TRANSIENT, "is transient (its changes are discarded when the VM stops)", remedy)
+    } else {
+        return Ok(());
+    };
+    Err(disk_error(disk, code, why).remedy(format!("{remedy}{}", exclude_hint(disk))))
 }
 
 /// Fails if a network or encrypted disk cannot be read. Called before a helper domain is started for it.
@@ -154,15 +149,12 @@ pub(in crate::libvirt) fn describe_qemu_only_disk(disk: &Disk, bytes: u64) -> Re
 
 /// Reads the header of the image of `disk` at `path`. Performs blocking I/O.
 pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage, Refusal> {
-    let refused = |code, why: String| disk_error(disk, code, &why);
     let target = disk.target.parse()?;
     check_disk_kind(disk)?;
-    let format = match ImageFormat::of_word(&disk.format).filter(|format| !format.is_foreign()) {
-        Some(format) => format,
-        None => {
-            return Err(refused(codes::DISK_FORMAT, format!("has the unsupported format {}", quoted(&disk.format)))
-                .remedy(qcow2::conversion(path, &disk.format).replace("and its vm.toml ", "") + " (`virsh edit VM`)"));
-        }
+    let Some(format) = ImageFormat::of_word(&disk.format).filter(|format| !format.is_foreign()) else {
+        let why = format!("has the unsupported format {}", quoted(&disk.format));
+        return Err(disk_error(disk, codes::DISK_FORMAT, &why)
+            .remedy(qcow2::conversion(path, &disk.format).replace("and its vm.toml ", "") + " (`virsh edit VM`)"));
     };
     let unusable = |error: io::Error| {
         let remedy = match error.kind() {
@@ -175,7 +167,7 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
                   If the image is lost, `landfall vm restore VM` rebuilds it from a recovery point"
             }
         };
-        refused(codes::IMAGE_UNUSABLE, format!("cannot be read: {}: {error}", path.display())).remedy(remedy)
+        disk_error(disk, codes::IMAGE_UNUSABLE, &format!("cannot be read: {}: {error}", path.display())).remedy(remedy)
     };
     check_responds(path).map_err(|_| unusable(io::Error::other("its file system does not respond")))?;
     let mut file = File::open(path).map_err(unusable)?;
@@ -189,22 +181,19 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
             let word = |at: usize| header[at..at + 4].iter().fold(0, |word: u64, byte| (word << 8) | u64::from(*byte));
             if word(4) < 3 {
                 let command = format!("qemu-img amend -f qcow2 -o compat=1.1 {}", shell_quote(path));
-                return Err(refused(
-                    codes::IMAGE_TOO_OLD,
-                    "is a qcow2 version 2 image, which cannot store dirty bitmaps".to_owned(),
-                )
-                .remedy(format!("stop the VM and run `{command}`")));
+                let why = "is a qcow2 version 2 image, which cannot store dirty bitmaps";
+                return Err(
+                    disk_error(disk, codes::IMAGE_TOO_OLD, why).remedy(format!("stop the VM and run `{command}`"))
+                );
             }
             ((word(24) << 32) | word(28), word(60), word(32) != 0)
         }
         _ => (file.seek(SeekFrom::End(0)).map_err(unusable)?.next_multiple_of(SECTOR_BYTES), 0, false),
     };
     if encrypted {
-        return Err(refused(
-            codes::DISK_ENCRYPTED,
-            "is encrypted, but the VM's definition specifies no secret for it".to_owned(),
-        )
-        .remedy(format!("add the disk's <encryption> element with `virsh edit VM`, or {}", exclude_hint(disk))));
+        let why = "is encrypted, but the VM's definition specifies no secret for it";
+        return Err(disk_error(disk, codes::DISK_ENCRYPTED, why)
+            .remedy(format!("add the disk's <encryption> element with `virsh edit VM`, or {}", exclude_hint(disk))));
     }
     let image = Image { target, path: path.to_owned(), format, bytes };
     let modified = file.metadata().ok().filter(Metadata::is_file).and_then(|file| file.modified().ok());

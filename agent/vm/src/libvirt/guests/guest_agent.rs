@@ -50,8 +50,7 @@ impl GuestAgent<'_> {
     async fn query(self, command: &[&str]) -> Option<String> {
         // Check the channel first: libvirt logs an error for each call to a disconnected agent.
         self.virsh.run(ASK, &["dumpxml", &self.vm.to_string()]).await.ok().filter(|xml| is_agent_connected(xml))?;
-        let (printed, failure) =
-            self.virsh.run_on_agent_undiagnosed(self.vm, COMMAND_TIMEOUT_SECS, command).await.ok()?;
+        let (printed, failure) = self.virsh.run_on_agent(self.vm, COMMAND_TIMEOUT_SECS, command).await.ok()?;
         failure.is_none().then(|| truncated_text(printed.as_bytes()))
     }
 

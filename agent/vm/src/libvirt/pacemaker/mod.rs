@@ -19,7 +19,7 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::durable::{folder_of, remove};
+use landfall_replica::image::durable::remove;
 use parking_lot::Mutex;
 use tokio::sync::MutexGuard;
 use tokio::time::{sleep, timeout};
@@ -31,7 +31,7 @@ use super::daemon::virsh::{ASK, CHANGE, Trouble};
 use super::domain::Domain;
 use super::host::Host;
 use super::machine::Definitions;
-use super::replicas::hook::{create_folder, write_atomic};
+use super::replicas::hook::write_private;
 use super::replicas::{domains, is_locked};
 use crate::aside::blocking;
 use crate::codes;
@@ -104,7 +104,7 @@ impl Pacemaker {
     }
 
     async fn write_state_file(&self, file: PathBuf, text: String) -> Result<(), Refusal> {
-        blocking(move || create_folder(folder_of(&file)).and_then(|()| write_atomic(&file, &text, 0o600))).await
+        blocking(move || write_private(&file, &text)).await
     }
 
     /// Saves a copy of the definition of `vm`, and returns it.

@@ -8,11 +8,12 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::{folder_of, remove, rename};
 
 use super::definition::tree::Element;
-use super::hook::{create_folder, write_atomic};
+use super::hook::write_private;
 use super::machine_disk::{tpm_folder, under_root, variables_file};
 use super::role::Role;
 use crate::aside::blocking;
 use crate::codes;
+use crate::libvirt::daemon::guard::force_off;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE, MIGRATED, Trouble, Virsh};
 use crate::service::VmRole;
 use crate::xml::{child, parse_domain, text_content};
@@ -82,10 +83,7 @@ impl Domains {
     }
 
     pub(super) async fn force_off(&self, vm: VmId) -> Result<(), Refusal> {
-        match self.virsh.run(CHANGE, &["destroy", &vm.to_string()]).await {
-            Err(failure) if !matches!(failure.trouble, Trouble::NotRunning | Trouble::NoDomain) => Err(failure.into()),
-            _ => Ok(()),
-        }
+        Ok(force_off(&self.virsh, vm).await?)
     }
 
     /// Returns `name`, with the UUID appended if another domain has that name. libvirt requires unique names.
@@ -113,8 +111,7 @@ impl Domains {
                 parse_domain(existing).map_or(true, |existing| Role::of(existing.root_element()) == role)
             };
             if !existing.as_ref().is_some_and(is_same) {
-                create_folder(folder_of(&path))?;
-                write_atomic(&path, &xml, 0o600)?;
+                write_private(&path, &xml)?;
             }
             Ok(is_runnable)
         })
@@ -140,7 +137,7 @@ impl Domains {
     pub(super) async fn create(&self, vm: VmId, xml: String) -> Result<(), Refusal> {
         let file = self.folder.join(format!("{vm}.once.xml"));
         let path = file.clone();
-        blocking(move || create_folder(folder_of(&path)).and_then(|()| write_atomic(&path, &xml, 0o600))).await?;
+        blocking(move || write_private(&path, &xml)).await?;
         let created = self.virsh.run(CHANGE, &["create", &file.to_string_lossy()]).await;
         blocking(move || remove(&file)).await?;
         created.map(drop).map_err(|failure| Refusal::from(failure).field("vm"))

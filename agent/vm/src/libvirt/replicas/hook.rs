@@ -131,11 +131,8 @@ impl Hook {
 
     /// Verifies that libvirt runs the hook, by trying to start a blocked probe domain. Its XML is written to `folder`.
     pub(super) async fn verify(&self, virsh: &Virsh, host: &Host, folder: &Path) -> Result<(), Refusal> {
-        let (file, kind, architecture) = (folder.join("hook-proof.xml"), host.kind(), &host.architecture);
-        let xml = format!(
-            "<domain type='{kind}'><name>landfall-hook-proof</name><uuid>{PROBE_VM}</uuid><memory unit='MiB'>16</memory>\
-             <os><type arch='{architecture}'>hvm</type></os><devices><memballoon model='none'/></devices></domain>"
-        );
+        let file = folder.join("hook-proof.xml");
+        let xml = host.minimal_domain_xml("landfall-hook-proof", PROBE_VM);
         let (hook, path) = (self.clone(), file.clone());
         blocking(move || {
             write_atomic(&path, &xml, 0o600)?;
@@ -279,6 +276,12 @@ pub(in crate::libvirt) fn create_folder(folder: &Path) -> Result<(), Refusal> {
         .create(folder)
         .map_err(|error| fault("create", folder, &error))?;
     sync_folder(folder_of(folder))
+}
+
+/// Writes a file that only its owner can read, as definitions can contain passwords. Creates its directory if needed.
+pub(in crate::libvirt) fn write_private(path: &Path, text: &str) -> Result<(), Refusal> {
+    create_folder(folder_of(path))?;
+    write_atomic(path, text, 0o600)
 }
 
 /// Serializes file writes, because a cancelled call may still be writing the same file.

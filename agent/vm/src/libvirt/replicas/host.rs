@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
+use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use roxmltree::{Document, Node};
 
@@ -110,14 +111,8 @@ pub(super) async fn list_inactive_networks(virsh: &Virsh, domain: &Element) -> B
         return BTreeSet::new();
     }
     let lists: [&[&str]; 1] = [&["net-list", "--name", "--inactive"]];
-    let answers = virsh.each_undiagnosed(ASK, &lists).await.map(|(answers, _)| answers).unwrap_or_default();
-    answers
-        .iter()
-        .flat_map(|answer| answer.lines())
-        .map(str::trim)
-        .filter(|row| !row.is_empty())
-        .map(str::to_owned)
-        .collect()
+    let names = virsh.each_undiagnosed(ASK, &lists).await.map(|(answers, _)| answers.concat()).unwrap_or_default();
+    names.lines().map(str::trim).filter(|row| !row.is_empty()).map(str::to_owned).collect()
 }
 
 /// QEMU's capabilities for one guest architecture.
@@ -312,6 +307,15 @@ impl Host {
     pub fn kind(&self) -> &str {
         let kinds = self.guests.get(&self.architecture).map(|guest| &guest.kinds);
         if kinds.is_some_and(|kinds| kinds.contains("kvm")) { "kvm" } else { "qemu" }
+    }
+
+    /// Returns the XML of the smallest domain that this host can start.
+    pub(super) fn minimal_domain_xml(&self, name: &str, id: VmId) -> String {
+        let (kind, architecture) = (self.kind(), &self.architecture);
+        format!(
+            "<domain type='{kind}'><name>{name}</name><uuid>{id}</uuid><memory unit='MiB'>16</memory>\
+             <os><type arch='{architecture}'>hvm</type></os><devices><memballoon model='none'/></devices></domain>"
+        )
     }
 
     /// Returns the local name of a network of the other site.

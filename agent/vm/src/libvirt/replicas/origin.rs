@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_replica::image::durable::{self, fault, folder_of};
+use landfall_replica::image::durable::{self, fault};
 use serde::{Deserialize, Serialize};
 
 use super::definition::merge::merge;
 use super::definition::remove_landfall_elements;
 use super::definition::tree::Element;
-use super::hook::{create_folder, write_atomic};
+use super::hook::write_private;
 use super::machine_disk::Machine;
 use super::uefi_variables;
 
@@ -98,9 +98,7 @@ impl Origin {
 
     fn write(&self, record: &Record) -> Result<(), Refusal> {
         let text = serde_json::to_string(record).map_err(|error| fault("write", &self.0, &error.into()))?;
-        create_folder(folder_of(&self.0))?;
-        // Definitions can contain display passwords.
-        write_atomic(&self.0, &text, 0o600)
+        write_private(&self.0, &text)
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use landfall_proto::id::{Root, VmId};
+use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::layout::{Layout, MANIFEST};
@@ -21,7 +21,7 @@ use super::machine_disk::{self, Machine};
 use super::role::Role;
 use super::trial::{self, Outcome, Trial};
 use super::{Replicas, boot_disk, qemu_access, run_files, snapshots, uefi_variables};
-use crate::admission::{self, Candidate, Freshness, Verdict};
+use crate::admission::{self, Candidate, FetchedDefinition, Freshness, Verdict};
 use crate::aside::blocking;
 use crate::codes;
 use crate::instant::Note;
@@ -41,24 +41,11 @@ const PROBLEM_RESULT_TTL: Duration = Duration::from_secs(10);
 /// The cached result of a VM's last preflight check.
 #[derive(Clone, Debug)]
 pub(super) struct CachedPreflight {
-    newest: PointKey,
+    /// The recovery point that was checked. Only its content affects the result, and not its path.
+    newest: FetchedDefinition,
     candidate: Candidate,
     verdict: Verdict,
     expires_at: Instant,
-}
-
-/// The properties of a recovery point that affect the preflight result.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct PointKey {
-    machine: Root,
-    targets: Vec<String>,
-}
-
-/// The parts of a replica's newest recovery point that the check needs.
-struct NewestPoint {
-    /// The image of the point's `machine` disk.
-    machine: PathBuf,
-    content: PointKey,
 }
 
 impl Replicas {
@@ -96,38 +83,40 @@ impl Replicas {
     pub(super) async fn cached_preflight(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         let folder = candidate.folder.clone();
         let newest_point = match candidate.fetched.clone() {
-            Some(admission::FetchedDefinition { machine, root, targets }) => {
-                Some(NewestPoint { machine, content: PointKey { machine: root, targets } })
-            }
+            Some(fetched) => Some(fetched),
             None => blocking(move || load_newest_point(&folder)).await?,
         };
         let Some(newest) = newest_point else {
             return Ok(Verdict::pending("the host has no recovery point that contains the VM's definition"));
         };
-        self.preflights().retain(|_, cached| Instant::now() < cached.expires_at);
-        let is_same = |cached: &&CachedPreflight| cached.newest == newest.content && cached.candidate == *candidate;
-        if let Some(cached) = self.preflights().get(&vm).filter(is_same) {
+        self.preflights.lock().retain(|_, cached| Instant::now() < cached.expires_at);
+        let is_same = |cached: &&CachedPreflight| {
+            cached.newest.root == newest.root
+                && cached.newest.targets == newest.targets
+                && cached.candidate == *candidate
+        };
+        if let Some(cached) = self.preflights.lock().get(&vm).filter(is_same) {
             return Ok(cached.verdict.clone());
         }
         let verdict = self.run_preflight(vm, candidate, &newest).await?;
         let is_clean = admission::refusal(&verdict).is_none() && !verdict.notes.iter().any(depends_on_host_state);
         let expires_at = Instant::now() + if is_clean { CLEAN_RESULT_TTL } else { PROBLEM_RESULT_TTL };
-        self.preflights().remove(&vm);
+        self.preflights.lock().remove(&vm);
         if verdict.pending.is_none() && candidate.freshness == Freshness::Recent {
-            let cached = CachedPreflight {
-                newest: newest.content,
-                candidate: candidate.clone(),
-                verdict: verdict.clone(),
-                expires_at,
-            };
-            self.preflights().insert(vm, cached);
+            let cached = CachedPreflight { newest, candidate: candidate.clone(), verdict: verdict.clone(), expires_at };
+            self.preflights.lock().insert(vm, cached);
         }
         Ok(verdict)
     }
 
-    async fn run_preflight(&self, vm: VmId, candidate: &Candidate, newest: &NewestPoint) -> Result<Verdict, Refusal> {
+    async fn run_preflight(
+        &self,
+        vm: VmId,
+        candidate: &Candidate,
+        newest: &FetchedDefinition,
+    ) -> Result<Verdict, Refusal> {
         let image = newest.machine.clone();
-        let targets = newest.content.targets.clone();
+        let targets = newest.targets.clone();
         let (wanted, machine) = blocking(move || {
             let machine = machine_disk::read(&image)?;
             Ok((
@@ -263,17 +252,14 @@ fn tpm_remedy(vm: VmId) -> String {
 }
 
 /// Loads the newest point of the replica in `folder`, if it has a `machine` disk. Performs blocking I/O.
-fn load_newest_point(folder: &Path) -> Result<Option<NewestPoint>, Refusal> {
+fn load_newest_point(folder: &Path) -> Result<Option<FetchedDefinition>, Refusal> {
     let layout = Layout::new(folder);
     let Some(manifest) = Manifest::load(&layout.path(MANIFEST))? else { return Ok(None) };
     let target = machine_disk::TARGET.parse()?;
     Ok(manifest.newest().and_then(|point| {
         let machine = point.disk(&target)?;
         let disks = point.disks.iter().map(|disk| disk.target.to_string()).collect();
-        Some(NewestPoint {
-            machine: layout.path(&machine.file),
-            content: PointKey { machine: machine.root, targets: disks },
-        })
+        Some(FetchedDefinition { machine: layout.path(&machine.file), root: machine.root, targets: disks })
     }))
 }
 

@@ -22,6 +22,8 @@ const DUMMY_DISK: &str = "vda";
 /// Returns the XML of a replica's placeholder domain, named `name`.
 pub(super) fn placeholder_xml(registration: &Registration, name: &str, host: &Host) -> String {
     let (vm, primary) = (&registration.vm, &registration.primary);
+    let role =
+        Role { part: VmRole::Replica, folder: registration.folder.to_string_lossy().into_owned(), autostart: false };
     let mut out = format!(
         "<domain type='{}'><name>{}</name><uuid>{}</uuid><title>Landfall replica of {primary}</title>\
          <description>`landfall failover` starts it.</description><metadata>{}</metadata>\
@@ -29,7 +31,7 @@ pub(super) fn placeholder_xml(registration: &Registration, name: &str, host: &Ho
         host.kind(),
         escaped(name),
         vm.id,
-        replica_role(registration).to_element(vm.id),
+        role.to_element(vm.id),
         escaped(&host.architecture),
     );
     let targets = vm.disks.iter().map(|disk| disk.target.as_str()).filter(|target| is_disk_of_guest(target));
@@ -58,12 +60,6 @@ pub(super) fn placeholder_xml(registration: &Registration, name: &str, host: &Ho
         );
     }
     out + "</devices></domain>"
-}
-
-/// Returns the role metadata of a replica's placeholder domain.
-pub(super) fn replica_role(registration: &Registration) -> Role {
-    let folder = registration.folder.to_string_lossy().into_owned();
-    Role { part: VmRole::Replica, folder, autostart: false }
 }
 
 /// Maps `targets` to device names that libvirt accepts, replacing invalid ones with unused names.

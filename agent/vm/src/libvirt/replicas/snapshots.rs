@@ -142,11 +142,10 @@ impl Replicas {
             if saved.is_empty() || folder.join(INDEX_FILE).exists() {
                 return Ok(());
             }
-            hook::create_folder(&folder)?;
             for (snapshot, xml) in saved.iter().zip(&definitions) {
-                hook::write_atomic(&folder.join(&snapshot.file), xml, 0o600)?;
+                hook::write_private(&folder.join(&snapshot.file), xml)?;
             }
-            hook::write_atomic(&folder.join(INDEX_FILE), &serde_json::to_string(&saved).unwrap_or_default(), 0o600)
+            hook::write_private(&folder.join(INDEX_FILE), &serde_json::to_string(&saved).unwrap_or_default())
         })
         .await
     }

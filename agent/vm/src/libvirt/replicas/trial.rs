@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::definition::Layer;
 use super::definition::tree::Element;
-use super::hook::{create_folder, helper_id, write_atomic};
+use super::hook::{create_folder, helper_id, write_private};
 use super::host::Host;
 use super::machine_disk::{tpm_folder, under_root};
 use super::{qemu_access, run_files, uefi_variables};
@@ -222,7 +222,8 @@ impl Trials {
         if Phrase::OutOfMemory.is_in(&failure.said) {
             return Ok(Outcome::Short(failure.said));
         }
-        Ok(match self.try_start(minimal_domain_xml(host)).await? {
+        // If a minimal domain also fails to start, neither the VM nor its storage is the cause.
+        Ok(match self.try_start(host.minimal_domain_xml(NAME, domain_id())).await? {
             Ok(()) => Outcome::Fails(failure.said.replace(&*self.xml_path().to_string_lossy(), "the VM's definition")),
             Err(failure) if is_unanswered(&failure) => Outcome::Unanswered(failure.said),
             Err(failure) => Outcome::Untried(failure.said),
@@ -235,8 +236,7 @@ impl Trials {
 
     async fn try_start(&self, xml: String) -> Result<Result<(), Failure>, Refusal> {
         let file = self.xml_path();
-        blocking(move || create_folder(durable::folder_of(&file)).and_then(|()| write_atomic(&file, &xml, 0o600)))
-            .await?;
+        blocking(move || write_private(&file, &xml)).await?;
         // `--autodestroy` removes the domain on disconnect, even if libvirt starts it after this call has timed out.
         let started =
             self.virsh.run(CHANGE, &["create", &self.xml_path().to_string_lossy(), "--paused", "--autodestroy"]).await;
@@ -251,17 +251,6 @@ fn remove_trial_dir(folder: &Path) {
         _ = durable::remove(&file.path());
     }
     _ = std::fs::remove_dir(folder);
-}
-
-/// Returns a minimal domain. If this also fails to start, neither the VM nor its storage is the cause.
-fn minimal_domain_xml(host: &Host) -> String {
-    format!(
-        "<domain type='{}'><name>{NAME}</name><uuid>{}</uuid><memory unit='MiB'>16</memory>\
-         <os><type arch='{}'>hvm</type></os><devices><memballoon model='none'/></devices></domain>",
-        host.kind(),
-        domain_id(),
-        host.architecture
-    )
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::disks::layers;
 use crate::libvirt::disks::uses;
 use crate::libvirt::domain::Domain;
-use crate::libvirt::host::{Host, XmlFile};
+use crate::libvirt::host::{Host, TempFile};
 use crate::retired::REPLICAS_FOLDER;
 use crate::service::{Image, ImageFormat};
 use crate::xml::escaped;
@@ -42,7 +42,7 @@ pub(in crate::libvirt) async fn write_checkpoint_xml(
     host: &Host,
     name: &str,
     disks: &[String],
-) -> Result<XmlFile, Refusal> {
+) -> Result<TempFile, Refusal> {
     let (name, created) = (escaped(name), host.clock.wall().0 / 1000);
     let disk = |target: &String| format!("<disk name='{}' checkpoint='bitmap' bitmap='{name}'/>", escaped(target));
     let disks: String = disks.iter().map(disk).collect();
@@ -80,7 +80,7 @@ fn unreferenced_bitmaps<'a>(
 #[derive(Default)]
 pub(in crate::libvirt) struct Script {
     commands: Vec<Vec<String>>,
-    files: Vec<XmlFile>,
+    files: Vec<TempFile>,
 }
 
 impl Script {
@@ -215,7 +215,7 @@ async fn revert_blocking_bitmaps(host: &Host, vm: VmId, disks: &[DiskImage]) -> 
 /// Deletes all marks and bitmaps of a VM.
 pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Result<(), Refusal> {
     let vm_state = host.query(vm).await?;
-    let disks: Vec<DiskImage> = host.inspect_unchecked(&vm_state.domain).await.into_iter().flatten().collect();
+    let disks: Vec<DiskImage> = host.inspect_with(&vm_state.domain, None, false).await.into_iter().flatten().collect();
     let is_running = vm_state.domain.run.is_some();
     host.last_writes.forget(vm);
     if is_running {

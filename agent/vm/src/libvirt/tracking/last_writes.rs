@@ -35,7 +35,7 @@ use crate::libvirt::catalog::Catalog;
 use crate::libvirt::daemon::guard::{self, Cleanup};
 use crate::libvirt::daemon::monitor;
 use crate::libvirt::disks::image::DiskImage;
-use crate::libvirt::host::{DomainState, Host};
+use crate::libvirt::host::{DomainState, Host, TempFile};
 
 /// The name of the bitmap in a witness image, and in the overlay that it is copied to.
 pub(in crate::libvirt) const WITNESS_BITMAP: &str = "last-writes";
@@ -46,21 +46,11 @@ const METADATA_DIVISOR: u64 = 8000;
 /// An upper bound on the header and the remaining tables of a witness image.
 const SLACK_BYTES: u64 = 1 << 20;
 
-/// A file that is deleted on drop.
-#[derive(Debug)]
-struct TempFile(PathBuf);
-
 impl TempFile {
     /// Creates an empty file with mode 0600.
     fn create(path: PathBuf) -> Result<(Self, File), Refusal> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
         file.map_err(|error| fault("create", &path, &error)).map(|file| (Self(path), file))
-    }
-}
-
-impl Drop for TempFile {
-    fn drop(&mut self) {
-        _ = fs::remove_file(&self.0);
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use landfall_proto::id::Root;
 use roxmltree::Node;
 
@@ -82,14 +83,7 @@ fn parse_record(node: Node<'_, '_>) -> Option<MarkRecord> {
 }
 
 fn parse_mark_id(hex: &str) -> Option<Mark> {
-    let mut bytes = [0; 32];
-    if hex.len() != 2 * bytes.len() || !hex.is_ascii() {
-        return None;
-    }
-    for (number, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&hex[2 * number..2 * number + 2], 16).ok()?;
-    }
-    Some(Mark(Root(bytes)))
+    Some(Mark(Root(HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok()?.try_into().ok()?)))
 }
 
 /// Serializes `marks` for `virsh metadata --set`.
