@@ -99,13 +99,14 @@ impl Client {
             Patience::Waiting(wait) => wait + WAIT_MARGIN,
             Patience::Endless => return exchange.await,
         };
-        tokio::time::timeout(limit, exchange).await.unwrap_or_else(|_| Err(self.timeout_error(limit)))
+        tokio::time::timeout(limit, exchange).await.unwrap_or_else(|_| Err(self.transport_error(Fault::Silent(limit))))
     }
 
     /// Opens an event stream.
     pub async fn feed(&self, path: &str) -> Result<Feed, Refusal> {
         let open_result = tokio::time::timeout(DEFAULT_TIMEOUT, self.open(Method::GET, path, Bytes::new())).await;
-        let (response, connection) = open_result.unwrap_or_else(|_| Err(self.timeout_error(DEFAULT_TIMEOUT)))?;
+        let (response, connection) =
+            open_result.unwrap_or_else(|_| Err(self.transport_error(Fault::Silent(DEFAULT_TIMEOUT))))?;
         if !response.status().is_success() {
             return Err(Answer { bytes: self.read_body(response).await? }.to_refusal());
         }
@@ -133,11 +134,20 @@ impl Client {
     }
 
     fn transport_error(&self, fault: Fault) -> Refusal {
+        let socket = quoted(&self.socket.display().to_string());
+        let unanswered = |message: String| {
+            unreachable_error(message).remedy(
+                "run `landfall cluster status` to check that the agent is running; the request may have been \
+                 carried out",
+            )
+        };
         match fault {
             Fault::Request(error) => Refusal::new(Class::Usage, codes::NO_REQUEST, error.to_string()),
-            Fault::Connect(error) => self.connect_error(&error),
-            Fault::Broken(error) => self.disconnect_error(&error),
-            Fault::Silent(limit) => self.timeout_error(limit),
+            Fault::Connect(error) => connect_error(&socket, &error),
+            Fault::Broken(error) => unanswered(format!("the connection to the agent at {socket} was lost: {error}")),
+            Fault::Silent(limit) => {
+                unanswered(format!("the agent at {socket} did not respond within {} s", limit.as_secs()))
+            }
             Fault::TooLarge(limit) => {
                 let message = format!("the agent's response exceeds the limit of {limit} bytes");
                 Refusal::new(Class::Failed, codes::ANSWER_TOO_LARGE, message)
@@ -146,43 +156,26 @@ impl Client {
         }
     }
 
-    fn connect_error(&self, error: &std::io::Error) -> Refusal {
-        let socket = quoted(&self.socket.display().to_string());
-        let refusal = match error.kind() {
-            ErrorKind::PermissionDenied => {
-                let message = format!("you do not have permission to open the agent's socket {socket}");
-                unreachable_error(message)
-                    .remedy("run the command as root or as the agent's user, or join the group `landfall`")
-            }
-            _ => unreachable_error(format!("no agent is responding at {socket}: {error}")).remedy(
-                "start the agent with `systemctl start landfall` (on a new host, run `landfall config new` \
-                 first). For an agent started with `landfall agent --config FILE`, specify the socket with \
-                 --socket or LANDFALL_SOCKET",
-            ),
-        };
-        refusal.field("socket")
-    }
-
-    fn disconnect_error(&self, error: &str) -> Refusal {
-        let socket = quoted(&self.socket.display().to_string());
-        unreachable_error(format!("the connection to the agent at {socket} was lost: {error}")).remedy(
-            "run `landfall cluster status` to check that the agent is running; the request may have been \
-                 carried out",
-        )
-    }
-
-    fn timeout_error(&self, limit: Duration) -> Refusal {
-        let socket = quoted(&self.socket.display().to_string());
-        unreachable_error(format!("the agent at {socket} did not respond within {} s", limit.as_secs())).remedy(
-            "run `landfall cluster status` to check that the agent is running; the request may have been \
-                 carried out",
-        )
-    }
-
     /// Returns the path of the agent's socket.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
+}
+
+fn connect_error(socket: &str, error: &std::io::Error) -> Refusal {
+    let refusal = match error.kind() {
+        ErrorKind::PermissionDenied => {
+            let message = format!("you do not have permission to open the agent's socket {socket}");
+            unreachable_error(message)
+                .remedy("run the command as root or as the agent's user, or join the group `landfall`")
+        }
+        _ => unreachable_error(format!("no agent is responding at {socket}: {error}")).remedy(
+            "start the agent with `systemctl start landfall` (on a new host, run `landfall config new` \
+             first). For an agent started with `landfall agent --config FILE`, specify the socket with \
+             --socket or LANDFALL_SOCKET",
+        ),
+    };
+    refusal.field("socket")
 }
 
 fn unreachable_error(message: String) -> Refusal {

@@ -163,29 +163,22 @@ pub(crate) async fn read_proxied_body(body: Body) -> Result<Bytes, ErrorResponse
 
 /// Reads a body of at most `max` bytes within [`BODY_TIMEOUT`].
 async fn read_body(body: Body, max: usize) -> Result<Bytes, ErrorResponse> {
-    let collected = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, max).collect()).await;
-    let bytes = match collected {
+    let (status, refusal) = match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, max).collect()).await {
+        Ok(Ok(collected)) => return Ok(collected.to_bytes()),
         Err(_) => {
             let message = format!("the request's body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-            return Err(ErrorResponse::with_status(
-                StatusCode::REQUEST_TIMEOUT,
-                Refusal::new(Class::Usage, codes::BODY_TOO_SLOW, message),
-            ));
+            (StatusCode::REQUEST_TIMEOUT, Refusal::new(Class::Usage, codes::BODY_TOO_SLOW, message))
         }
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
             let message = format!("the request's body is longer than {max} bytes");
-            return Err(ErrorResponse::with_status(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                Refusal::new(Class::Usage, codes::BODY_TOO_LARGE, message),
-            ));
+            (StatusCode::PAYLOAD_TOO_LARGE, Refusal::new(Class::Usage, codes::BODY_TOO_LARGE, message))
         }
         Ok(Err(error)) => {
             let message = format!("the request's body cannot be read: {error}");
-            return Err(Refusal::new(Class::Usage, codes::INVALID_BODY, message).into());
+            (StatusCode::BAD_REQUEST, Refusal::new(Class::Usage, codes::INVALID_BODY, message))
         }
-        Ok(Ok(collected)) => collected.to_bytes(),
     };
-    Ok(bytes)
+    Err(ErrorResponse::with_status(status, refusal))
 }
 
 /// Deserializes `text` as JSON, rejecting trailing data.
@@ -197,11 +190,7 @@ fn parse_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, ErrorResponse> {
         // Syntax errors have no field. The name of a missing field is only in the message, not in the path.
         let missing_field = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
         let field = missing_field.map(str::to_owned).or_else(|| (cause.is_data() && path != ".").then_some(path));
-        let refusal = Refusal::new(Class::Usage, codes::INVALID_BODY, message.clone());
-        match field {
-            Some(field) => refusal.field(&field),
-            None => refusal,
-        }
+        Refusal { field, ..Refusal::new(Class::Usage, codes::INVALID_BODY, message) }
     })?;
     reader.end().map_err(|error| Refusal::new(Class::Usage, codes::INVALID_BODY, error.to_string()))?;
     Ok(value)

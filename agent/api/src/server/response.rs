@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use landfall_proto::{Class, Refusal};
+use landfall_vm::attach::wire::status_of;
 use serde::Serialize;
 
 use crate::codes;
@@ -18,13 +19,7 @@ pub(crate) struct ErrorResponse {
 
 impl From<Refusal> for ErrorResponse {
     fn from(refusal: Refusal) -> Self {
-        let status = match refusal.class {
-            Class::Failed => StatusCode::INTERNAL_SERVER_ERROR,
-            Class::Usage => StatusCode::BAD_REQUEST,
-            Class::Refused => StatusCode::CONFLICT,
-            Class::NotFound => StatusCode::NOT_FOUND,
-            Class::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
-        };
+        let status = StatusCode::from_u16(status_of(refusal.class)).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         Self { refusal, status }
     }
 }
