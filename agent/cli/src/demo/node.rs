@@ -169,6 +169,12 @@ impl Node {
         Ok(())
     }
 
+    /// Starts the agent, and waits until it responds.
+    pub async fn power_on(&self) -> Result<(), Refusal> {
+        self.start()?;
+        self.wait_until_ready().await
+    }
+
     /// Waits until the agent responds. Fails if the agent exits first.
     pub async fn wait_until_ready(&self) -> Result<(), Refusal> {
         let exit_status = until(&format!("the agent of {} to answer", self.name), AGENT_START_TIMEOUT, async || {

@@ -38,7 +38,7 @@ impl Output {
 
     /// Prints an explanation of the current step.
     pub fn explain(&self, text: &str) {
-        print_wrapped("   ", "   ", text);
+        print_wrapped("   ", text);
     }
 
     /// Prints a command as a user would type it on `node`.
@@ -48,7 +48,7 @@ impl Output {
 
     /// Prints a result.
     pub fn result(&self, text: &str) {
-        print_wrapped("      ", "      ", text);
+        print_wrapped("      ", text);
     }
 
     /// Prints the error that ended the demo.
@@ -91,22 +91,16 @@ fn print_line(text: &str) {
     let _ = writeln!(stdout(), "{text}");
 }
 
-fn print_wrapped(first_indent: &str, indent: &str, text: &str) {
-    let mut line = first_indent.to_owned();
-    let mut is_line_empty = true;
+fn print_wrapped(indent: &str, text: &str) {
+    let mut line = String::new();
     for word in text.split_whitespace() {
-        if !is_line_empty && line.chars().count() + 1 + word.chars().count() > WRAP_WIDTH {
-            print_line(&line);
-            indent.clone_into(&mut line);
-            is_line_empty = true;
+        if !line.is_empty() && indent.len() + line.chars().count() + word.chars().count() > WRAP_WIDTH {
+            print_line(&format!("{indent}{}", line.trim_end()));
+            line.clear();
         }
-        if !is_line_empty {
-            line.push(' ');
-        }
-        line.push_str(word);
-        is_line_empty = false;
+        line += &format!("{word} ");
     }
-    print_line(&line);
+    print_line(&format!("{indent}{}", line.trim_end()));
 }
 
 /// Formats a byte count in whole bytes, KiB or MiB.

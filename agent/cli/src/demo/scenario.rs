@@ -128,18 +128,25 @@ impl Scenario {
         .await
     }
 
-    /// Waits until the primary host `node` reports a newer recovery point than the one in `after`.
-    pub async fn next_point(&self, node: &str, after: &VmDetail, limit: Duration) -> Result<VmDetail, Refusal> {
-        let previous_point_at = after.status.last_point_at;
-        until("the next recovery point", limit, async || {
-            let detail = self.show(node).await?;
-            if detail.status.last_point_at > previous_point_at {
-                Ok(detail)
-            } else {
-                Err(describe_activity(&detail).into())
-            }
+    /// Waits until the main VM, as reported by `node`, satisfies `is_wanted`. `what` names the condition in the error.
+    pub async fn wait_for_vm(
+        &self,
+        node: &str,
+        what: &str,
+        limit: Duration,
+        is_wanted: impl Fn(&VmDetail) -> bool,
+    ) -> Result<VmDetail, Refusal> {
+        until(what, limit, async || {
+            let vm = self.show(node).await?;
+            if is_wanted(&vm) { Ok(vm) } else { Err(describe_activity(&vm).into()) }
         })
         .await
+    }
+
+    /// Waits until the primary host `node` reports a newer recovery point than the one in `after`.
+    pub async fn next_point(&self, node: &str, after: &VmDetail, limit: Duration) -> Result<VmDetail, Refusal> {
+        let is_newer = |vm: &VmDetail| vm.status.last_point_at > after.status.last_point_at;
+        self.wait_for_vm(node, "the next recovery point", limit, is_newer).await
     }
 
     /// Returns the region that the guest writes on each of its disks.

@@ -221,14 +221,8 @@ fn create_pattern_disk(path: &Path, bytes: u64, seed: &str) -> Result<(), Refusa
 /// Computes the BLAKE3 digest of a raw image, independently of the agent's code.
 pub fn digest(image: &Path) -> Result<[u8; 32], Refusal> {
     let mut hasher = blake3::Hasher::new();
-    let mut file = File::open(image).map_err(|error| io_error(image, &error))?;
-    let mut chunk = vec![0; CHUNK_BYTES];
-    loop {
-        match file.read(&mut chunk).map_err(|error| io_error(image, &error))? {
-            0 => return Ok(*hasher.finalize().as_bytes()),
-            length => _ = hasher.update(&chunk[..length]),
-        }
-    }
+    File::open(image).and_then(|file| hasher.update_reader(file).map(drop)).map_err(|error| io_error(image, &error))?;
+    Ok(*hasher.finalize().as_bytes())
 }
 
 /// Computes the BLAKE3 digest of a disk's guest-visible content. A qcow2 image is read with the agent's reader, so that

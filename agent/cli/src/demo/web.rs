@@ -31,10 +31,7 @@ pub async fn run(scenario: &Scenario, lab: Option<&Lab>) -> Result<(), Refusal> 
         presses.recv().await;
         match lab {
             Some(lab) => lab.restart_primary_site(scenario).await?,
-            None => {
-                p1.start()?;
-                p1.wait_until_ready().await?;
-            }
+            None => p1.power_on().await?,
         }
     }
 }

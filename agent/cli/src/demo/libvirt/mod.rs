@@ -9,6 +9,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use landfall_api::shapes::vm::VmDetail;
 use landfall_proto::Refusal;
 use serde_json::Value;
 
@@ -16,7 +17,7 @@ use super::node::NodeRole;
 use super::nodes::Nodes;
 use super::output::{Output, bytes};
 use super::scale::Scale;
-use super::scenario::{AWAY_CAP, HOME_CAP, Scenario, describe_activity};
+use super::scenario::{AWAY_CAP, HOME_CAP, Scenario};
 use super::steps::{clusters, site};
 use super::until::{check, until};
 use super::vms::WORKLOAD;
@@ -179,9 +180,7 @@ impl Lab {
 
     async fn power_on(&self, scenario: &Scenario, host: &str) -> Result<(), Refusal> {
         self.hosts.power_on(host).await?;
-        let node = scenario.nodes.node_named(host)?;
-        node.start()?;
-        node.wait_until_ready().await
+        scenario.nodes.node_named(host)?.power_on().await
     }
 
     async fn ping(&self, scenario: &Scenario, host: &str, address: &str) -> Result<(), Refusal> {
@@ -196,12 +195,8 @@ impl Lab {
     /// Waits for new recovery points from host `from` and verifies the newest at host `to`. Returns the value of the
     /// guest's counter at its last boot.
     async fn verify_new_points(&self, scenario: &Scenario, from: &str, to: &str) -> Result<u64, Refusal> {
-        let mut detail =
-            until(&format!("{from} to send the VM"), STEP_TIMEOUT, async || match scenario.show(from).await? {
-                detail if detail.status.primary_host.as_deref() == Some(from) => Ok(detail),
-                detail => Err(describe_activity(&detail).into()),
-            })
-            .await?;
+        let is_sender = |vm: &VmDetail| vm.status.primary_host.as_deref() == Some(from);
+        let mut detail = scenario.wait_for_vm(from, &format!("{from} to send the VM"), STEP_TIMEOUT, is_sender).await?;
         for _ in 0..2 {
             detail = scenario.next_point(from, &detail, STEP_TIMEOUT).await?;
         }

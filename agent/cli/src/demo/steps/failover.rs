@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use serde_json::Value;
 
 use crate::demo::output::bytes;
-use crate::demo::scenario::{AWAY_CAP, Scenario, describe_activity};
+use crate::demo::scenario::{AWAY_CAP, Scenario};
 use crate::demo::until::{check, until};
 use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::failover::FailoverStatus;
@@ -72,9 +72,7 @@ pub async fn lose_primary(scenario: &Scenario) -> Result<(), Refusal> {
     scenario
         .output
         .explain(&format!("{VM_HOST} restarts, and so does its VM. The VM now runs at both sites (split brain)."));
-    let node = scenario.nodes.node_named(VM_HOST)?;
-    node.start()?;
-    node.wait_until_ready().await?;
+    scenario.nodes.node_named(VM_HOST)?.power_on().await?;
     let step = wait_for_step(scenario, COMMAND_HOST, Step::Branched, SPLIT_BRAIN_TIMEOUT).await?;
     let health = scenario.show(COMMAND_HOST).await?.status.health_reasons.first().cloned().unwrap_or_default();
     scenario.output.result(&format!("{COMMAND_HOST} reports: {}; {health}", step.step));
@@ -127,11 +125,7 @@ async fn wait_for_step(
 
 /// Waits for the first recovery point after a reversal at `node`'s site, and returns the bytes sent on the wire.
 async fn wait_for_reversal(scenario: &Scenario, node: &str) -> Result<u64, Refusal> {
-    let vm: VmDetail = until("the first point after the reversal", POINT_TIMEOUT, async || {
-        let vm = scenario.show(node).await?;
-        let has_first_point = vm.status.role == VmRole::Primary && vm.status.last_point_at.is_some();
-        if has_first_point { Ok(vm) } else { Err(describe_activity(&vm).into()) }
-    })
-    .await?;
+    let has_first_point = |vm: &VmDetail| vm.status.role == VmRole::Primary && vm.status.last_point_at.is_some();
+    let vm = scenario.wait_for_vm(node, "the first point after the reversal", POINT_TIMEOUT, has_first_point).await?;
     Ok(vm.status.wire_bytes)
 }

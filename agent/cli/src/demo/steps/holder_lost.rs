@@ -16,7 +16,7 @@ use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::authorization::Authorization;
 use landfall_api::shapes::point::PointStatus;
 use landfall_api::shapes::settings::Settings;
-use landfall_api::shapes::vm::{VmLocation, VmStatus};
+use landfall_api::shapes::vm::{VmDetail, VmLocation, VmStatus};
 
 /// The timeout for the site to assign a new replica host. Covers failure detection, the grace period for the failed
 /// host, and an election if that host was the leader.
@@ -47,15 +47,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let points = wait_for_fresh_points(scenario, survivor).await?;
     let newest = points.iter().map(|point| point.point).max().unwrap_or_default();
     // A point is listed shortly before the primary receives its acknowledgement.
-    until("p4 to have the acknowledgement", POINT_TIMEOUT, async || {
-        let vm = scenario.show("p4").await?;
-        if vm.durable_point.as_ref().is_some_and(|mark| mark.point >= newest) {
-            Ok(())
-        } else {
-            Err(describe_activity(&vm).into())
-        }
-    })
-    .await?;
+    let is_acknowledged = |vm: &VmDetail| vm.durable_point.as_ref().is_some_and(|mark| mark.point >= newest);
+    scenario.wait_for_vm("p4", "p4 to have the acknowledgement", POINT_TIMEOUT, is_acknowledged).await?;
     scenario
         .output
         .explain(&format!("{failed_host}, which holds the replica, fails: SIGKILL ends its agent and its VM service."));
@@ -156,9 +149,7 @@ fn check_unreachable_points(
 /// Starts the failed host again and shows that its old copy is not used as the replica.
 async fn restart_failed_host(scenario: &Scenario, old_host: &str, survivor: &str) -> Result<(), Refusal> {
     scenario.output.explain(&format!("{old_host} starts again, with its old copy of the replica."));
-    let node = scenario.nodes.node_named(old_host)?;
-    node.start()?;
-    node.wait_until_ready().await?;
+    scenario.nodes.node_named(old_host)?.power_on().await?;
     clusters::wait_for_hosts(scenario, survivor, 3, 2).await?;
     until(&format!("{old_host} to name {survivor}"), CATCH_UP_TIMEOUT, async || {
         let location = scenario.locate(old_host).await?;

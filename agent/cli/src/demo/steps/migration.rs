@@ -7,10 +7,11 @@ use landfall_proto::Refusal;
 use super::authorization::list_authorizations;
 use super::clusters;
 use crate::demo::output::bytes;
-use crate::demo::scenario::{Scenario, describe_activity, short_host_name};
-use crate::demo::until::{check, io_error, until};
+use crate::demo::scenario::{Scenario, short_host_name};
+use crate::demo::until::{check, io_error};
 use crate::demo::vms::WORKLOAD;
 use landfall_api::shapes::authorization::Authorization;
+use landfall_api::shapes::vm::VmDetail;
 
 /// The timeout for a migration and the first recovery point after it.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(40);
@@ -27,8 +28,7 @@ pub async fn migrate_within_site(scenario: &Scenario) -> Result<(), Refusal> {
 pub async fn migrate_to_new_node(scenario: &Scenario) -> Result<(), Refusal> {
     let before = format_authorizations(&list_authorizations(scenario, "r1").await?);
     scenario.output.result(&format!("authorization table of Away before: {before}"));
-    scenario.nodes.node_named("p4")?.start()?;
-    scenario.nodes.node_named("p4")?.wait_until_ready().await?;
+    scenario.nodes.node_named("p4")?.power_on().await?;
     clusters::join(scenario, "p1", "p4", false).await?;
     clusters::wait_for_hosts(scenario, "p1", 4, 4).await?;
     migrate(scenario, "p2", "p4").await?;
@@ -46,13 +46,11 @@ async fn migrate(scenario: &Scenario, from: &str, to: &str) -> Result<(), Refusa
     scenario.output.explain(&format!("mv {from}/vms/{WORKLOAD} {to}/vms/"));
     let started = Instant::now();
     std::fs::rename(&old_folder, &new_folder).map_err(|error| io_error(&new_folder, &error))?;
-    let vm = until(&format!("a point sent by {to}"), MIGRATION_TIMEOUT, async || {
-        let vm = scenario.show(to).await?;
-        let has_arrived = vm.status.primary_host.as_deref().map(short_host_name) == Some(to);
-        // A new sender has no points until it has sent its first one.
-        if has_arrived && vm.status.last_point_at.is_some() { Ok(vm) } else { Err(describe_activity(&vm).into()) }
-    })
-    .await?;
+    // A new sender has no points until it has sent its first one.
+    let has_sent = |vm: &VmDetail| {
+        vm.status.primary_host.as_deref().map(short_host_name) == Some(to) && vm.status.last_point_at.is_some()
+    };
+    let vm = scenario.wait_for_vm(to, &format!("a point sent by {to}"), MIGRATION_TIMEOUT, has_sent).await?;
     let elapsed_ms = started.elapsed().as_millis();
     check(vm.compared.is_some(), || format!("{to} did not compare the disks; its source is {:?}", vm.source))?;
     // `sent_bytes` of the status also counts what the VM's previous hosts have sent.

@@ -45,8 +45,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     ));
     scenario.output.explain(&format!("{old_leader} starts again."));
     let before = scenario.show("p4").await?;
-    scenario.nodes.node_named(&old_leader)?.start()?;
-    scenario.nodes.node_named(&old_leader)?.wait_until_ready().await?;
+    scenario.nodes.node_named(&old_leader)?.power_on().await?;
     clusters::wait_for_hosts(scenario, survivor, 3, 2).await?;
     let after = scenario.next_point("p4", &before, RESUME_TIMEOUT).await?;
     scenario.output.result(&format!("replication of the first VM continues; {} receives its points", holder(&after)?));

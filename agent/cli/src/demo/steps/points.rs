@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use landfall_proto::{Class, Refusal};
 
 use crate::demo::output::bytes;
-use crate::demo::scenario::{Scenario, describe_activity};
+use crate::demo::scenario::Scenario;
 use crate::demo::until::{io_error, step_failed, until};
 use crate::demo::vms::{GUEST_DISKS, WORKLOAD};
 use landfall_api::shapes::point::{PointExported, PointStatus};
@@ -26,11 +26,9 @@ const MAX_ATTEMPTS: usize = 5;
 /// Waits for several recovery points and verifies each.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("The VM writes numbered records with checksums, alternately to vdb and vdc.");
-    let first = until("the first recovery point", INITIAL_COPY_TIMEOUT, async || {
-        let vm = scenario.show("p1").await?;
-        if vm.status.last_point_at.is_some() { Ok(vm) } else { Err(describe_activity(&vm).into()) }
-    })
-    .await?;
+    let first = scenario
+        .wait_for_vm("p1", "the first recovery point", INITIAL_COPY_TIMEOUT, |vm| vm.status.last_point_at.is_some())
+        .await?;
     let total: u64 = first.disks.iter().map(|disk| disk.bytes).sum();
     scenario.output.result(&format!(
         "initial replication finished while the VM was running: {} of {} contain data and were sent",

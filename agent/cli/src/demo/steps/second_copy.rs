@@ -36,11 +36,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         started_at.elapsed().as_millis(),
         copied_size(scenario, survivor, "copy_joined").await?
     ));
-    let before = until("a point that is on both", COPY_TIMEOUT, async || {
-        let vm = scenario.show("p4").await?;
-        if vm.status.in_sync.len() == 2 { Ok(vm) } else { Err(describe_activity(&vm).into()) }
-    })
-    .await?;
+    let before =
+        scenario.wait_for_vm("p4", "a point that is on both", COPY_TIMEOUT, |vm| vm.status.in_sync.len() == 2).await?;
     let newest = scenario.list_points(survivor).await?.last().map_or(0, |point| point.point);
     scenario
         .output
@@ -106,9 +103,7 @@ fn check_no_resend(scenario: &Scenario, before: &VmDetail, after: &VmDetail) -> 
 /// Restarts the failed host and waits until its copy has caught up.
 async fn restart_failed_host(scenario: &Scenario, failed_host: &str, survivor: &str) -> Result<(), Refusal> {
     scenario.output.explain(&format!("{failed_host} starts again, with its old copy."));
-    let node = scenario.nodes.node_named(failed_host)?;
-    node.start()?;
-    node.wait_until_ready().await?;
+    scenario.nodes.node_named(failed_host)?.power_on().await?;
     clusters::wait_for_hosts(scenario, survivor, 3, 2).await?;
     wait_for_two_copies(scenario, survivor).await?;
     let size = copied_size(scenario, failed_host, "copy_joined").await?;

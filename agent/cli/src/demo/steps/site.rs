@@ -66,8 +66,7 @@ pub async fn lose_host(scenario: &Scenario) -> Result<(), Refusal> {
     let is_recent = point.zip(new_point["point"].as_u64()).is_some_and(|(point, new_point)| point >= new_point);
     check(run.state == RunState::Succeeded && is_recent, || format!("{run:?} after {new_point}"))?;
     scenario.output.result(&format!("db is running on {survivor}, from its latest recovery point"));
-    scenario.nodes.node_named(failed_host)?.start()?;
-    scenario.nodes.node_named(failed_host)?.wait_until_ready().await
+    scenario.nodes.node_named(failed_host)?.power_on().await
 }
 
 /// Restarts the primary site and fails the VMs back.
