@@ -58,30 +58,20 @@ pub(super) enum Command {
     /// Show a summary of this site, its peers and its VMs, and what to do next.
     Status,
     /// Protect, test, fail over or fail back all VMs of a site.
-    Site {
-        #[command(subcommand)]
-        verb: noun::site::Verb,
-    },
+    #[command(subcommand)]
+    Site(noun::site::Verb),
     /// Manage VMs and their replication.
-    Vm {
-        #[command(subcommand)]
-        verb: noun::vm::Verb,
-    },
+    #[command(subcommand)]
+    Vm(noun::vm::Verb),
     /// Manage recovery points. A recovery point is a saved state from which a VM's replica can start.
-    Point {
-        #[command(subcommand)]
-        verb: noun::point::Verb,
-    },
+    #[command(subcommand)]
+    Point(noun::point::Verb),
     /// Test, fail over or fail back a single VM.
-    Failover {
-        #[command(subcommand)]
-        verb: noun::failover::Verb,
-    },
+    #[command(subcommand)]
+    Failover(noun::failover::Verb),
     /// Configure the IP addresses that VMs use after a failover.
-    Network {
-        #[command(subcommand)]
-        verb: noun::network::Verb,
-    },
+    #[command(subcommand)]
+    Network(noun::network::Verb),
     /// Demonstrate replication and failover with two sites on this machine. Exits with 0 only if every step succeeds.
     Demo(Demo),
     /// Run the Landfall daemon. Also starts the host's VM service if it is not running.
@@ -95,56 +85,36 @@ pub(super) enum Command {
     /// Run only the VM service, which starts VMs and reads their disks.
     VmService(ConfigFileArg),
     /// Create or check a host's configuration file.
-    Config {
-        #[command(subcommand)]
-        verb: noun::config::Verb,
-    },
+    #[command(subcommand)]
+    Config(noun::config::Verb),
     /// Create, join, inspect, recover or leave a site, or reset a host with damaged state.
-    Cluster {
-        #[command(subcommand)]
-        verb: noun::cluster::Verb,
-    },
+    #[command(subcommand)]
+    Cluster(noun::cluster::Verb),
     /// Manage join tokens for new hosts.
-    Token {
-        #[command(subcommand)]
-        verb: noun::token::Verb,
-    },
+    #[command(subcommand)]
+    Token(noun::token::Verb),
     /// Manage the hosts of this site.
-    Node {
-        #[command(subcommand)]
-        verb: noun::node::Verb,
-    },
+    #[command(subcommand)]
+    Node(noun::node::Verb),
     /// Show or change the site's leader. The leader is the host that serves the client access point (CAP), the name
     /// that other sites connect to.
-    Broker {
-        #[command(subcommand)]
-        verb: noun::broker::Verb,
-    },
+    #[command(subcommand)]
+    Broker(noun::broker::Verb),
     /// Show or change site-wide replication settings.
-    Settings {
-        #[command(subcommand)]
-        verb: noun::settings::Verb,
-    },
+    #[command(subcommand)]
+    Settings(noun::settings::Verb),
     /// Control which sites may replicate to this site.
-    Authorization {
-        #[command(subcommand)]
-        verb: noun::authorization::Verb,
-    },
+    #[command(subcommand)]
+    Authorization(noun::authorization::Verb),
     /// Manage pairing with other sites.
-    Peer {
-        #[command(subcommand)]
-        verb: noun::peer::Verb,
-    },
+    #[command(subcommand)]
+    Peer(noun::peer::Verb),
     /// Show the disk usage of replicas, or delete unused ones.
-    Storage {
-        #[command(subcommand)]
-        verb: noun::storage::Verb,
-    },
+    #[command(subcommand)]
+    Storage(noun::storage::Verb),
     /// Show this agent's event log.
-    Event {
-        #[command(subcommand)]
-        verb: noun::event::Verb,
-    },
+    #[command(subcommand)]
+    Event(noun::event::Verb),
     /// Diagnose problems and suggest fixes. Checks this host, its site and all paired sites. Exits with 0 if no
     /// problems are found, otherwise with 1.
     Doctor(noun::doctor::Doctor),

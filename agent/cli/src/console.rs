@@ -20,7 +20,7 @@ pub struct Console {
     /// Whether all three streams are terminals.
     interactive: bool,
     /// The format in which errors are printed.
-    pub(super) failure_format: FailureFormat,
+    pub(super) failure_format: Format,
     /// The width and time zone of human-readable output.
     pub(super) style: Style,
 }
@@ -32,15 +32,6 @@ pub(super) enum Format {
     Table,
     /// The agent's response as one line of JSON.
     Json,
-}
-
-/// The format in which errors are printed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FailureFormat {
-    /// One JSON object per error.
-    Json,
-    /// Human-readable text.
-    Plain,
 }
 
 impl fmt::Debug for Console {
@@ -71,7 +62,7 @@ impl Console {
         terminals: (bool, bool),
     ) -> Self {
         let (stdout_is_terminal, stderr_is_terminal) = terminals;
-        let (interactive, failure_format) = (terminals == (true, true), FailureFormat::Plain);
+        let (interactive, failure_format) = (terminals == (true, true), Format::Table);
         Self {
             stdin,
             stdout,
@@ -96,7 +87,7 @@ impl Console {
     /// Selects JSON for errors if JSON output was requested or standard output is not a terminal.
     pub(super) fn choose_failure_format(&mut self, asks_for_json: bool) {
         let is_for_script = asks_for_json || !self.stdout_is_terminal;
-        self.failure_format = if is_for_script { FailureFormat::Json } else { FailureFormat::Plain };
+        self.failure_format = if is_for_script { Format::Json } else { Format::Table };
     }
 
     /// Writes to standard output and flushes it.
@@ -129,7 +120,7 @@ impl Console {
 
     /// Returns true if the user can be prompted: all streams are terminals, and JSON was not requested.
     pub(super) fn can_prompt(&self) -> bool {
-        self.interactive && self.failure_format == FailureFormat::Plain
+        self.interactive && self.failure_format == Format::Table
     }
 
     /// Prompts for one line of input. Returns an empty string at end of file.
@@ -152,8 +143,8 @@ impl Console {
     /// Prints an error and its remedy to standard error.
     pub(super) fn print_error(&mut self, refusal: &Refusal) {
         let text = match self.failure_format {
-            FailureFormat::Json => serde_json::to_string(&Failure::from(refusal.clone())).unwrap_or_default() + "\n",
-            FailureFormat::Plain => {
+            Format::Json => serde_json::to_string(&Failure::from(refusal.clone())).unwrap_or_default() + "\n",
+            Format::Table => {
                 let remedy =
                     refusal.remedy.as_ref().map_or(String::new(), |remedy| self.style.paragraph("remedy: ", remedy));
                 self.style.paragraph("error: ", &refusal.message) + &remedy

@@ -32,7 +32,7 @@ use std::ffi::OsString;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use command::{Cli, Command};
 pub use console::Console;
-use console::FailureFormat;
+use console::Format;
 pub use hooks::{Demo, Hooks};
 use landfall_api::client::Client;
 use landfall_proto::{Class, Refusal};
@@ -59,7 +59,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, console: &mut Console,
             console.write_data(text.render().to_string().as_bytes()).map_err(EarlyExit::from)
         }
         Err(error) if is_check(&arguments) => noun::check::report_unknown(console, &command::usage_error(&error)),
-        Err(error) if console.failure_format == FailureFormat::Plain => {
+        Err(error) if console.failure_format == Format::Table => {
             console.message(&error.render().to_string());
             return Class::Usage.exit_code();
         }
@@ -103,10 +103,8 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ea
         Command::VmService(file) => Ok(hooks.vm_service(&file.config)?),
         Command::Demo(demo) => Ok(hooks.demo(&demo)?),
         Command::Guest { arguments } => Ok(hooks.guest(&arguments)?),
-        Command::Config { verb } => noun::config::run(&verb, output, console, hooks),
-        Command::Cluster { verb: noun::cluster::Verb::Reset(args) } => {
-            noun::cluster_reset::run(&args, output, console, hooks)
-        }
+        Command::Config(verb) => noun::config::run(&verb, output, console, hooks),
+        Command::Cluster(noun::cluster::Verb::Reset(args)) => noun::cluster_reset::run(&args, output, console, hooks),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut self::command(hooks), "landfall", &mut script);
@@ -129,21 +127,21 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ea
 async fn run_agent_command(command: Command, mut session: Session<'_>) -> Result<(), EarlyExit> {
     let session = &mut session;
     match command {
-        Command::Cluster { verb } => noun::cluster::run(verb, session).await,
-        Command::Token { verb } => noun::token::run(verb, session).await,
-        Command::Node { verb } => noun::node::run(verb, session).await,
-        Command::Broker { verb } => noun::broker::run(verb, session).await,
-        Command::Settings { verb } => noun::settings::run(verb, session).await,
-        Command::Authorization { verb } => noun::authorization::run(verb, session).await,
-        Command::Peer { verb } => noun::peer::run(verb, session).await,
-        Command::Site { verb } => noun::site::run(verb, session).await,
-        Command::Vm { verb } => noun::vm::run(verb, session).await,
-        Command::Point { verb } => noun::point::run(verb, session).await,
-        Command::Storage { verb } => noun::storage::run(verb, session).await,
-        Command::Event { verb } => noun::event::run(verb, session).await,
-        Command::Failover { verb } => noun::failover::run(verb, session).await,
+        Command::Cluster(verb) => noun::cluster::run(verb, session).await,
+        Command::Token(verb) => noun::token::run(verb, session).await,
+        Command::Node(verb) => noun::node::run(verb, session).await,
+        Command::Broker(verb) => noun::broker::run(verb, session).await,
+        Command::Settings(verb) => noun::settings::run(verb, session).await,
+        Command::Authorization(verb) => noun::authorization::run(verb, session).await,
+        Command::Peer(verb) => noun::peer::run(verb, session).await,
+        Command::Site(verb) => noun::site::run(verb, session).await,
+        Command::Vm(verb) => noun::vm::run(verb, session).await,
+        Command::Point(verb) => noun::point::run(verb, session).await,
+        Command::Storage(verb) => noun::storage::run(verb, session).await,
+        Command::Event(verb) => noun::event::run(verb, session).await,
+        Command::Failover(verb) => noun::failover::run(verb, session).await,
         Command::Doctor(other) => noun::doctor::run(other, session).await,
-        Command::Network { verb } => noun::network::run(verb, session).await,
+        Command::Network(verb) => noun::network::run(verb, session).await,
         Command::Status => noun::status::run(session).await,
         Command::Web { port } => noun::status::serve_web(port, session).await,
         Command::Metrics => noun::check::print_metrics(session).await,
@@ -155,7 +153,7 @@ async fn run_agent_command(command: Command, mut session: Session<'_>) -> Result
         | Command::VmService(_)
         | Command::Demo(_)
         | Command::Guest { .. }
-        | Command::Config { .. }
+        | Command::Config(_)
         | Command::Completions { .. } => Ok(()),
     }
 }

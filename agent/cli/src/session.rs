@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use hyper::Method;
-use landfall_api::client::{Answer, Client, Feed, Message, Patience};
+use landfall_api::client::{Answer, Client, Message, Patience};
 use landfall_api::shapes::WaitSeconds;
 use landfall_proto::{Class, Refusal};
 use serde::Serialize;
@@ -260,11 +260,6 @@ impl<'a> Session<'a> {
                 Ok(self.console.write_data(text.as_bytes())?)
             }
         }
-    }
-
-    /// Opens an event stream.
-    pub(super) async fn open_feed(&mut self, path: &str) -> Result<Feed, EarlyExit> {
-        Ok(self.client.feed(path).await?)
     }
 
     /// Prints an event, either as the original JSON or as one line of text.

@@ -95,11 +95,8 @@ impl Facts {
 
     /// Adds one row for each value, all with the same name.
     #[must_use]
-    pub(super) fn each<T: Display>(mut self, name: &str, values: impl IntoIterator<Item = T>) -> Self {
-        for value in values {
-            self = self.fact(name, value);
-        }
-        self
+    pub(super) fn each<T: Display>(self, name: &str, values: impl IntoIterator<Item = T>) -> Self {
+        values.into_iter().fold(self, |facts, value| facts.fact(name, value))
     }
 
     /// Drops the rows that have no value, unless output is piped or `--wide` is given.
@@ -141,13 +138,11 @@ pub(super) fn json_name<T: serde::Serialize>(value: &T) -> String {
 
 /// Escapes control characters, so that text from another machine cannot manipulate the terminal.
 pub(super) fn printable(text: &str) -> String {
-    if text.chars().any(char::is_control) {
-        return text
-            .chars()
-            .flat_map(|c| if c.is_control() { c.escape_default().collect() } else { vec![c] })
-            .collect();
+    let mut escaped = String::with_capacity(text.len());
+    for letter in text.chars() {
+        if letter.is_control() { escaped.extend(letter.escape_default()) } else { escaped.push(letter) }
     }
-    text.to_owned()
+    escaped
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ pub(crate) enum Verb {
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let Verb::Tail { recent, no_follow } = verb;
     let follow = !no_follow;
-    let mut feed = session.open_feed(&format!("/v1/events?recent={recent}&follow={follow}")).await?;
+    let mut feed = session.client().feed(&format!("/v1/events?recent={recent}&follow={follow}")).await?;
     while let Some(message) = feed.next().await? {
         session.print_event::<Event>(&message, format_event)?;
     }

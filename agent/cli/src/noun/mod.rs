@@ -45,7 +45,6 @@ pub(super) mod vm;
 mod vm_acknowledge;
 mod vm_behind;
 mod vm_brief;
-mod vm_disks;
 mod vm_move;
 mod vm_pause;
 mod vm_restore;

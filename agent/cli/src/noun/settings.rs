@@ -84,7 +84,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
 async fn watch(from: Option<u64>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let path = from.map_or("/v1/settings/watch".to_owned(), |from| format!("/v1/settings/watch?from={from}"));
     let mut last_revision = from.map(|from| from.to_string());
-    let mut feed = session.open_feed(&path).await?;
+    let mut feed = session.client().feed(&path).await?;
     let error = loop {
         match feed.next().await {
             Ok(Some(message)) => {

@@ -1,6 +1,6 @@
 //! `landfall vm`: shows, starts and stops VMs, and manages their replication.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use hyper::Method;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::disabled::VmDisabled;
@@ -16,7 +16,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{Bandwidth, Frequency};
 
 use super::rewind::{self, vm_route};
-use super::{vm_brief, vm_disks, vm_move, vm_pause, vm_restore, vm_resync};
+use super::{vm_brief, vm_move, vm_pause, vm_restore, vm_resync};
 use crate::amount::{HOUR, MINUTE, WaitArgs, parse_duration, wait_query};
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
@@ -72,49 +72,7 @@ pub(crate) enum Verb {
         vm: VmSelector,
     },
     /// Start replicating a VM from this site to another site.
-    Enable {
-        /// VM name, UUID, or first 8 digits of the UUID.
-        vm: VmSelector,
-        /// Name or CAP of the paired site to replicate to (see `peer list`). Example: --to Away
-        #[arg(long, value_name = "CAP", value_parser = parse_target)]
-        to: PeerName,
-        /// Replication interval: 5, 15, 30, 300 or 900 seconds. Units are accepted, as in 30s or 5m. Default: 300.
-        /// Example: --frequency 30
-        #[arg(long, value_name = "SECONDS", default_value = "300", hide_default_value = true, value_parser = parse_frequency)]
-        #[arg(default_value_if("untracked", "true", "900"))]
-        frequency: Frequency,
-        /// Number of recovery points to keep in addition to the latest (0 to 24). Default: the previous value if the VM
-        /// was replicated before, otherwise 0. Example: --recovery-points 4
-        #[arg(long, value_name = "COUNT", value_parser = parse_point_count)]
-        recovery_points: Option<RecoveryPoints>,
-        /// When to start initial replication, up to seven days ahead. Accepts a time of day, a date and time, or
-        /// +DURATION. Default: immediately. Example: --start +8h
-        #[arg(long, value_name = "TIME", value_parser = time_argument::parse_future)]
-        start: Option<landfall_api::shapes::Utc>,
-        /// Bandwidth limit for this VM in Mbit/s, or a weekly schedule of limits in the site's time zone. Default:
-        /// unlimited. Example: --limit "mon-fri 08:00-18:00=5, else=50"
-        #[arg(long, value_name = "MBIT", value_parser = Bandwidth::parse)]
-        limit: Option<Bandwidth>,
-        /// Exclude the disk with this target name. Can be repeated. The replica will not have the disk, so you must
-        /// recreate it after a failover. Default: replicate all disks. Example: --exclude vdb
-        #[arg(long, value_name = "DISK")]
-        exclude: Vec<DiskTarget>,
-        /// Take over the existing replica and recovery points of a VM that moved here from another site. The previous
-        /// site can then no longer replicate the VM. If it is still replicating, first run `vm pause` at the replica
-        /// site, unless that site has assigned both sites to the same named trust group. Default: off.
-        #[arg(long)]
-        take_over: bool,
-        /// Allow raw disks above 8 GiB for a libvirt VM on a host with `qemu_monitor = false`. These disks are read in
-        /// full every 900 seconds, and the VM cannot migrate during the read. Default: off.
-        #[arg(long)]
-        untracked: bool,
-        /// Allow disks encrypted by QEMU. Their replica, spool and scratch files are not encrypted; the original disks
-        /// remain encrypted. Default: off.
-        #[arg(long)]
-        decrypted: bool,
-        #[command(flatten)]
-        waiting: WaitArgs<HOUR, true>,
-    },
+    Enable(EnableArgs),
     /// Change a VM's replication options without interrupting replication. Options that you omit are unchanged. Run at
     /// the primary site.
     Set {
@@ -141,8 +99,13 @@ pub(crate) enum Verb {
         /// Default: unchanged. Example: --port 5432
         #[arg(long, value_name = "PORT")]
         port: Option<u16>,
-        #[command(flatten)]
-        disks: vm_disks::DiskOptions,
+        /// Stops replicating this disk. Existing recovery points keep it until they expire. Can be repeated. Default:
+        /// unchanged. Example: --exclude vdb
+        #[arg(long, value_name = "DISK")]
+        exclude: Vec<DiskTarget>,
+        /// Replicates an excluded disk again. Can be repeated. Default: unchanged. Example: --include vdb
+        #[arg(long, value_name = "DISK")]
+        include: Vec<DiskTarget>,
     },
     /// Stop replicating a VM. No files are deleted. At the primary site, this disables replication at both sites; an
     /// unreachable replica site follows when it reconnects. At the replica site, it affects only that site, and a
@@ -180,6 +143,51 @@ pub(crate) enum Verb {
     Exports(super::exports::Arguments),
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct EnableArgs {
+    /// VM name, UUID, or first 8 digits of the UUID.
+    vm: VmSelector,
+    /// Name or CAP of the paired site to replicate to (see `peer list`). Example: --to Away
+    #[arg(long, value_name = "CAP", value_parser = parse_target)]
+    to: PeerName,
+    /// Replication interval: 5, 15, 30, 300 or 900 seconds. Units are accepted, as in 30s or 5m. Default: 300.
+    /// Example: --frequency 30
+    #[arg(long, value_name = "SECONDS", default_value = "300", hide_default_value = true, value_parser = parse_frequency)]
+    #[arg(default_value_if("untracked", "true", "900"))]
+    frequency: Frequency,
+    /// Number of recovery points to keep in addition to the latest (0 to 24). Default: the previous value if the VM
+    /// was replicated before, otherwise 0. Example: --recovery-points 4
+    #[arg(long, value_name = "COUNT", value_parser = parse_point_count)]
+    recovery_points: Option<RecoveryPoints>,
+    /// When to start initial replication, up to seven days ahead. Accepts a time of day, a date and time, or
+    /// +DURATION. Default: immediately. Example: --start +8h
+    #[arg(long, value_name = "TIME", value_parser = time_argument::parse_future)]
+    start: Option<landfall_api::shapes::Utc>,
+    /// Bandwidth limit for this VM in Mbit/s, or a weekly schedule of limits in the site's time zone. Default:
+    /// unlimited. Example: --limit "mon-fri 08:00-18:00=5, else=50"
+    #[arg(long, value_name = "MBIT", value_parser = Bandwidth::parse)]
+    limit: Option<Bandwidth>,
+    /// Exclude the disk with this target name. Can be repeated. The replica will not have the disk, so you must
+    /// recreate it after a failover. Default: replicate all disks. Example: --exclude vdb
+    #[arg(long, value_name = "DISK")]
+    exclude: Vec<DiskTarget>,
+    /// Take over the existing replica and recovery points of a VM that moved here from another site. The previous
+    /// site can then no longer replicate the VM. If it is still replicating, first run `vm pause` at the replica
+    /// site, unless that site has assigned both sites to the same named trust group. Default: off.
+    #[arg(long)]
+    take_over: bool,
+    /// Allow raw disks above 8 GiB for a libvirt VM on a host with `qemu_monitor = false`. These disks are read in
+    /// full every 900 seconds, and the VM cannot migrate during the read. Default: off.
+    #[arg(long)]
+    untracked: bool,
+    /// Allow disks encrypted by QEMU. Their replica, spool and scratch files are not encrypted; the original disks
+    /// remain encrypted. Default: off.
+    #[arg(long)]
+    decrypted: bool,
+    #[command(flatten)]
+    waiting: WaitArgs<HOUR, true>,
+}
+
 pub(super) fn parse_frequency(text: &str) -> Result<Frequency, Refusal> {
     // A bare number is seconds.
     let seconds = text.parse::<u32>().ok().or_else(|| u32::try_from(parse_duration(text).ok()?.as_secs()).ok());
@@ -212,36 +220,12 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         }
         Verb::Stop { vm: None, .. } => change_power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,
         Verb::Locate { vm } => session.fetch_and_print::<VmLocation>(&vm_route(&vm, &["location"])).await,
-        Verb::Enable {
-            vm,
-            to,
-            frequency,
-            recovery_points,
-            start,
-            limit,
-            exclude,
-            take_over,
-            untracked,
-            decrypted,
-            waiting,
-        } => {
-            let request = VmEnable {
-                to: to.paired_cap("to", session).await?,
-                frequency_seconds: frequency,
-                recovery_points: recovery_points.unwrap_or_default(),
-                start_at: start,
-                limit,
-                exclude,
-                take_over,
-                untracked,
-                decrypted,
-                wait_seconds: waiting.transfer_limit(session.console().can_prompt()),
-            };
-            enable(&vm, &request, recovery_points, session).await
-        }
-        Verb::Set { vm, limit, frequency, recovery_points, order, port, disks } => {
+        Verb::Enable(args) => enable(args, session).await,
+        Verb::Set { vm, limit, frequency, recovery_points, order, port, exclude, include } => {
+            let mut disks = DiskSelection::default();
+            (disks.exclude, disks.include) = (exclude, include);
             let options = VmSet { frequency_seconds: frequency, recovery_points, limit };
-            set(&vm, options, BootSet { order, port }, disks.into(), session).await
+            set(&vm, options, BootSet { order, port }, disks, session).await
         }
         Verb::Disable { vm, waiting } => disable(&vm, waiting.limit(), session).await,
         Verb::Move(args) => vm_move::run(args, session).await,
@@ -258,22 +242,29 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
     }
 }
 
-/// Runs `vm enable`. `points` is the value of `--recovery-points`, if it was given.
-async fn enable(
-    vm: &VmSelector,
-    request: &VmEnable,
-    points: Option<RecoveryPoints>,
-    session: &mut Session<'_>,
-) -> Result<(), EarlyExit> {
+async fn enable(args: EnableArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let (vm, points) = (&args.vm, args.recovery_points);
+    let request = VmEnable {
+        to: args.to.paired_cap("to", session).await?,
+        frequency_seconds: args.frequency,
+        recovery_points: points.unwrap_or_default(),
+        start_at: args.start,
+        limit: args.limit,
+        exclude: args.exclude,
+        take_over: args.take_over,
+        untracked: args.untracked,
+        decrypted: args.decrypted,
+        wait_seconds: args.waiting.transfer_limit(session.console().can_prompt()),
+    };
     session.watch(vm_route(vm, &[]), |answer| vm_brief::progress_line(&answer.shape().ok()?));
     let (path, label) = (vm_route(vm, &["replication"]), "waiting for the first recovery point");
-    let mut answer = session.request(Method::PUT, &path, Some(request), request.wait_seconds, label).await?;
+    let mut answer = session.request(Method::PUT, &path, Some(&request), request.wait_seconds, label).await?;
     // The agent reads 0 recovery points as "keep the replica's setting", so an explicit 0 needs a second request.
     if points.is_some_and(|points| points.get() == 0) && answer.shape::<VmDetail>()?.recovery_points > Some(0) {
         let zero_points = VmSet { recovery_points: points, ..VmSet::default() };
         answer = session.request(Method::PATCH, &path, Some(&zero_points), None, "changing replication").await?;
     }
-    session.report(&answer, |detail| enable_summary(vm, request, &detail))
+    session.report(&answer, |detail| enable_summary(vm, &request, &detail))
 }
 
 async fn set(
