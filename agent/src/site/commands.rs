@@ -32,6 +32,7 @@ use crate::decide::site::run_view::{self, format_duration, goal_noun};
 use crate::node::members::levels::require_level;
 use crate::node::{Node, network::rpc};
 use crate::vms::context::AgentContext;
+use crate::vms::join_bounded;
 use crate::vms::status::census::resolve;
 use crate::vms::versions;
 
@@ -373,7 +374,7 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
         let describe = async |vm: &mut RunVmStatus| {
             vm.notes.extend(Box::pin(versions::compare(context, vm.uuid, &run.peer)).await.lines);
         };
-        batching::join_bounded(plan.vms.iter_mut().filter(|_| discards_writes).map(describe).collect()).await;
+        join_bounded(plan.vms.iter_mut().filter(|_| discards_writes).map(describe).collect()).await;
         if !run.cancelled {
             plan.summary = run_view::cancel_summary(run);
         }

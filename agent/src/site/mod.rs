@@ -33,8 +33,8 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::{Refusal, feature};
 
 use crate::codes;
-use crate::node::network::rpc::{self, Question};
-use crate::node::{Node, network::peers};
+use crate::node::{Node, network::rpc};
+use crate::vms::ask_peer;
 use crate::vms::context::AgentContext;
 
 /// Starts this host's site-wide workers, once the site's compatibility level supports runs.
@@ -69,16 +69,6 @@ fn minutes(node: &Node, count: u64) -> Duration {
 /// Returns true if the compatibility level of `peer` supports site-wide runs.
 fn peer_supports_runs(node: &Node, peer: &Fqdn) -> bool {
     node.state().peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::RUNS)
-}
-
-async fn ask_peer<A>(node: &Node, peer: &Fqdn, question: &Question<A>, deadline: Duration) -> Result<A, Refusal> {
-    let state = node.state();
-    let paired_site = state.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
-    peers::ask_peer_within(node, paired_site, question, deadline).await.map_err(|refusal| {
-        let message = format!("{peer} does not answer: {}", refusal.message);
-        Refusal { message, ..refusal }
-            .remedy("repeat the command once `landfall status` shows that the site is reachable")
-    })?
 }
 
 /// Sends a request to a host of this site, or handles it locally if `member` is this host.

@@ -13,13 +13,13 @@ use landfall_store::state::VmRecord;
 
 use super::commands::resolve_all;
 use super::names::{confirm_site, find_site, join_caps};
-use super::run::batching::join_bounded;
 use crate::codes;
 use crate::decide::site::summarize_names;
 use crate::decide::vms::versions::version_status;
 use crate::failover::split_brain::divergence::is_active_branch;
 use crate::vms::actions::failover;
 use crate::vms::context::AgentContext;
+use crate::vms::join_bounded;
 use crate::vms::versions::{self, Comparison};
 
 /// A VM in a split brain, and the side whose version the operator wants to keep.

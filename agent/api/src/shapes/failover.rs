@@ -52,7 +52,7 @@ pub struct FailoverRequest {
     pub yes: bool,
     /// Overrides a safety check. For `unplanned`: proceeds even if the primary is reachable and running, or the point
     /// is damaged. For `cancel`: proceeds without the VM's host, which is permanently lost. For `planned`: proceeds
-    /// even if the other site lacks memory.
+    /// even if the other site lacks memory or disk space.
     #[serde(default)]
     pub force: bool,
     /// Skips reading back a recovery point that has not been verified yet. For `test` and `unplanned` only.

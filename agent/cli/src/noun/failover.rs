@@ -54,7 +54,7 @@ pub(crate) enum Verb {
         vm: VmSelector,
         #[command(flatten)]
         sure: Confirmation,
-        /// Move the VM even if the other site does not have enough memory. Default: off.
+        /// Move the VM even if the other site does not have enough memory or disk space. Default: off.
         #[arg(long)]
         overcommit: bool,
         /// Show the plan and anything that blocks it, without making changes. Default: off.

@@ -19,8 +19,8 @@ use crate::decide::failover::peer_vm::refused_error;
 use crate::node::network::peers::NoAnswer;
 use crate::node::vm_service::vm_locations;
 use crate::site::ask_node;
-use crate::site::run::batching::join_bounded;
 use crate::vms::context::AgentContext;
+use crate::vms::join_bounded;
 use crate::vms::status::census::member_name;
 
 /// Marks the VMs that could fail back in rounds, by setting `progress.point` in their rows.

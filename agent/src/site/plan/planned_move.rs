@@ -21,24 +21,24 @@ use super::arrival::{local_half, truncate_to_frame};
 use super::failback::FailbackScope;
 use super::failover::Selection;
 use super::second_versions::OldCopies;
-use super::{failback, failover, space_check, storage_faults};
+use super::{failback, failover, storage_faults};
 use crate::codes;
 use crate::decide::failover::shutdown_blockers;
 use crate::decide::site;
-use crate::failover::admission;
 use crate::node::members::levels::require_level;
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::{network::rpc, vm_service::vm_locations};
 use crate::site::protection::{destination, rule};
 use crate::site::run::batching;
-use crate::site::run::batching::{compact_run, join_bounded, scale_duration};
+use crate::site::run::batching::{compact_run, scale_duration};
 use crate::site::{ask_peer, peer_supports_runs};
+use crate::vms::actions::destination::{Move, check_destination};
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::actions::old_copy::ReplicaSiteCheck;
 use crate::vms::actions::planned;
 use crate::vms::context::AgentContext;
+use crate::vms::join_bounded;
 use crate::vms::status::census::collect_inventory;
-use crate::vms::status::notes;
 
 /// Base timeout for the other site's plan, for which that site queries its hosts and possibly this site.
 pub(in crate::site) const PLAN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -148,12 +148,14 @@ pub(in crate::site) async fn plan_departure(
     // The VMs will replicate back afterwards, so the peer must be authorized here.
     plan.blockers
         .extend(state.permit(&peer).err().into_iter().chain(checks.into_iter().flat_map(|check| check.blockers)));
-    Box::pin(space_check::check_plan(context, &state, &mut plan)).await;
+    let findings = Box::pin(check_destination(context, &state, &peer, Move::Site(&plan.run))).await;
+    plan.run.options.keep |= findings.skips_replicas;
+    plan.blockers.extend(findings.blockers);
+    plan.warnings.extend(findings.warnings);
+    plan.notes.extend(findings.notes);
     let run = plan.run.clone();
     plan.warnings.extend(vm_locations::unreachable_hosts_warning(&context.node).await);
-    plan.warnings.extend(admission::peer::old_version_warning(&state, &peer));
     plan.notes.extend(pacemaker_notes(context, &state, &run).await);
-    plan.notes.extend(snapshot_notes(context, &run).await);
     if run.goal == Goal::Failback {
         plan.warnings.extend(failback::left_behind_warning(context, &run).await);
         storage_faults::adjust_failback(context, &mut plan, &mut choices).await;
@@ -178,11 +180,6 @@ async fn pacemaker_notes(context: &AgentContext, state: &State, run: &SiteRun) -
     };
     let transient = run.taking_part().filter(|row| state.site.transient.contains(&row.vm));
     join_bounded(transient.filter_map(|row| state.primaries.get(&row.vm)).map(vm_notes).collect()).await.concat()
-}
-
-async fn snapshot_notes(context: &AgentContext, run: &SiteRun) -> Vec<(VmId, String)> {
-    let vm_notes = async |vm: VmId| Some((vm, notes::snapshot_loss_warning(&context.node, vm).await?));
-    join_bounded(run.taking_part().map(|row| vm_notes(row.vm)).collect()).await.into_iter().flatten().collect()
 }
 
 fn enforce_vm_limit(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
@@ -285,17 +282,9 @@ pub(in crate::site) async fn check_vm(
         (Some(promotion), _) if promotion.state.is_over() => {
             with_old_copy(State::not_final(promotion).into_iter().collect())
         }
-        (_, Some(primary)) if primary.to == *to => {
-            let mut blockers =
-                crate::vms::actions::failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await;
-            // An older site does no admission check in its plan, so request the check separately.
-            if admission::peer::old_version_warning(state, to).is_some() {
-                blockers.extend(
-                    Box::pin(admission::peer::request_admission(&context.node, state, primary, true)).await.obstacles,
-                );
-            }
-            with_old_copy(blockers)
-        }
+        (_, Some(primary)) if primary.to == *to => with_old_copy(
+            crate::vms::actions::failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await,
+        ),
         _ => probe_with_retries(context, state, row.vm, to).await.unwrap_or_else(|error| with_old_copy(vec![error])),
     };
     if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {

@@ -14,9 +14,9 @@ use crate::codes;
 use crate::decide::failover::peer_vm::{PeerVmState, describe_refusal, refused_error};
 use crate::node::network::peers::{self, NoAnswer};
 use crate::node::{Node, network::peer_contact};
-use crate::site::run::batching::join_bounded;
 use crate::vms::actions::storage_checks::remote_disk_damage;
 use crate::vms::context::AgentContext;
+use crate::vms::join_bounded;
 
 /// Checks whether `site` is up and accepts this host.
 pub(super) async fn probe_site(node: &Node, state: &State, site: &Fqdn) -> Result<(), NoAnswer> {

@@ -11,9 +11,9 @@ use landfall_store::internal::{awaits_choice, choice_remedy};
 
 use crate::codes;
 use crate::decide::site::summarize_names;
-use crate::site::run::batching::join_bounded;
 use crate::vms::actions::split_brain::ask_peer_to_yield;
 use crate::vms::context::AgentContext;
+use crate::vms::join_bounded;
 use crate::vms::versions::{self, Comparison};
 
 /// The comparisons of the VMs of a failback with their old copies.

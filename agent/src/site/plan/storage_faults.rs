@@ -11,9 +11,9 @@ use super::failover::{Selection, leave_out};
 use super::options::DISCARD_WARNING;
 use crate::codes;
 use crate::decide::failover::last_images::images_newer_than;
-use crate::site::run::batching::join_bounded;
 use crate::vms::actions::storage_checks::{host_storage_error, last_images_note, local_disk_damage};
 use crate::vms::context::AgentContext;
+use crate::vms::join_bounded;
 use crate::vms::status::census::member_name;
 
 /// Excludes VMs with unreadable disks from a move, so that they do not hold up the others. Fails if no VM remains.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
 use landfall_proto::id::VmName;
 use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
@@ -12,14 +11,6 @@ use landfall_store::internal::with_force;
 
 use crate::node::Node;
 use crate::node::network::answers::count_fitting;
-
-/// Maximum number of VMs processed concurrently. With more, requests would time out while queued.
-pub(in crate::site) const VM_CONCURRENCY: usize = 64;
-
-/// Runs `futures` with bounded concurrency, and returns their results in order.
-pub(in crate::site) async fn join_bounded<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
-    stream::iter(futures).buffered(VM_CONCURRENCY).collect().await
-}
 
 /// Returns `base` plus `per_vm` for each row beyond `SiteRun::VMS_MAX`.
 pub(in crate::site) fn scale_duration(base: Duration, per_vm: Duration, rows: usize) -> Duration {

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use super::batching::{VM_CONCURRENCY, scale_duration};
+use super::batching::scale_duration;
 use super::hook_scripts;
 use super::vm_probes::confirm_vms_are_off;
 use crate::codes;
@@ -37,6 +37,7 @@ use crate::node::{members::member_view, network::rpc};
 use crate::site::plan::failover;
 use crate::site::protection::destination;
 use crate::site::{ask_node, ask_peer};
+use crate::vms::VM_CONCURRENCY;
 use crate::vms::actions::{split_brain, verification};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;

@@ -4,6 +4,7 @@ pub(crate) mod acknowledge;
 pub(crate) mod branch_removal;
 pub(crate) mod branches;
 pub(crate) mod cancellation;
+pub(crate) mod destination;
 pub(crate) mod exports;
 pub(crate) mod failover;
 pub mod host_change;

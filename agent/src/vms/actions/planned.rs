@@ -13,14 +13,14 @@ use landfall_vm::launching::Starter;
 use landfall_vm::naming;
 use landfall_vm::service::PACEMAKER_GROUP;
 
+use super::destination::{Move, check_destination};
 use crate::codes;
-use crate::decide::failover::{admission, paused_error, shutdown_blockers};
-use crate::failover::admission::{Start, peer};
-use crate::node::{Node, network::rpc, vm_service::notes, vm_service::vm_locations};
+use crate::decide::failover::{paused_error, shutdown_blockers};
+use crate::failover::admission::Start;
+use crate::node::{Node, members::member_view::liveness, network::rpc, vm_service::notes, vm_service::vm_locations};
 use crate::send::source::unsupported_disks;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
-use crate::vms::status::notes::snapshot_loss_warning;
 use crate::vms::status::reports::remedy_if_down;
 
 /// How long the VM's node may take to ask its hypervisor for the VM's state.
@@ -75,9 +75,7 @@ pub(crate) async fn check_source_host(
 ) {
     let node = &context.node;
     let Some(primary) = state.primaries.get(&vm).filter(|_| state.vm(vm).departure.is_none()) else { return };
-    if let Some(sender) =
-        primary.sender.filter(|sender| crate::node::members::member_view::liveness(node).get(sender) != Some(&true))
-    {
+    if let Some(sender) = primary.sender.filter(|sender| liveness(node).get(sender) != Some(&true)) {
         let remedy = remedy_if_down(context, vm).await.unwrap_or_default();
         plan.warnings.push(format!(
             "the VM's host {} does not answer, so the failover will wait for that host; {remedy}",
@@ -112,8 +110,7 @@ pub(crate) async fn check_source_host(
     plan.warnings.extend(super::network::failback_warning(state, vm));
 }
 
-/// Runs the preflight check on the host that would start the VM. Adds its warnings to `plan` and returns its blockers.
-/// A site run checks all of its VMs together instead.
+/// Checks the host that would start the VM. Adds the warnings to `plan` and returns the blockers.
 pub(super) async fn check_target_host(
     context: &AgentContext,
     request: &FailoverRequest,
@@ -128,19 +125,16 @@ pub(super) async fn check_target_host(
     }
     let is_planned = request.action == FailoverAction::Planned && vm.departure.is_none();
     let Some(primary) = vm.primary.filter(|_| is_planned) else { return Vec::new() };
-    let admitted = peer::request_admission(&context.node, &state, primary, request.force).await;
-    plan.warnings.extend(admission::warnings(&admitted));
-    plan.warnings.extend(snapshot_loss_warning(&context.node, vm.id).await);
-    admitted.obstacles
+    let moving = Move::Vm { primary, overcommit: request.force };
+    let findings = Box::pin(check_destination(context, &state, &primary.to, moving)).await;
+    plan.warnings.extend(findings.warnings.into_iter().chain(findings.notes.into_iter().map(|(_, text)| text)));
+    findings.blockers
 }
 
 /// Returns the sender's statistics from the VM's host, or `None` if that host does not respond.
 async fn sender_stats(context: &AgentContext, primary: &Primary) -> Option<SenderFigures> {
     let (node, vm) = (&context.node, primary.vm.id);
-    match primary
-        .sender
-        .filter(|sender| crate::node::members::member_view::liveness(node).get(sender) == Some(&true))?
-    {
+    match primary.sender.filter(|sender| liveness(node).get(sender) == Some(&true))? {
         sender if sender == node.me => context.senders.peer_sender_status(vm),
         sender => rpc::figures(vm).try_ask_member(node, sender, NOTES_DEADLINE).await?.sender,
     }
@@ -149,7 +143,7 @@ async fn sender_stats(context: &AgentContext, primary: &Primary) -> Option<Sende
 /// Returns the VM service's notes about the VM. A timeout is safe: the host checks again before it stops the VM.
 pub(crate) async fn sender_notes(node: &Node, primary: &Primary) -> Vec<Note> {
     let vm = primary.vm.id;
-    match primary.sender.filter(|sender| crate::node::members::member_view::liveness(node).get(sender) == Some(&true)) {
+    match primary.sender.filter(|sender| liveness(node).get(sender) == Some(&true)) {
         // The local service can be queried for the VM's current state.
         Some(sender) if sender == node.me => {
             let query = async { node.vms.service()?.obstacles(vm).await };

@@ -1,11 +1,12 @@
 //! A failed start is rolled back, a move can be cancelled, and a copy on a host that was declared lost never runs
 //! again.
 
+use landfall_replica::image::room::STATE_BYTES;
 use landfall_vm::service::VmRole;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::hypervisor::equipment::Needs;
-use crate::sites::world::MINUTE;
+use crate::sites::world::{MINUTE, cap};
 use crate::sites::{History, run_history};
 
 const WEB: usize = 1;
@@ -156,6 +157,48 @@ fn failover_planned_while_peer_was_unreachable_still_checks_memory() {
             history.hypervisors().may_overcommit = true;
             history.expect(0, "failover planned db --yes --overcommit --wait", 0).await;
             assert_eq!(history.host_of_db(), 1);
+        })
+        .await
+    });
+}
+
+#[test]
+fn planned_failover_and_site_move_are_refused_without_overcommit_if_destination_lacks_disk_space() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            if !history.world.filesystems.is_mounted() {
+                return;
+            }
+            history.pass(MINUTE).await;
+            // Leave no space for the VM's hash index.
+            history.world.filesystems.limit(&history.data_dirs()[1], Some(STATE_BYTES));
+            let output = history.expect(0, &format!("site failover {} --yes", cap(0)), 3).await;
+            assert!(output.contains("not enough disk space"), "{output}");
+            let output = history.expect(0, "failover planned db --yes", 3).await;
+            assert!(output.contains("not enough disk space"), "{output}");
+            assert!(output.contains("--overcommit") && !output.contains("--except"), "{output}");
+            assert!(history.world.state(0).unwrap().vm(history.id(DB)).departure.is_none());
+
+            history.expect(0, "failover planned db --yes --overcommit", 0).await;
+            history.world.filesystems.limit(&history.data_dirs()[1], None);
+            history.pass(2 * MINUTE).await;
+            assert_eq!(history.host_of_db(), 1);
+        })
+        .await
+    });
+}
+
+#[test]
+fn planned_failover_warns_of_unchecked_disk_space_if_peer_is_unreachable() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.pass(MINUTE).await;
+            let plan = history.expect(0, "failover planned db --dry-run", 0).await;
+            assert!(!plan.contains("disk space"), "{plan}");
+            history.world.power_off(&[1]).await;
+            let plan = history.expect(0, "failover planned db --dry-run", 0).await;
+            assert!(plan.contains("could not check the free disk space"), "{plan}");
+            history.repair_host(1).await;
         })
         .await
     });

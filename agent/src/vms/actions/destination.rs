@@ -1,0 +1,221 @@
+//! Checks the destination site before a planned failover, a site move or a failback is committed.
+
+use std::path::Path;
+use std::time::Duration;
+
+use landfall_proto::id::{Fqdn, MemberId, VmId};
+use landfall_proto::level::Form;
+use landfall_proto::message::room::{RoomNeed, VmLoad};
+use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
+use landfall_proto::model::{Goal, Primary, RunVm, SiteRun};
+use landfall_proto::{Refusal, feature};
+use landfall_replica::image::indirect::{network_name, stored_in};
+use landfall_store::State;
+use landfall_store::internal::choices_of;
+
+use super::storage_checks::local_disk_damage;
+use crate::codes;
+use crate::decide::failover::admission;
+use crate::decide::replica_host::quota::format_size;
+use crate::decide::site::space_check;
+use crate::failover::admission::peer::{old_version_warning, request_admission};
+use crate::node::network::answers::{count_fitting, unexpected_response_error};
+use crate::node::network::{peers, rpc};
+use crate::vms::context::AgentContext;
+use crate::vms::status::census::collect_inventory;
+use crate::vms::status::notes::snapshot_loss_warning;
+use crate::vms::{ask_peer, join_bounded};
+
+/// How long a host may take to measure a VM. The other site has twice as long, because it asks its own hosts.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The VMs that a command would move to another site.
+#[derive(Clone, Copy)]
+pub(crate) enum Move<'a> {
+    /// The VM of `failover planned`.
+    Vm { primary: &'a Primary, overcommit: bool },
+    /// The VMs that take part in a site move or failback.
+    Site(&'a SiteRun),
+}
+
+/// What the checks add to the command's plan.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub(crate) notes: Vec<(VmId, String)>,
+    pub(crate) warnings: Vec<String>,
+    pub(crate) blockers: Vec<Refusal>,
+    /// True if a site move must do without reverse replicas, for lack of space at this site.
+    pub(crate) skips_replicas: bool,
+}
+
+/// Checks that the VMs would start at the site `to` and fit its disks, and notes what they would lose. A check that
+/// gets no answer results in a warning.
+pub(crate) async fn check_destination(context: &AgentContext, state: &State, to: &Fqdn, moving: Move<'_>) -> Findings {
+    let node = &context.node;
+    let mut findings = Findings::default();
+    let vms: Vec<VmId> = match moving {
+        Move::Vm { primary, overcommit } => {
+            // Probe concurrently, so that an unreachable site delays the command only once.
+            let probe = async { peers::probe(node, state.peers.get(to)?).await.ok() };
+            let (admitted, answer) = tokio::join!(request_admission(node, state, primary, overcommit), probe);
+            findings.warnings = admission::warnings(&admitted);
+            findings.blockers = admitted.obstacles;
+            let vms = vec![primary.vm.id];
+            if answer.is_none() {
+                findings.warnings.push(unchecked_space_warning(to, "that site does not answer"));
+            } else if local_disk_damage(context, primary.vm.id).await.is_none() {
+                Box::pin(check_space(context, state, to, &vms, moving, &mut findings)).await;
+            }
+            vms
+        }
+        Move::Site(run) => {
+            // A current site has run the preflight checks for its own plan, because it chooses the hosts.
+            if let Some(warning) = old_version_warning(state, to) {
+                findings.warnings.push(warning);
+                let checks = run.taking_part().map(|row| older_site_obstacles(context, state, to, row));
+                findings.blockers = join_bounded(checks.collect()).await.concat();
+            }
+            let vms: Vec<VmId> = run.taking_part().map(|row| row.vm).collect();
+            Box::pin(check_space(context, state, to, &vms, moving, &mut findings)).await;
+            vms
+        }
+    };
+    let snapshot_note = async |vm: VmId| Some((vm, snapshot_loss_warning(node, vm).await?));
+    findings.notes.extend(join_bounded(vms.iter().map(|vm| snapshot_note(*vm)).collect()).await.into_iter().flatten());
+    findings
+}
+
+async fn older_site_obstacles(context: &AgentContext, state: &State, to: &Fqdn, row: &RunVm) -> Vec<Refusal> {
+    let vm = state.vm(row.vm);
+    let is_sent =
+        |primary: &&Primary| primary.to == *to && vm.promotion.is_none_or(|promotion| !promotion.state.is_over());
+    let Some(primary) = vm.primary.filter(is_sent) else { return Vec::new() };
+    let mut obstacles = Box::pin(request_admission(&context.node, state, primary, true)).await.obstacles;
+    // A running old copy is not a blocker, because the run stops it.
+    obstacles.retain(|why| why.code != codes::PRIMARY_RUNS);
+    obstacles.iter_mut().for_each(|why| why.message = format!("{}: {}", row.name, why.message));
+    obstacles
+}
+
+async fn check_space(
+    context: &AgentContext,
+    state: &State,
+    to: &Fqdn,
+    vms: &[VmId],
+    moving: Move<'_>,
+    findings: &mut Findings,
+) {
+    let local = collect_inventory(&context.node).await.vms;
+    let measure = async |vm: VmId| {
+        let host = local.get(&vm).and_then(|(name, _)| Some(state.member_named(name)?.id));
+        // A VM that has just failed over may not be reported as running yet, so use the host in its failover record.
+        let is_running = local.get(&vm).is_some_and(|(_, local_vm)| local_vm.running);
+        let host = state.vm(vm).promotion.filter(|_| !is_running).map(|promotion| promotion.holder).or(host)?;
+        measure_departure(context, host, vm, to, MEASURE_TIMEOUT).await
+    };
+    let (mut loads, mut needs) = (Vec::new(), Vec::new());
+    for (mut load, host_needs) in join_bounded(vms.iter().map(|vm| measure(*vm)).collect()).await.into_iter().flatten()
+    {
+        match moving {
+            Move::Site(run) => {
+                load.in_rounds = run.row(load.vm).is_some_and(|row| run.plans_rounds(row));
+                findings.notes.extend(volume_write_note(state, &load).map(|note| (load.vm, note)));
+                needs.extend(host_needs.into_iter().filter(|_| !load.in_rounds));
+            }
+            // A planned failover creates no reverse replica, so it needs no space here.
+            Move::Vm { .. } if state.vm(load.vm).is_home => {}
+            // Nor does it write the VM's images at its home site, which that site would count.
+            Move::Vm { .. } => load.disks.iter_mut().for_each(|disk| (disk.data_bytes, disk.written_bytes) = (0, 0)),
+        }
+        loads.push(load);
+    }
+    if let unchecked @ 1.. = vms.len() - loads.len() {
+        let why = "their hosts are unreachable, or a host of this site runs an older version of Landfall";
+        findings.warnings.push(format!("could not check the disk space for {unchecked} of the VMs because {why}"));
+    }
+    let mut shortages = space_check::shortages(state.cap().unwrap_or(to), needs);
+    let can_skip_replicas =
+        matches!(moving, Move::Site(run) if run.goal == Goal::Move) && state.level_with(to) >= feature::ROUNDS;
+    if let Some(warning) = space_check::no_reverse_replicas_note(to, &shortages).filter(|_| can_skip_replicas) {
+        findings.warnings.push(warning);
+        findings.skips_replicas = true;
+        shortages.clear();
+    }
+    match fetch_peer_needs(context, state, to, loads).await {
+        Ok(needs) => {
+            findings.warnings.extend(space_check::log_space_warning(to, &needs));
+            shortages.extend(space_check::shortages(to, needs));
+        }
+        Err(why) => findings.warnings.push(unchecked_space_warning(to, &why)),
+    }
+    let Some(refusal) = space_check::no_space_error(&shortages) else { return };
+    match moving {
+        Move::Site(run) if !choices_of(state, run).overcommit => findings.blockers.push(refusal),
+        Move::Vm { overcommit: false, .. } => findings.blockers.push(refusal.remedy(
+            "free or add disk space. To move the VM anyway, add --overcommit; replication then waits for free space",
+        )),
+        _ => findings.warnings.push(refusal.message),
+    }
+}
+
+fn unchecked_space_warning(site: &Fqdn, why: &str) -> String {
+    format!("could not check the free disk space at {site}: {why}")
+}
+
+/// Asks `host` how much data `vm` would take to the site `to`, and how much disk space the host itself would need.
+pub(crate) async fn measure_departure(
+    context: &AgentContext,
+    host: MemberId,
+    vm: VmId,
+    to: &Fqdn,
+    deadline: Duration,
+) -> Option<(VmLoad, Vec<RoomNeed>)> {
+    if host == context.node.me {
+        return context.failover.disks.space_for_departure(vm, to.clone()).await.ok();
+    }
+    if context.node.state().level < feature::ROOM_CHECKS {
+        return None;
+    }
+    let request = rpc::member(MemberRequest::Departure(Form, vm, to.clone()));
+    let MemberAnswer::Departure(_, load, needs) = request.try_ask_member(&context.node, host, deadline).await? else {
+        return None;
+    };
+    Some((load, needs))
+}
+
+/// Returns a note on how much will be written to the VM's volumes, because Landfall cannot see a thin pool's free
+/// space.
+fn volume_write_note(state: &State, load: &VmLoad) -> Option<String> {
+    let images = &state.replicas.get(&load.vm)?.vm.launch.images;
+    let is_volume = |path: &Path| network_name(path).is_some() || stored_in(path).starts_with("/dev");
+    let on_volumes = load.disks.iter().filter(|usage| {
+        images.iter().any(|image| image.target == usage.disk.target && is_volume(Path::new(&image.path)))
+    });
+    let bytes = on_volumes.map(|usage| usage.written_bytes).reduce(u64::saturating_add)?;
+    Some(format!(
+        "about {} will be written to the VM's volumes; if they are in a thin pool, make sure that it has this \
+         much free space",
+        format_size(bytes)
+    ))
+}
+
+async fn fetch_peer_needs(
+    context: &AgentContext,
+    state: &State,
+    peer: &Fqdn,
+    mut loads: Vec<VmLoad>,
+) -> Result<Vec<RoomNeed>, String> {
+    if state.peers.get(peer).is_none_or(|peer| peer.list.level.0 < feature::ROOM_CHECKS) {
+        return Err("that site runs an older version of Landfall".to_owned());
+    }
+    let mut needs = Vec::new();
+    while !loads.is_empty() {
+        let count = count_fitting(&loads).max(1);
+        let request = rpc::site(SiteRequest::Needs(Form, loads.drain(..count).collect()));
+        match ask_peer(&context.node, peer, &request, 2 * MEASURE_TIMEOUT).await.map_err(|why| why.message)? {
+            SiteAnswer::Needs(_, batch) => needs.extend(batch),
+            _ => return Err(unexpected_response_error(peer.as_str()).message),
+        }
+    }
+    Ok(needs)
+}
