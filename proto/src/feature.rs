@@ -140,3 +140,5 @@ pub const UNUSUAL_CHANGE: Level = Level(9);
 pub const SELFTESTS: Level = Level(9);
 /// The memory check of a planned failover counts the VMs of earlier ones that have not started yet.
 pub const SUMMED_DEPARTURES: Level = Level(9);
+/// Members watch a paired site's connections for keep-alives before an unplanned failover.
+pub const KEEP_ALIVES: Level = Level(9);

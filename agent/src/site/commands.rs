@@ -193,7 +193,7 @@ async fn plan_start(
     dry_run: bool,
 ) -> RunPlan {
     let state = context.node.state();
-    let mut plan = failover::plan_failover(context, run, selection, overcommit).await;
+    let mut plan = failover::plan_failover(context, run, selection, overcommit, dry_run).await;
     plan.blockers.extend(before_conflict_error(context, &state, &plan.run).await);
     plan.blockers.extend(repeated_commands::already_failed_over_error(&state, &plan.run));
     if dry_run && plan.run.goal == Goal::Failover {

@@ -37,8 +37,7 @@ fn empty_reply() -> MemberAnswer {
 
 /// Handles a request from a host of this site. Returns `None` on success if there is no reply value.
 pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
-    let (points, inventory) = (&context.replicas.points, &context.replicas.inventory);
-    let (failover, replicas) = (&context.failover, &context.replicas);
+    let (failover, replicas, inventory) = (&context.failover, &context.replicas, &context.replicas.inventory);
     Ok(Some(match request {
         MemberRequest::Signs(vms) => observe_vms(context, vms),
         MemberRequest::Screenshot { run, vm, offset } => read_screenshot(context, run, vm, offset).await?,
@@ -49,11 +48,11 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::History(vm) => MemberAnswer::History(charts::local_samples(context, vm)),
         MemberRequest::Guest(vm) => MemberAnswer::Guest(vm_probes::probe_test_vm(context, vm).await?),
         MemberRequest::Files(request) => MemberAnswer::Files(read_guest_files(context, request).await?),
-        MemberRequest::Choose(vm) => MemberAnswer::Chosen(points.pin_newest(vm).await?),
+        MemberRequest::Choose(vm) => MemberAnswer::Chosen(replicas.points.pin_newest(vm).await?),
         MemberRequest::OldImages(_, vm, disks) => {
             MemberAnswer::Notes(Form, failover.failbacks.describe_failback(vm, disks).await?)
         }
-        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(points.newest_arrived_by(vm, time)?),
+        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(replicas.points.newest_arrived_by(vm, time)?),
         MemberRequest::Former(_, vm) => list_former_points(context, vm).await?,
         MemberRequest::ExportBranch(_, vm, id, folder) => {
             MemberAnswer::Notes(Form, replicas.export_branch(vm, id, folder.into()).await?)
@@ -64,7 +63,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::GiveUpRun(_, vm, to) => {
             Box::pin(failover.failed_over.abandon_lost_run(vm, to)).await.map(|()| empty_reply())?
         }
-        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, points.list_branches(vm).await?),
+        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, replicas.points.list_branches(vm).await?),
         MemberRequest::RemovePoints(_, vm, points) => {
             MemberAnswer::Freed(Form, removal::remove_local(context, vm, points).await?)
         }
@@ -103,6 +102,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         }
         MemberRequest::Folders(_, first, last) => Box::pin(find_folders(context, first, last)).await?,
         MemberRequest::Import(_, request) => Box::pin(import_folder(context, *request)).await?,
+        MemberRequest::Listen(_, peer) => crate::node::network::keep_alives::answer_query(&context.node, &peer).await,
         _ => return Err(unsupported_error()),
     }))
 }

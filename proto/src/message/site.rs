@@ -214,6 +214,8 @@ pub enum MemberRequest {
     Folders(Form<9>, VmId, VmId),
     /// Imports one of the node's replica folders.
     Import(Form<9>, Box<crate::internal::ImportRequest>),
+    /// Watches the given site's connections to the node for keep-alives, which takes a few seconds.
+    Listen(Form<9>, Fqdn),
 }
 
 /// The progress of a running export or seed operation.
@@ -420,4 +422,6 @@ pub enum MemberAnswer {
     Folders(Form<9>, crate::internal::FoundFolders),
     /// The response to `Import`.
     Imported(Form<9>, crate::internal::ImportReport),
+    /// The response to `Listen`: whether anything arrived, and the site's hosts that would have been heard.
+    Listened(Form<9>, bool, Vec<MemberId>),
 }

@@ -360,6 +360,7 @@ fn job_requests() -> Vec<MemberRequest> {
         MemberRequest::Activity(Form, vm(), FailoverTime::Before(UnixMillis(5))),
         MemberRequest::Folders(Form, vm(), vm()),
         MemberRequest::Import(Form, Box::new(golden_import::request())),
+        MemberRequest::Listen(Form, cap()),
     ]
 }
 
@@ -416,6 +417,7 @@ fn job_answers() -> Vec<MemberAnswer> {
         MemberAnswer::Activity(Form, activity()),
         MemberAnswer::Folders(Form, golden_import::folders()),
         MemberAnswer::Imported(Form, golden_import::report()),
+        MemberAnswer::Listened(Form, true, Vec::new()),
     ]
 }
 

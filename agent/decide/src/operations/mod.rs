@@ -9,6 +9,7 @@ pub mod notice;
 pub mod notice_text;
 pub mod rotation_findings;
 pub mod setting_declarations;
+pub mod signs_of_life;
 pub mod stale_tests;
 pub mod storage_name;
 pub mod typed_settings;

@@ -14,7 +14,8 @@ pub const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without contact after which a peer counts as unreachable. It exceeds the duration of an agent restart.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(15);
 
-/// How long an unplanned failover waits for messages from a peer that was recently in contact.
+/// How long an unplanned failover waits for messages from a peer that was recently in contact, unless its
+/// keep-alives allow a shorter wait ([`super::signs_of_life`]).
 pub const LISTEN_TIME: Duration = Duration::from_secs(6);
 
 /// How long messages may still arrive after the site that sent them has died.

@@ -3,6 +3,7 @@
 pub mod admission;
 pub mod answers;
 pub mod connectivity;
+pub mod keep_alives;
 pub mod peer_contact;
 pub mod peers;
 pub mod rpc;

@@ -3,20 +3,23 @@
 use landfall_api::shapes::Utc;
 use landfall_proto::id::Fqdn;
 use landfall_proto::message::site::RunPlan;
-use landfall_proto::model::RunStep;
+use landfall_proto::model::{RunStep, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::{awaits_start, choices_of};
-use tokio::time::Instant;
 
 use super::failover::leave_out;
 use crate::codes;
 use crate::decide::failover::peer_vm::{PeerVmState, describe_refusal, refused_error};
 use crate::node::network::peers::{self, NoAnswer};
 use crate::node::{Node, network::peer_contact};
+use crate::vms::actions::failover::start_verification;
 use crate::vms::actions::storage_checks::remote_disk_damage;
 use crate::vms::context::AgentContext;
 use crate::vms::join_bounded;
+
+/// How many VMs are verified while the site does not answer. More would slow down those that boot first.
+const EARLY_VERIFICATIONS: usize = 8;
 
 /// Checks whether `site` is up and accepts this host.
 pub(super) async fn probe_site(node: &Node, state: &State, site: &Fqdn) -> Result<(), NoAnswer> {
@@ -24,9 +27,35 @@ pub(super) async fn probe_site(node: &Node, state: &State, site: &Fqdn) -> Resul
     peers::probe(node, peer).await
 }
 
+/// Returns whether the run's primary site is unreachable, and whether it is alive nevertheless.
+async fn probe_and_verify(context: &AgentContext, state: &State, run: &SiteRun, dry_run: bool) -> (bool, bool) {
+    let (node, force) = (&context.node, choices_of(state, run).may_run_twice);
+    let question = async { matches!(probe_site(node, state, &run.peer).await, Err(NoAnswer::Unreachable(_))) };
+    let check =
+        peer_contact::ask_and_listen(node, &run.peer, question, |is_unreachable: &bool| *is_unreachable && !force);
+    peer_contact::while_unanswered(Box::pin(check), Box::pin(verify_first_points(context, run, dry_run))).await.0
+}
+
+/// Starts verifying the points of the VMs that boot first, so that the run finds them verified.
+async fn verify_first_points(context: &AgentContext, run: &SiteRun, dry_run: bool) {
+    if dry_run || run.options.skip_verify || run.options.before.is_some() {
+        return;
+    }
+    let mut verifications = Vec::new();
+    for row in &run.vms {
+        if let Some(point) = row.progress.point
+            && row.progress.step == RunStep::Waiting
+            && verifications.len() < EARLY_VERIFICATIONS
+        {
+            verifications.push(start_verification(context, row.vm, point.sequence));
+        }
+    }
+    join_bounded(verifications).await;
+}
+
 /// Asks the primary site which VMs still run there and, unless forced, skips those VMs to avoid split brain.
-pub(super) async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut RunPlan) {
-    let (node, site, asked_at) = (&context.node, plan.run.peer.clone(), Instant::now());
+pub(super) async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut RunPlan, dry_run: bool) {
+    let (node, site) = (&context.node, plan.run.peer.clone());
     if !state.peers.contains(&site) {
         return plan.warnings.push(format!(
             "{site} is not paired, so Landfall cannot ask it whether these VMs are running. Make sure that they are \
@@ -37,7 +66,8 @@ pub(super) async fn check_primary_site(context: &AgentContext, state: &State, pl
         "run `landfall site failover {site}` at that site to move the VMs without data loss; with --force they \
          would run at both sites (split brain)"
     );
-    if matches!(probe_site(node, state, &site).await, Err(NoAnswer::Unreachable(_))) {
+    let (is_unreachable, is_heard) = probe_and_verify(context, state, &plan.run, dry_run).await;
+    if is_unreachable {
         let since = context
             .monitor
             .unreachable_since(&site)
@@ -46,7 +76,7 @@ pub(super) async fn check_primary_site(context: &AgentContext, state: &State, pl
             "{site} {since}. Make sure that the site is down. If only the link has failed, these VMs will run at \
              both sites (split brain)."
         ));
-        if !choices_of(state, &plan.run).may_run_twice && peer_contact::is_peer_alive(node, &site, asked_at).await {
+        if is_heard {
             let message = format!(
                 "{site} does not answer requests, but it just sent data to this site, so its VMs may still be \
                  running"

@@ -15,6 +15,7 @@ use landfall_store::state::FILLED_BY;
 use landfall_vm::launching::Starter;
 use landfall_vm::naming;
 
+pub(crate) use self::early_verification::start_verification;
 use self::intact_point::plan_verification;
 use self::loss::select_point;
 pub(crate) use self::newest_point::pin_newest_point;
@@ -30,6 +31,7 @@ use crate::vms::status::failover_status::full_status;
 use crate::vms::status::history::resolve_with_branches;
 use crate::vms::status::reports::remedy_if_down;
 
+mod early_verification;
 pub(crate) mod history;
 mod intact_point;
 mod loss;
@@ -235,7 +237,7 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             let queries_primary =
                 request.action == FailoverAction::Unplanned && !history::targets_older_point(&state, vm, request);
             if let Some(replica) = state.replicas.get(&vm).filter(|_| queries_primary) {
-                primary::check_primary_site(context, &state, replica, request.force, &mut prepared).await;
+                early_verification::check_primary_and_verify(context, &state, replica, request, &mut prepared).await;
                 prepared.choice.if_died.take_if(|_| state.level < feature::LOSS_IF_DIED);
             }
         }

@@ -4,14 +4,13 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use tokio::time::Instant;
 
 use super::PreparedAction;
 use crate::codes;
 use crate::decide::failover::peer_vm::{PeerVmState, describe_refusal, refused_error};
 use crate::decide::operations::unreachable_peer;
 use crate::decide::vms::namesake;
-use crate::node::network::peer_contact::is_peer_alive;
+use crate::node::network::peer_contact::ask_and_listen;
 use crate::node::network::peers;
 use crate::vms::actions::storage_checks::remote_disk_damage;
 use crate::vms::context::AgentContext;
@@ -24,7 +23,7 @@ pub(super) async fn check_primary_site(
     force: bool,
     prepared: &mut PreparedAction,
 ) {
-    let (site, name, asked_at) = (&replica.primary, &replica.vm.name, Instant::now());
+    let (site, name) = (&replica.primary, &replica.vm.name);
     prepared.plan.warnings.extend(crate::vms::actions::storage_checks::last_images_note(state, replica.vm.id));
     prepared.plan.warnings.extend(namesake::failover_warning(state, replica.vm.id));
     if !state.peers.contains(site) {
@@ -34,7 +33,9 @@ pub(super) async fn check_primary_site(
         ));
     }
     let refusal = |code, message| Refusal::new(Class::Refused, code, message).field("vm");
-    let runs = peers::query_vm_state(&context.node, site, replica.vm.id).await;
+    let question = peers::query_vm_state(&context.node, site, replica.vm.id);
+    let must_listen = |runs: &PeerVmState| !force && matches!(runs, PeerVmState::Unreachable);
+    let (runs, is_heard) = ask_and_listen(&context.node, site, question, must_listen).await;
     let damage = if matches!(runs, PeerVmState::Running | PeerVmState::Off) && !force {
         remote_disk_damage(&context.node, site, replica.vm.id).await
     } else {
@@ -59,7 +60,7 @@ pub(super) async fn check_primary_site(
             "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at \
              that site"
         )),
-        PeerVmState::Unreachable if !force && is_peer_alive(&context.node, site, asked_at).await => {
+        PeerVmState::Unreachable if is_heard => {
             let message = format!(
                 "{site} does not answer requests, but it just sent data to this site, so {name} may still be running"
             );
