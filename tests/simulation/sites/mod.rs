@@ -26,6 +26,7 @@ mod resource_limits;
 mod restored_hosts;
 mod restores;
 mod restores_in_place;
+mod silent_sites;
 mod stories;
 mod terminal;
 mod world;

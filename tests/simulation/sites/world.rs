@@ -63,7 +63,9 @@ pub struct Node {
     pub is_removed: bool,
     /// Whether it has joined again, and so has another key than when the sites were paired.
     pub has_new_key: bool,
-    address: IpAddr,
+    /// Whether it announces ports that lead nowhere. Only for a site's single host.
+    pub is_behind_nat: bool,
+    pub address: IpAddr,
     pub disk: SimDisk,
 }
 
@@ -109,6 +111,7 @@ impl World {
                     is_cut_off: false,
                     is_removed: false,
                     has_new_key: false,
+                    is_behind_nat: false,
                     address,
                     disk: SimDisk::new(),
                 });
@@ -274,6 +277,11 @@ impl World {
 
 fn node_file(node: &Node, host: &Host, minute: Duration, day: Option<Duration>) -> NodeConfig {
     let kind = VmServiceKind::Libvirt(LibvirtConfig { uri: String::new(), networks: [].into() });
+    let mut config = config(&node.name, node.address);
+    if node.is_behind_nat {
+        config.advertise.set_port(9);
+        config.data_advertise.set_port(10);
+    }
     NodeConfig {
         data_dir: host.root.join("data"),
         vm_service: Some(VmServiceConfig { kind, path: host.vm_path() }),
@@ -285,6 +293,6 @@ fn node_file(node: &Node, host: &Host, minute: Duration, day: Option<Duration>) 
             day,
             ..Testing::default()
         },
-        ..config(&node.name, node.address)
+        ..config
     }
 }
