@@ -217,9 +217,11 @@ impl Inner {
         // The probe writes a file, so skip it if the path now points to a different directory.
         let is_same_root = blocking(move || inner.root.check_unchanged()).await.is_ok();
         let vm_location = is_same_root.then_some(&self.vm_location);
+        let reports: Vec<_> = self.vms().iter().map(|vm| vm.report()).collect();
         let probes = self.locations.iter().chain(vm_location).map(|location| {
-            let (location, clock) = (location.clone(), self.options.clock.clone());
-            location.probe(clock)
+            let mut running = reports.iter().filter(|vm| vm.state == VmState::Running);
+            let is_used = running.any(|vm| location.is_used_by(vm.role, vm.images.iter().map(|image| &*image.path)));
+            location.clone().probe(self.options.clock.clone(), is_used)
         });
         futures_util::future::join_all(probes).await;
     }

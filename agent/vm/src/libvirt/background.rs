@@ -1,6 +1,7 @@
 //! The service's background tasks: polling, events, health checks, bitmap relocation and Pacemaker coordination.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::catalog::{Entry, POLL_INTERVAL};
 use super::daemon::guard::clean_up_leftovers;
 use super::daemon::virsh::Failure;
+use super::domain::{Disk, Source};
 use super::guests::fs_freeze;
 use super::health;
 use super::pacemaker::is_stopping_storage;
@@ -79,8 +81,18 @@ impl Inner {
     }
 
     pub(super) async fn probe_locations(&self) {
-        join_all(self.locations.iter().map(|location| location.clone().probe(self.clock.clone()))).await;
+        let entries = self.catalog.all();
+        let probes = self.locations.iter().map(|location| {
+            let mut running = entries.iter().map(|entry| &entry.domain).filter(|domain| domain.run.is_some());
+            let is_used = running.any(|vm| location.is_used_by(vm.role, vm.disks.iter().filter_map(image_file)));
+            location.clone().probe(self.clock.clone(), is_used)
+        });
+        join_all(probes).await;
     }
+}
+
+fn image_file(disk: &Disk) -> Option<&Path> {
+    if let Source::File(path) = &disk.source { Some(path) } else { None }
 }
 
 async fn poll_forever(inner: Arc<Inner>) {
