@@ -68,6 +68,21 @@ pub fn cpu_seconds(id: u32) -> f64 {
     (ticks(11) + ticks(12)) / TICKS_PER_SECOND
 }
 
+/// The bytes that a process, with the children that it has waited for, has written to storage.
+pub fn written_bytes(id: u32) -> u64 {
+    let text = fs::read_to_string(format!("/proc/{id}/io")).expect("a process that runs");
+    let field = |key: &str| {
+        let value = text.lines().find_map(|line| line.strip_prefix(key)).expect("a field of /proc/PID/io");
+        value.trim().parse::<u64>().expect("a number")
+    };
+    field("write_bytes:").saturating_sub(field("cancelled_write_bytes:"))
+}
+
+/// The process IDs of a node's agent and VM service.
+pub fn processes(node: &Node) -> [u32; 2] {
+    [node.agent_id(), node.vm_service_id()].map(|id| id.expect("a process that runs"))
+}
+
 /// A field of a process's memory.
 pub fn mib(id: u32, key: &str) -> f64 {
     let text = fs::read_to_string(format!("/proc/{id}/smaps_rollup")).expect("a process that runs");

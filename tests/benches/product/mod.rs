@@ -37,7 +37,7 @@ const ROUNDS: usize = 5;
 type Part = (&'static str, fn(&OnceCell<Stage>, &mut Table));
 
 /// All parts in order: the idle cluster comes before any request, and the parts that kill nodes come after it.
-const PARTS: [Part; 31] = [
+const PARTS: [Part; 33] = [
     ("floors", |_, table| table.extend(crate::floor::rows())),
     ("binary", |_, table| table.extend(binary::rows())),
     ("idle", |stage, table| table.extend(idle::rows(stage::of(stage)))),
@@ -68,6 +68,8 @@ const PARTS: [Part; 31] = [
     ("libvirt_rewind_cycle", |_, table| table.extend(libvirt::rewind::of_a_cycle())),
     ("libvirt_rewind_hour", |_, table| table.extend(libvirt::rewind::of_an_hour())),
     ("libvirt_outage", |_, table| table.extend(libvirt::outage::rows())),
+    ("libvirt_footprint_empty", |_, table| table.extend(libvirt::footprint::without_vms())),
+    ("libvirt_footprint_vms", |_, table| table.extend(libvirt::footprint::with_vms())),
     ("libvirt_night", |_, table| table.extend(libvirt::night::rows())),
 ];
 

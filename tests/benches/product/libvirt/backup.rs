@@ -12,6 +12,7 @@ use super::disks::{self, Data, GIB, MIB, WRITES, flush, scatter};
 use super::processor::Cost;
 use super::sites::Sites;
 use crate::machine::{Machine, path};
+use crate::product::idle::{processes, written_bytes};
 use crate::product::{Sample, setting};
 use crate::site::outcome;
 
@@ -26,8 +27,13 @@ const STEPS: [(&str, f64); 4] = [
     ("site dead until the VM is started", 0.35),
 ];
 
+/// The aim for the bytes that the replica host writes during initial replication, as a multiple of the data.
+const WRITTEN_TIMES: f64 = 1.1;
+
 /// A step of one program: its cost, and the bytes that it has sent or stored.
 type Measured = (Cost, u64);
+/// The steps of a round, each with Landfall's figures and perhaps virtnbdbackup's.
+type Steps = Vec<(Measured, Option<Measured>)>;
 
 fn is_installed() -> bool {
     let version = outcome(Command::new("virtnbdbackup").arg("--version"));
@@ -70,7 +76,10 @@ pub fn rows(data: Data) -> Vec<Row> {
     let rounds: Option<Vec<_>> =
         (0..setting("LANDFALL_ROUNDS", ROUNDS).max(1)).map(|_| round(data, gibibytes, has_floor)).collect();
     let Some(rounds) = rounds else { return Vec::new() };
-    let mut rows = Vec::new();
+    let (rounds, written): (Vec<Steps>, Vec<f64>) = rounds.into_iter().unzip();
+    let name = format!("first copy of {gibibytes} GiB, {data:?}: written by the replica host (floor: the data)");
+    let written = Row::figure(&name, Unit::Megabytes, Sample(written).p50() / 1e6);
+    let mut rows = vec![written.over((gibibytes * GIB) as f64 / 1e6).aim(Aim::TimesFloor(WRITTEN_TIMES))];
     for (step, (name, aim)) in STEPS.into_iter().enumerate().take(rounds[0].len()) {
         let name = if step == 0 { format!("{name} of {gibibytes} GiB") } else { name.to_owned() };
         let row = |what: &str, unit, value: fn(Measured) -> f64| {
@@ -93,8 +102,8 @@ pub fn rows(data: Data) -> Vec<Row> {
 }
 
 /// The steps on new sites, with Landfall's figures and, if `has_floor`, virtnbdbackup's. A disk above 1 GiB gets only
-/// the first step.
-fn round(data: Data, gibibytes: u64, has_floor: bool) -> Option<Vec<(Measured, Option<Measured>)>> {
+/// the first step. Also returns the bytes that the replica host has written during that step.
+fn round(data: Data, gibibytes: u64, has_floor: bool) -> Option<(Steps, f64)> {
     let sites = Sites::start(None, None)?;
     let disk_bytes = gibibytes * GIB;
     let machine = sites.paused_with(VM, |machine| disks::make(machine, disk_bytes, Some(0..disk_bytes), data));
@@ -102,10 +111,13 @@ fn round(data: Data, gibibytes: u64, has_floor: bool) -> Option<Vec<(Measured, O
     let back_up = |level: &str| other.as_ref().map(|other| other.take(&["-d", VM, "-l", level]));
 
     let full = back_up("full");
+    let written_so_far = || processes(sites.r.first()).map(written_bytes).iter().sum::<u64>();
+    let before = written_so_far();
     let (cost, cycle) = sites.first_copy(VM);
+    let written = written_so_far().saturating_sub(before) as f64;
     let first_copy = ((cost, cycle.wire_bytes), full);
     if gibibytes > 1 {
-        return Some(vec![first_copy]);
+        return Some((vec![first_copy], written));
     }
     let change = |bytes: u64, write: &dyn Fn()| {
         let mut increment = None;
@@ -117,12 +129,13 @@ fn round(data: Data, gibibytes: u64, has_floor: bool) -> Option<Vec<(Measured, O
         assert_eq!(cycle.sent_bytes, bytes, "a change set is what was changed");
         ((cost, cycle.wire_bytes), increment)
     };
-    Some(vec![
+    let steps = vec![
         first_copy,
         change(WRITES * 4096, &|| drop(scatter(&machine, GIB, 0))),
         change(IN_A_ROW, &|| disks::write(&machine, &[IN_A_ROW], IN_A_ROW, data)),
         ((sites.fail_over(VM), 0), other.as_ref().map(|other| (other.restore(), 0))),
-    ])
+    ];
+    Some((steps, written))
 }
 
 /// The backups of the VM, in a folder that both sites see.

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landfall_kit::process::{Cluster, Node, as_soon_as, pair_and_enable};
+use landfall_vm::internal::BLOCKED_MESSAGE;
 
 use super::disks::flush;
 use super::processor::{Cost, Meter};
 use crate::guest::System;
-use crate::machine::{Disk, Machine};
+use crate::machine::{Disk, Machine, path, uuid, xml};
 use crate::product::journal::{Cycle, cycles};
 use crate::site::{Host, Site, Users};
 use crate::stage::{LANDFALL, P_CAP, R_CAP, node};
@@ -50,6 +51,7 @@ impl Sites {
             cluster.start_and_form();
             cluster
         });
+        site.hosts().iter().for_each(load_hook);
         pair_and_enable(&p, &r);
         Some(Self { p, r, site, system })
     }
@@ -131,6 +133,28 @@ impl Sites {
         assert_eq!(self.away().virsh(&["domstate", vm]), "running");
         cost
     }
+}
+
+/// Reloads libvirt once the VM service has installed its hook, and asserts that the hook blocks a start. Without the
+/// hook, the VM service would keep starting QEMU to test it, at the expense of every measurement.
+fn load_hook(host: &Host) {
+    const NAME: &str = "hook-check";
+    let hook = host.folder().join("etc/hooks/qemu.d/landfall");
+    let script = as_soon_as(SHORT, "the hook to be installed", || fs::read_to_string(&hook).ok());
+    let locks = script.lines().find_map(|line| line.strip_prefix("locks='")?.strip_suffix('\''));
+    let lock = Path::new(locks.expect("the hook's lock folder")).join(uuid(NAME));
+    let domain = host.folder().join("hook-check.xml");
+    fs::write(&domain, xml(NAME, &[], "")).expect("a folder of the bench");
+    host.reload_daemon();
+    as_soon_as(SHORT, "the hook to block a start", || {
+        // The agent may remove the lock of a VM that it does not know.
+        fs::write(&lock, "").expect("a folder of the bench");
+        match host.try_virsh(&["create", path(&domain), "--paused", "--autodestroy"]) {
+            Err(error) if error.contains(BLOCKED_MESSAGE) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    fs::remove_file(lock).ok();
 }
 
 /// Runs a command with `--wait`.
