@@ -31,6 +31,10 @@ use crate::latest::{Latest, LatestAndUpdate};
 /// also records each member's log position for [`crate::decide::cluster::rollback`].
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
+/// The same for a site's only member. No other member could take over or use the positions, and each commit wears
+/// the disk.
+const SOLE_MEMBER_PROBE_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The timeout for releasing one resource. Removing an IP address takes a single message to the kernel.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -264,7 +268,7 @@ impl Owner {
             }
             tenure.ends_at = lease::ends_at(t0, self.lease);
             self.tenure.send_replace(Some(tenure));
-            if self.clock.now().since(last_probe) >= DISK_PROBE_INTERVAL {
+            if self.clock.now().since(last_probe) >= self.disk_probe_interval() {
                 last_probe = self.clock.now();
                 if !planted::is(Bug::HungDiskOwns) && !self.probe_disk(term).await {
                     return TenureEnd::Lost;
@@ -278,6 +282,12 @@ impl Owner {
                 return TenureEnd::HandOver(request, yielding);
             }
         }
+    }
+
+    fn disk_probe_interval(&self) -> Duration {
+        let status = self.consensus.status();
+        let is_alone = status.voters.iter().chain(&status.learners).all(|member| *member == self.me);
+        if is_alone { SOLE_MEMBER_PROBE_INTERVAL } else { DISK_PROBE_INTERVAL }
     }
 
     /// Returns true if a small commit is applied within two lease periods.
