@@ -108,15 +108,12 @@ pub(super) async fn check_primary_site(context: &AgentContext, state: &State, pl
                 continue;
             }
             PeerVmState::Refused(why) => describe_refusal(site, &why),
-            PeerVmState::Off => damage.map_or_else(
-                || {
-                    format!(
-                        "the VM is shut off, but {site} is reachable, so a planned failover from that site would \
-                     lose nothing"
-                    )
-                },
-                |why| why.message,
-            ),
+            PeerVmState::Off => damage.map(|why| why.message).unwrap_or_else(|| {
+                format!(
+                    "the VM is shut off, but {site} is reachable, so a planned failover from that site would lose \
+                     nothing"
+                )
+            }),
             PeerVmState::Unknown | PeerVmState::Unreachable => format!(
                 "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at \
                  that site"

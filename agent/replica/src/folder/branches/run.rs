@@ -17,6 +17,7 @@
 //! read, so replication continues during a test.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -383,7 +384,7 @@ impl Branches {
         }
         let layout = core.layout().clone();
         let folder = layout.path(&run_name(id, is_test));
-        if !self.runs.contains_key(&id) {
+        if let Entry::Vacant(run) = self.runs.entry(id) {
             let partial = layout.path(&partial_name(id, is_test));
             remove_folder(&partial)?;
             fs::create_dir(&partial).map_err(|error| fault("create", &partial, &error))?;
@@ -391,7 +392,7 @@ impl Branches {
             durable::rename(&partial, &folder)?;
             durable::sync_folder(layout.folder())?;
             let pin = Some(Pin::new(&core.shared, vec![sequence], false));
-            self.runs.insert(id, RunState { is_test, pin });
+            run.insert(RunState { is_test, pin });
         }
         Ok(RunFolder { id, point: pinned, folder, layout })
     }
