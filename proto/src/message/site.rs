@@ -422,6 +422,7 @@ pub enum MemberAnswer {
     Folders(Form<9>, crate::internal::FoundFolders),
     /// The response to `Import`.
     Imported(Form<9>, crate::internal::ImportReport),
-    /// The response to `Listen`: whether anything arrived, and the site's hosts that would have been heard.
-    Listened(Form<9>, bool, Vec<MemberId>),
+    /// The response to `Listen`: whether anything arrived, and the site's hosts that would have been heard, or `None`
+    /// if the link is too slow to tell.
+    Listened(Form<9>, bool, Option<Vec<MemberId>>),
 }

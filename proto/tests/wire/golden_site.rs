@@ -417,7 +417,7 @@ fn job_answers() -> Vec<MemberAnswer> {
         MemberAnswer::Activity(Form, activity()),
         MemberAnswer::Folders(Form, golden_import::folders()),
         MemberAnswer::Imported(Form, golden_import::report()),
-        MemberAnswer::Listened(Form, true, Vec::new()),
+        MemberAnswer::Listened(Form, true, Some(Vec::new())),
     ]
 }
 

@@ -41,12 +41,13 @@ pub fn is_silence_conclusive(round_trip: Duration, is_over_tcp: bool) -> bool {
 }
 
 /// What one host has observed on the other site's connections to it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeepAlives {
     /// True if an authenticated packet has arrived.
     pub is_heard: bool,
-    /// The hosts of the other site that had a connection whose silence is conclusive.
-    pub watched_hosts: Vec<MemberId>,
+    /// The hosts of the other site that had a connection open, or `None` if silence is inconclusive on any connection.
+    /// One slow connection counts for all, because an idle one keeps the round-trip time that it last measured.
+    pub watched_hosts: Option<Vec<MemberId>>,
 }
 
 /// What is known about a site that has not answered.
@@ -88,8 +89,10 @@ pub fn judge(observations: Observations<'_>) -> Liveness {
         return Liveness::Silent;
     }
     // One dead host says nothing about another, whose connection may have broken or ended at a host that is down.
-    let is_watched = |host: &MemberId| keep_alives.iter().any(|report| report.watched_hosts.contains(host));
-    let listen_time = if !hosts.is_empty() && hosts.iter().all(is_watched) { SHORT_LISTEN_TIME } else { LISTEN_TIME };
+    let watched: Option<Vec<_>> = keep_alives.iter().map(|report| report.watched_hosts.clone()).collect();
+    let watched = watched.unwrap_or_default().concat();
+    let are_all_watched = !hosts.is_empty() && hosts.iter().all(|host| watched.contains(host));
+    let listen_time = if are_all_watched { SHORT_LISTEN_TIME } else { LISTEN_TIME };
     if asked_ago < listen_time { Liveness::Undecided(listen_time - asked_ago) } else { Liveness::Silent }
 }
 
@@ -115,7 +118,7 @@ mod tests {
     #[test]
     fn short_wait_needs_a_silent_connection_from_every_host() {
         let hosts = [1, 2].map(MemberId::from_number);
-        let reports = hosts.map(|host| KeepAlives { is_heard: false, watched_hosts: vec![host] });
+        let reports = hosts.map(|host| KeepAlives { is_heard: false, watched_hosts: Some(vec![host]) });
         let all = Observations { hosts: &hosts, keep_alives: &reports, ..UNANSWERED };
         assert_eq!(judge(all), Liveness::Silent);
         assert_eq!(judge(Observations { asked_ago: seconds(1), ..all }), Liveness::Undecided(seconds(2)));
@@ -126,6 +129,8 @@ mod tests {
             Liveness::Silent
         );
         assert_eq!(judge(UNANSWERED), Liveness::Undecided(seconds(3)));
+        let one_is_slow = [&reports[..], &[KeepAlives { is_heard: false, watched_hosts: None }]].concat();
+        assert_eq!(judge(Observations { keep_alives: &one_is_slow, ..all }), Liveness::Undecided(seconds(3)));
     }
 
     #[test]
@@ -133,7 +138,7 @@ mod tests {
         let earlier = Observations { found_silent_ago: Some(seconds(9)), heard_ago: Some(seconds(20)), ..UNANSWERED };
         assert_eq!(judge(earlier), Liveness::Silent);
         assert_eq!(judge(Observations { heard_ago: Some(seconds(2)), ..earlier }), Liveness::Alive);
-        let reports = [KeepAlives::default(), KeepAlives { is_heard: true, watched_hosts: Vec::new() }];
+        let reports = [false, true].map(|is_heard| KeepAlives { is_heard, watched_hosts: None });
         assert_eq!(judge(Observations { keep_alives: &reports, ..earlier }), Liveness::Alive);
     }
 

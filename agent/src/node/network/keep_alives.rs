@@ -44,27 +44,24 @@ pub async fn answer_query(node: &Node, peer: &Fqdn) -> MemberAnswer {
 
 /// Data connections are left out, because a router may deliver queued bulk data long after its sender has died.
 async fn watch_on_node(node: &Node, peer: &Fqdn) -> KeepAlives {
-    let mut links: Vec<(MemberId, u64, Link)> = Vec::new();
+    let (mut links, mut is_conclusive) = (Vec::<(MemberId, u64, Link)>::new(), true);
     for link in node.calls.endpoint(Alpn::Control).links() {
         let caller = link.caller();
         let Caller::PeerNode { cap, member } = caller.as_ref() else { continue };
-        if cap == peer && link.direction() == Direction::Inbound && !link.is_closed() {
-            links.push((member.id, count_frames(&link), link));
+        if cap == peer && !link.is_closed() {
+            is_conclusive &= is_silence_conclusive(link.connection().rtt(), link.is_over_tcp());
+            if link.direction() == Direction::Inbound {
+                links.push((member.id, count_frames(&link), link));
+            }
         }
     }
     if !links.is_empty() {
         sleep(WATCH_TIME).await;
     }
-    let mut report = KeepAlives::default();
-    for (host, frames, link) in links {
-        report.is_heard |= count_frames(&link) != frames;
-        // A host that has closed its connection sends no keep-alives, although it may be alive.
-        let was_kept_open = matches!(link.connection().close_reason(), None | Some(ConnectionError::TimedOut));
-        if was_kept_open && is_silence_conclusive(link.connection().rtt(), link.is_over_tcp()) {
-            report.watched_hosts.push(host);
-        }
-    }
-    report
+    let is_heard = links.iter().any(|(_, frames, link)| count_frames(link) != *frames);
+    // A host that has closed its connection sends no keep-alives, although it may be alive.
+    links.retain(|(.., link)| matches!(link.connection().close_reason(), None | Some(ConnectionError::TimedOut)));
+    KeepAlives { is_heard, watched_hosts: is_conclusive.then(|| links.iter().map(|(host, ..)| *host).collect()) }
 }
 
 /// Counts the received frames of keep-alives, their retransmissions, and the traffic that postpones them.
