@@ -65,7 +65,7 @@ fn allowing_any_server_trusts_no_site_without_explicit_entry() {
 }
 
 #[test]
-fn quota_and_network_limits_of_a_site_persist_until_lifted_and_are_inherited_from_a_wildcard() {
+fn authorizing_a_site_again_keeps_its_disk_quota_and_allowed_networks() {
     let (mut bench, _) = Bench::ready();
     let limits = Allowance { quota: Quota(Some(1 << 30)), networks: "br1".parse().unwrap() };
     let quota = |quota| Amendment { quota: Some(quota), ..Amendment::default() };
