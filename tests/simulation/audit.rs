@@ -36,8 +36,8 @@ struct Seen {
 
 impl Seen {
     fn keep(&mut self, faults: impl Iterator<Item = String>) {
-        let room = FAULTS_MAX.saturating_sub(self.faults.len());
-        self.faults.extend(faults.take(room));
+        let remaining = FAULTS_MAX.saturating_sub(self.faults.len());
+        self.faults.extend(faults.take(remaining));
     }
 }
 
@@ -97,7 +97,7 @@ impl Audit {
         for (name, node) in &seen.nodes {
             let Some(term) = node.owner.active_term() else { continue };
             let lacks = seen.committed.owned(&node.state());
-            faults.extend(lacks.map(|lacks| format!("{at:?}: {name} owns the CAP, but {lacks}")));
+            faults.extend(lacks.map(|lacks| format!("{at:?}: {name} is the leader, but {lacks}")));
             acting.push((name.clone(), term));
         }
         if acting.len() > 1 {

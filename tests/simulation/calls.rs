@@ -12,7 +12,7 @@ use landfall_proto::frame;
 use crate::endpoints::End;
 use crate::seeds::each_seed;
 
-/// How long the longest answer takes: an export of a large point.
+/// The duration of the slowest call, an export of a large recovery point.
 const LONG: Duration = Duration::from_secs(600);
 
 /// Answers each request after the number of seconds that it contains, and counts the requests.

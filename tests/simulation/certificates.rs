@@ -45,37 +45,37 @@ fn entries(world: &World) -> Vec<Link> {
 async fn weeks(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(2)).await;
-    let first = world.owner().expect("somebody owns the CAP");
+    let first = world.owner().expect("the cluster has a leader");
     // Four weeks in eight steps: every certificate is renewed, and the leader does not change.
     let open = entries(&world);
     assert!(open.len() >= NODES, "{open:?}");
-    for half in 1..=8 {
-        (0..NODES).for_each(|at| world.set_date(at, half * 4 * DAY));
+    for step in 1..=8 {
+        (0..NODES).for_each(|at| world.set_date(at, step * 4 * DAY));
         renewed(&world, &[0, 1, 2]).await;
-        assert!(open.iter().all(|link| !link.is_closed()), "seed {seed}: a session was dropped in half {half}");
+        assert!(open.iter().all(|link| !link.is_closed()), "seed {seed}: a session was dropped in step {step}");
     }
     drop(open);
     world.pass(Duration::from_secs(5)).await;
     assert_eq!((world.owner(), world.audit.turns().len()), (Some(first), 1), "{:?}", world.audit.turns());
 
     // One node is down for a month, and issues its own certificate when it returns.
-    let sleeper = (first + 1) % NODES;
-    world.kill(sleeper).await;
-    for half in 9..=16 {
-        (0..NODES).for_each(|at| world.set_date(at, half * 4 * DAY));
-        let awake: Vec<usize> = (0..NODES).filter(|at| *at != sleeper).collect();
+    let offline = (first + 1) % NODES;
+    world.kill(offline).await;
+    for step in 9..=16 {
+        (0..NODES).for_each(|at| world.set_date(at, step * 4 * DAY));
+        let awake: Vec<usize> = (0..NODES).filter(|at| *at != offline).collect();
         renewed(&world, &awake).await;
     }
-    world.restart(sleeper).await;
-    world.until("return of the sleeper", RENEWAL_DEADLINE, |world| follows(world, sleeper)).await;
+    world.restart(offline).await;
+    world.until("return of the node that was down", RENEWAL_DEADLINE, |world| follows(world, offline)).await;
 
     // One node boots with its clock at 1970, and takes the time from its log.
-    let board = (first + 2) % NODES;
-    world.kill(board).await;
+    let clock_reset = (first + 2) % NODES;
+    world.kill(clock_reset).await;
     world.pass(RENEWAL_DEADLINE).await;
-    world.set_date(board, -(WALL_START.0 as i64));
-    world.restart(board).await;
-    world.until("return of the board", RENEWAL_DEADLINE, |world| follows(world, board)).await;
+    world.set_date(clock_reset, -(WALL_START.0 as i64));
+    world.restart(clock_reset).await;
+    world.until("return of the node with the reset clock", RENEWAL_DEADLINE, |world| follows(world, clock_reset)).await;
     world.check();
     world.trace()
 }

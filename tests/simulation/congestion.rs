@@ -12,7 +12,7 @@ use crate::seeds::each_seed;
 /// A round-trip time of 40 ms.
 const FAR: Weather = Weather { delay: Duration::from_millis(20), ..Weather::CALM };
 
-/// A data connection, and a task at its other end that reads all that comes and answers each stream with its length.
+/// Opens a data connection. A task at the other end reads each stream and replies with its length.
 async fn connect([sender, receiver]: &[End; 2]) -> Link {
     let accepting = receiver.data.clone();
     tokio::spawn(async move {
@@ -45,7 +45,7 @@ async fn over_a_lossy_link(seed: u64) -> String {
     let begun = tokio::time::Instant::now();
     carry(&link, BYTES).await;
     let took = begun.elapsed();
-    // A sender that halves its window at each loss comes to 4 Mbit/s here, which takes half a minute.
+    // A sender that halves its window at each loss reaches only 4 Mbit/s here, and needs half a minute.
     assert!(took < Duration::from_secs(3), "16 MiB took {took:?}");
     format!("{took:?}, {}", net.trace().digest())
 }

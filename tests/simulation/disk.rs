@@ -12,10 +12,10 @@ use landfall_store::files::{Files, MemoryFiles};
 use landfall_store::kv::Kv;
 use landfall_store::memory_kv::MemoryKv;
 
-/// How long a sync takes: a server's flash.
+/// The sync latency of a server SSD.
 const SYNC: Duration = Duration::from_millis(1);
 
-/// One disk. Clones are handles to the same.
+/// A simulated disk. Clones share it.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     kv: MemoryKv,
@@ -80,11 +80,11 @@ impl Storage for SimDisk {
         Ok(Arc::new(self.files.clone()))
     }
 
-    /// Nothing reads what is set aside, so it is dropped.
+    /// Deletes the files instead of archiving them, because no test reads the archive.
     fn set_aside(&self, folder: &Path, names: &[&str], aside: &str) -> Result<PathBuf, Refusal> {
         for name in names {
             self.files.remove(name).unwrap();
-            // A sender's files are real ones.
+            // A sender's files are on the real file system.
             _ = std::fs::remove_dir_all(folder.join(name));
         }
         if names.contains(&"store") && self.has_store(folder) {

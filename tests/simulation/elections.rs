@@ -11,17 +11,17 @@ use tokio::time::Instant;
 use crate::seeds::{each_seed, is_child, run, seeds};
 use crate::world::{NODES, OWNER_DEADLINE, World};
 
-/// Founds, joins twice, kills the leader, waits for the next one, and lets the killed node come back.
+/// Creates a cluster of three nodes, kills the leader, waits for the next one, and restarts the killed node.
 async fn two_elections(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(3)).await;
     // A write at a follower is forwarded, committed and answered.
     Box::pin(world.agent(2).token_create(TokenCreate::default())).await.unwrap();
-    let first = world.owner().expect("somebody owns the CAP");
+    let first = world.owner().expect("the cluster has a leader");
     world.kill(first).await;
     let took = world.another_owner(first).await;
-    world.record.note("--", format!("the next owner acts after {took:?}"));
-    let second = world.owner().expect("somebody owns the CAP");
+    world.record.note("--", format!("the new leader acts after {took:?}"));
+    let second = world.owner().expect("the cluster has a leader");
     world.pass(Duration::from_secs(2)).await;
     world.restart(first).await;
     world
@@ -33,7 +33,7 @@ async fn two_elections(seed: u64) -> String {
     world.pass(Duration::from_secs(5)).await;
     Box::pin(world.agent(first).token_create(TokenCreate::default())).await.unwrap();
     let turns = world.audit.turns();
-    assert_eq!(turns.len(), 2, "the owner's return or anything else changed the owner: {turns:?}");
+    assert_eq!(turns.len(), 2, "the leader must change exactly once: {turns:?}");
     assert!(turns[0].2 < turns[1].2, "{turns:?}");
     world.check();
     world.trace()
@@ -69,16 +69,16 @@ const HUNG_DEADLINE: Duration = Duration::from_secs(3 + 2 * 2 + 10);
 async fn hung_disk(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(2000 + seed * 137 % 3000)).await;
-    let first = world.owner().expect("somebody owns the CAP");
+    let first = world.owner().expect("the cluster has a leader");
     world.hang_disk(first, true);
     let other = |world: &World| world.owner().is_some_and(|owner| owner != first);
     let took = world.until("owner whose disk works", HUNG_DEADLINE, other).await;
-    world.record.note("--", format!("the next owner acts after {took:?}"));
+    world.record.note("--", format!("the new leader acts after {took:?}"));
     Box::pin(world.agent((first + 1) % NODES).token_create(TokenCreate::default())).await.unwrap();
     world.hang_disk(first, false);
     world
-        .until("host that has everything again", OWNER_DEADLINE, |world| {
-            let owner = world.owner().expect("somebody owns the CAP");
+        .until("catch-up of the old leader", OWNER_DEADLINE, |world| {
+            let owner = world.owner().expect("the cluster has a leader");
             world.node(first).state().applied == world.node(owner).state().applied
         })
         .await;
@@ -98,19 +98,19 @@ const HEAVY_LOSS: Weather = Weather { loss: 0.6, ..Weather::CALM };
 /// other node can be elected.
 async fn last_entry(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
-    let first = world.owner().expect("somebody owns the CAP");
+    let first = world.owner().expect("the cluster has a leader");
     world.kill((first + 1) % NODES).await;
     world.net.set_weather(HEAVY_LOSS);
     let last = |world: &World| world.node(first).consensus.status().last_log;
     let before = last(&world);
-    world.until("small commit", OWNER_DEADLINE, |world| last(world) > before).await;
+    world.until("probe commit", OWNER_DEADLINE, |world| last(world) > before).await;
     world.mute(first);
     // The leader steps down after two leases.
     world.pass(Duration::from_secs(8)).await;
     world.net.heal_all();
     world.net.set_weather(Weather::CALM);
     let took = world.until("owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
-    world.record.note("--", format!("an owner after {took:?}"));
+    world.record.note("--", format!("a leader after {took:?}"));
     world.check();
     world.trace()
 }
@@ -120,7 +120,7 @@ fn leader_is_elected_when_only_the_old_leader_has_the_last_entry() {
     each_seed("elections::leader_is_elected_when_only_the_old_leader_has_the_last_entry", 8, last_entry);
 }
 
-/// Where the witness is in [`World::with_witness`].
+/// The index of the witness in [`World::with_witness`].
 const WITNESS: usize = NODES - 1;
 
 /// Only the leader and the witness have the last entry, and the leader dies. The other node cannot be elected without
@@ -128,18 +128,18 @@ const WITNESS: usize = NODES - 1;
 async fn entry_only_at_witness(seed: u64) -> String {
     let mut world = World::with_witness(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(seed * 137 % 3000)).await;
-    let first = world.owner().expect("somebody owns the CAP");
+    let first = world.owner().expect("the cluster has a leader");
     let other = WITNESS - 1 - first;
     world.isolate(other);
     let token = Box::pin(world.agent(first).token_create(TokenCreate::default())).await.unwrap();
     let has = |world: &World, at: usize| world.node(at).state().tickets.contains(&token.id.0);
     world.until("entry at the witness", OWNER_DEADLINE, |world| has(world, WITNESS)).await;
-    assert!(!has(&world, other), "seed {seed}: nobody has told the host that is cut off");
+    assert!(!has(&world, other), "seed {seed}: the isolated host received the entry");
     world.kill(first).await;
     world.heal(&[]);
     let took = world.another_owner(first).await;
-    world.record.note("--", format!("the next owner acts after {took:?}"));
-    assert!(world.owner() == Some(other) && has(&world, other), "seed {seed}: {:?} owns the CAP", world.owner());
+    world.record.note("--", format!("the new leader acts after {took:?}"));
+    assert!(world.owner() == Some(other) && has(&world, other), "seed {seed}: {:?} is the leader", world.owner());
     world.check();
     world.trace()
 }
@@ -161,7 +161,7 @@ const WRITTEN_WITHIN: Duration = Duration::from_millis(250);
 async fn slow_disk(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(2000 + seed * 137 % 3000)).await;
-    let first = world.owner().expect("somebody owns the CAP");
+    let first = world.owner().expect("the cluster has a leader");
     let (slow, sync) = ((first + seed as usize / SLOW.len()) % NODES, SLOW[seed as usize % SLOW.len()]);
     let outlasts = slow == first && sync > world.testing.timing().lease();
     let within = match slow == first {
@@ -174,12 +174,12 @@ async fn slow_disk(seed: u64) -> String {
         let (begun, asked) = (Instant::now(), (slow + 1 + write % 2) % NODES);
         Box::pin(world.agent(asked).token_create(TokenCreate::default())).await.unwrap();
         let took = begun.elapsed();
-        assert!(took < within, "seed {seed}: a write took {took:?} with {sync:?} a sync at {slow}");
+        assert!(took < within, "seed {seed}: a write took {took:?} with {sync:?} syncs on node {slow}");
         world.pass(Duration::from_secs(3)).await;
         let accused: Vec<_> = (0..NODES).map(|at| world.node(at).down.borrow().len()).collect();
-        assert_eq!(accused, [0; NODES], "seed {seed}: somebody is held for dead");
+        assert_eq!(accused, [0; NODES], "seed {seed}: a live node was marked down");
     }
-    assert_eq!(world.owner() == Some(first), !outlasts, "seed {seed}: who owns the CAP with {sync:?} a sync at {slow}");
+    assert_eq!(world.owner() == Some(first), !outlasts, "seed {seed}: wrong leader with {sync:?} syncs on node {slow}");
     world.check();
     world.trace()
 }
@@ -201,20 +201,20 @@ async fn datagrams(world: &World) -> u64 {
 async fn failed_disk(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(2000 + seed * 137 % 3000)).await;
-    let first = world.owner().expect("somebody owns the CAP");
+    let first = world.owner().expect("the cluster has a leader");
     let usual = datagrams(&world).await;
     world.fail_disk(first, seed % 3);
     let other = |world: &World| world.owner().is_some_and(|owner| owner != first);
     let took = world.until("owner whose disk works", HUNG_DEADLINE, other).await;
-    world.record.note("--", format!("the next owner acts after {took:?}"));
+    world.record.note("--", format!("the new leader acts after {took:?}"));
     let (events, _) = world.node(first).events.follow(1000);
-    assert!(events.iter().any(|event| event.kind == "store_failed"), "seed {seed}: nobody is told: {events:?}");
+    assert!(events.iter().any(|event| event.kind == "store_failed"), "seed {seed}: no failure event: {events:?}");
     let sent = datagrams(&world).await;
-    assert!(sent < 2 * usual, "seed {seed}: {sent} datagrams in ten seconds, {usual} when all was well");
+    assert!(sent < 2 * usual, "seed {seed}: {sent} datagrams in ten seconds, {usual} before the fault");
     world.kill(first).await;
     world.restart(first).await;
     world
-        .until("host that has everything again", OWNER_DEADLINE, |world| {
+        .until("catch-up of the old leader", OWNER_DEADLINE, |world| {
             world.owner().is_some_and(|owner| world.node(first).state().applied == world.node(owner).state().applied)
         })
         .await;
@@ -242,7 +242,7 @@ async fn simultaneous_start(seed: u64) -> String {
         .until("owner of two that stand in step", SIMULTANEOUS_START_DEADLINE, |world| world.owner().is_some())
         .await;
     let terms = world.node(1).consensus.status().vote_term;
-    world.record.note("--", format!("an owner after {took:?}, in vote term {terms}"));
+    world.record.note("--", format!("a leader after {took:?}, in vote term {terms}"));
     world.check();
     world.trace()
 }
@@ -252,7 +252,7 @@ fn nodes_started_simultaneously_elect_a_leader() {
     each_seed("elections::nodes_started_simultaneously_elect_a_leader", 5, simultaneous_start);
 }
 
-/// Each sync takes longer than a claim may in a cluster of several.
+/// A single node whose syncs take longer than a larger cluster allows for a leadership claim.
 async fn alone_with_a_slow_disk(seed: u64) -> String {
     let world = World::founded_of(1, seed, Weather::CALM).await;
     world.slow_disk(0, Duration::from_secs(5));

@@ -17,7 +17,7 @@ use landfall_proto::trust::{ClusterTrust, Trust, TrustView};
 
 const PORT: u16 = 7443;
 
-/// A member's endpoints, at the address with the number of its id.
+/// A member's endpoints. Their address is derived from the member's ID.
 pub struct End {
     pub control: Endpoint,
     pub data: Endpoint,

@@ -1,8 +1,7 @@
 //! Replaces the process's randomness with a seeded stream on the simulation's threads.
 //!
-//! std (the keys of `HashMap`s) and every version of the getrandom crate ask the C library's `getrandom`. This binary
-//! defines that symbol itself, so its own definition is found first. A thread that was never given a seed gets the
-//! kernel's randomness as ever.
+//! std (for `HashMap` keys) and every version of the getrandom crate call the C library's `getrandom`. This binary
+//! overrides that symbol. Threads without a seed still get the kernel's randomness.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -14,7 +13,7 @@ thread_local! {
     static STREAM: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Gives this thread the stream of `seed`. To be called before anything else on the thread.
+/// Seeds this thread's stream. Call this before anything else on the thread.
 pub fn pin(seed: u64) {
     STREAM.set(Some(seed));
 }

@@ -28,7 +28,7 @@ async fn long_site_shutdown(seed: u64) -> String {
     (0..NODES).for_each(|at| world.set_date(at, 21 * DAY));
     world.restart(WITNESS).await;
     world.pass(Duration::from_secs(5)).await;
-    assert!(has_expired(&world.node(WITNESS)), "nobody is there who could issue one");
+    assert!(has_expired(&world.node(WITNESS)), "no running node can issue a certificate");
     world.restart(1).await;
     world.until("owner with the witness's vote", RETURN_DEADLINE, |world| world.owner() == Some(1)).await;
     assert!(!has_expired(&world.node(WITNESS)));
@@ -51,7 +51,7 @@ async fn removed(seed: u64) -> String {
     world.pass(Duration::from_secs(2)).await;
     let name = world.node(WITNESS).name.clone();
     world.kill(WITNESS).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     Box::pin(world.agent(owner).clone().node_remove(name, None)).await.unwrap();
     (0..NODES).for_each(|at| world.set_date(at, 14 * DAY));
     world.restart(WITNESS).await;
@@ -71,7 +71,7 @@ async fn retired(seed: u64) -> String {
     let mut world = World::with_witness(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(2)).await;
     world.kill(WITNESS).await;
-    let agent = world.agent(world.owner().expect("somebody owns the CAP")).clone();
+    let agent = world.agent(world.owner().expect("the cluster has a leader")).clone();
     let rotate = |finish| ClusterRotateCa { finish, ..ClusterRotateCa::default() };
     Box::pin(agent.cluster_rotate_ca(rotate(false))).await.unwrap();
     let renewed =

@@ -14,8 +14,8 @@ const DEATHS: usize = 8;
 /// `node_down_after`. It counts from the last contact, which is no later than the failure.
 const DOWN_AFTER: Duration = Duration::from_secs(5);
 /// The polling interval.
-const LOOK: Duration = Duration::from_millis(10);
-/// How long a node is given to come back.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The deadline for a restarted node to be marked up.
 const BACK_DEADLINE: Duration = Duration::from_secs(60);
 
 async fn die(seed: u64) -> String {
@@ -24,17 +24,17 @@ async fn die(seed: u64) -> String {
     for _ in 0..DEATHS {
         let [moment] = random.bytes::<1>();
         world.pass(Duration::from_secs(5) + Duration::from_millis(u64::from(moment) * 8)).await;
-        let owner = world.owner().expect("somebody owns the CAP");
+        let owner = world.owner().expect("the cluster has a leader");
         let dead = (owner + 1 + usize::from(moment) % (NODES - 1)) % NODES;
         let whose = world.node(dead).me;
         let died = Instant::now();
         world.kill(dead).await;
         let is_down = |world: &World| world.node(owner).down.borrow().contains_key(&whose);
-        world.until("knowledge of its death", DOWN_AFTER * 2, is_down).await;
+        world.until("detection of the failure", DOWN_AFTER * 2, is_down).await;
         let after = died.elapsed();
         world.record.note("--", format!("found after {after:?}"));
-        assert!(after <= DOWN_AFTER + LOOK, "seed {seed}: found after {after:?}");
-        assert!(after + Pace::default().round >= DOWN_AFTER, "seed {seed}: found after {after:?} already");
+        assert!(after <= DOWN_AFTER + POLL_INTERVAL, "seed {seed}: detected too late, after {after:?}");
+        assert!(after + Pace::default().round >= DOWN_AFTER, "seed {seed}: detected too early, after {after:?}");
         world.restart(dead).await;
         world.until("its return", BACK_DEADLINE, |world| !is_down(world)).await;
     }

@@ -38,7 +38,7 @@ async fn flap(world: &World, at: usize, times: usize) {
         world.pass(Duration::from_secs(8)).await;
         world.heal(&[]);
         let seen = |world: &World| others.iter().all(|other| live(world, *other, member));
-        world.until("sight of it", SEEN_DEADLINE, seen).await;
+        world.until("detection of the node's return", SEEN_DEADLINE, seen).await;
         world.pass(Duration::from_secs(2)).await;
     }
 }
@@ -46,26 +46,32 @@ async fn flap(world: &World, at: usize, times: usize) {
 async fn flapping_follower(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(4000 + seed * 137 % 3000)).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     let (victim, third) = ((owner + 1) % NODES, (owner + 2) % NODES);
     let (it, other) = (world.node(victim).me, world.node(third).me);
-    let heir = |world: &World, member: MemberId| {
-        let heirs = owner::successor_candidates(&world.node(owner));
-        leader_transfer::check_successor(heirs.iter().find(|heir| heir.member == member).unwrap())
+    let check_successor = |world: &World, member: MemberId| {
+        let successors = owner::successor_candidates(&world.node(owner));
+        leader_transfer::check_successor(successors.iter().find(|one| one.member == member).unwrap())
             .map_err(|refusal| refusal.code)
     };
 
     flap(&world, victim, 2).await;
     world.pass(SETTLED).await;
-    assert!(!holds(&world, owner, it) && heir(&world, it) == Ok(()), "two losses are none");
+    assert!(
+        !holds(&world, owner, it) && check_successor(&world, it) == Ok(()),
+        "two losses must not cause a quarantine"
+    );
     flap(&world, victim, 1).await;
     world.until("quarantine", SETTLED, |world| holds(world, owner, it) && holds(world, third, it)).await;
-    assert_eq!((heir(&world, it).unwrap_err().as_str(), heir(&world, other)), ("quarantined", Ok(())));
+    assert_eq!(
+        (check_successor(&world, it).unwrap_err().as_str(), check_successor(&world, other)),
+        ("quarantined", Ok(()))
+    );
     let candidates = member_view::placement_candidates(&world.node(owner), VmId(uuid::Uuid::nil()));
     let held: Vec<MemberId> = candidates.iter().filter(|one| one.quarantine.is_some()).map(|one| one.member).collect();
-    assert_eq!(held, [it], "nobody else");
+    assert_eq!(held, [it], "only the flapping node may be quarantined");
     for at in [victim, third] {
-        assert!(!holds(&world, at, world.node(owner).me), "whoever was cut off accuses nobody");
+        assert!(!holds(&world, at, world.node(owner).me), "the leader must not be quarantined");
     }
     assert!(!holds(&world, victim, other));
     // Every node lists the leader's quarantines.
@@ -87,10 +93,10 @@ async fn flapping_follower(seed: u64) -> String {
     assert_eq!(world.node(owner).consensus.status().voters.len(), NODES);
 
     world.pass(Duration::from_secs(240)).await;
-    assert!(holds(&world, owner, it), "not steady for long enough");
+    assert!(holds(&world, owner, it), "the quarantine ended too early");
     let free = |world: &World| (0..NODES).all(|at| !holds(world, at, it));
     world.until("end of the quarantine", Duration::from_secs(70), free).await;
-    assert_eq!(heir(&world, it), Ok(()));
+    assert_eq!(check_successor(&world, it), Ok(()));
 
     // A second quarantine lasts longer. An operator can end it on all nodes.
     flap(&world, victim, 3).await;
@@ -114,7 +120,7 @@ fn flapping_node_is_quarantined_until_stable_or_restored_by_operator() {
 async fn all_followers_flap(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(4000 + seed * 137 % 3000)).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     let (one, other) = ((owner + 1) % NODES, (owner + 2) % NODES);
     flap(&world, one, 3).await;
     flap(&world, other, 3).await;
@@ -125,7 +131,7 @@ async fn all_followers_flap(seed: u64) -> String {
     assert_eq!(refusal.code, "quarantined", "{refusal}");
     let given = Box::pin(owner::transfer_leadership(&world.node(owner), None)).await.unwrap();
     assert_eq!(world.owner().map(|at| world.node(at).me), Some(given.owner));
-    assert_ne!(world.owner(), Some(owner), "it went to one of them");
+    assert_ne!(world.owner(), Some(owner), "leadership must move to a quarantined follower");
     world.check();
     world.trace()
 }

@@ -13,7 +13,7 @@ use crate::world::{NODES, World};
 /// The delivery of a connection close plus one poll. Heartbeats would take thirty times as long.
 const STOP_NOTICED_WITHIN: Duration = Duration::from_millis(100);
 
-/// A start, and some rounds of gossip.
+/// The time for an agent to start, plus a few gossip rounds.
 const KNOWN_WITHIN: Duration = Duration::from_secs(10);
 
 /// Stops and restarts each node in turn, including the leader.
@@ -21,15 +21,17 @@ async fn stop_each_node(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     for at in (0..NODES).map(|turn| (turn + seed as usize) % NODES) {
         let (name, other) = (world.node(at).name.clone(), (at + 1) % NODES);
-        let standing = |world: &World| {
+        let node_state = |world: &World| {
             let candidates = member_view::placement_candidates(&world.node(other), VmId(uuid::Uuid::nil()));
             candidates.into_iter().find(|one| one.node == name).expect("it is a member").state
         };
-        world.until("host that can be given replicas", KNOWN_WITHIN, |world| standing(world) == NodeState::Up).await;
+        world.until("host eligible for replicas", KNOWN_WITHIN, |world| node_state(world) == NodeState::Up).await;
         world.end(at).await;
-        world.until("word that it stops", STOP_NOTICED_WITHIN, |world| standing(world) == NodeState::Suspect).await;
+        world
+            .until("detection of the stop", STOP_NOTICED_WITHIN, |world| node_state(world) == NodeState::Suspect)
+            .await;
         world.restart(at).await;
-        world.until("return", KNOWN_WITHIN, |world| standing(world) == NodeState::Up).await;
+        world.until("return", KNOWN_WITHIN, |world| node_state(world) == NodeState::Up).await;
         world.until("owner", crate::world::OWNER_DEADLINE, |world| world.owner().is_some()).await;
     }
     world.check();

@@ -19,7 +19,7 @@ use crate::world::{NODES, OWNER_DEADLINE, World};
 /// The longest time without a leader during a transfer on a healthy network: a tenth of an election.
 const GAP_MAX_MS: u64 = 350;
 
-/// How long a command may take, whatever happens to it.
+/// The deadline for a command to return, even under faults.
 const ASKED_MAX: Duration = Duration::from_secs(40);
 
 /// A leader can transfer leadership one lease after its claim.
@@ -44,7 +44,7 @@ async fn moves(seed: u64) -> String {
     (0..NODES).for_each(|at| world.node(at).owner.register_resource(Arc::new(held.clone())));
     for round in 0..6 {
         world.pass(SETTLED).await;
-        let owner = world.owner().expect("somebody owns the CAP");
+        let owner = world.owner().expect("the cluster has a leader");
         let next = (owner + 1 + (seed as usize + round) % 2) % NODES;
         let before = world.node(owner).owner.active_term().unwrap();
         let request = BrokerMove { to: world.node(next).name.clone() };
@@ -53,7 +53,7 @@ async fn moves(seed: u64) -> String {
         assert!(moved.term > before && moved.gap_ms < GAP_MAX_MS, "{} ms", moved.gap_ms);
         assert_eq!(held.0.lock().unwrap().last(), Some(&before), "the old owner keeps what it holds");
         world.record.note("--", format!("a gap of {} ms", moved.gap_ms));
-        assert!(world.node(next).owner.watch().borrow().unwrap().vacant, "the old owner has given everything back");
+        assert!(world.node(next).owner.watch().borrow().unwrap().vacant, "the old leader must release its resources");
     }
     assert_eq!(world.audit.turns().len(), 7, "{:?}", world.audit.turns());
     world.check();
@@ -69,7 +69,7 @@ fn leadership_transfer_completes_faster_than_an_election() {
 async fn move_with_lagging_node(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(SETTLED).await;
-    let first = world.owner().expect("somebody owns the CAP");
+    let first = world.owner().expect("the cluster has a leader");
     let [second, lagging] = [1, 2].map(|offset| (first + offset) % NODES);
     world.deafen(lagging);
     asked(&world, first, second).await.unwrap().unwrap();
@@ -105,7 +105,7 @@ async fn partition_during_transfer(seed: u64) -> String {
     for round in 0..4u64 {
         let draw = seed * 31 + round * 7;
         world.pass(SETTLED).await;
-        let owner = world.owner().expect("somebody owns the CAP");
+        let owner = world.owner().expect("the cluster has a leader");
         let (next, cut) = ((owner + 1) % NODES, (owner + draw as usize) % NODES);
         let asked = asked(&world, owner, next);
         // The stop, the pause, the commit, the votes and the claim take about a tenth of a second.
@@ -122,7 +122,7 @@ async fn partition_during_transfer(seed: u64) -> String {
         sleep(Duration::from_secs(draw % 9)).await;
         world.net.heal_all();
         world.record.note("--", "healed");
-        world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
+        world.until("leader", OWNER_DEADLINE, |world| world.owner().is_some()).await;
     }
     world.check();
     world.trace()
@@ -140,17 +140,17 @@ fn partition_during_leadership_transfer_leaves_one_leader() {
 async fn transfer_target_dies(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(SETTLED).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     let next = (owner + 1) % NODES;
     let asked = asked(&world, owner, next);
     world.pass(Duration::from_millis(seed * 17 % 120)).await;
     world.kill(next).await;
-    let took = world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some_and(|at| at != next)).await;
+    let took = world.until("leader", OWNER_DEADLINE, |world| world.owner().is_some_and(|at| at != next)).await;
     let told = match timeout(ASKED_MAX, asked).await.expect("the command ends").unwrap() {
         Ok(moved) => format!("{} owned it", moved.owner),
         Err(refusal) => refusal.to_string(),
     };
-    world.record.note("--", format!("an owner after {took:?}; {told}"));
+    world.record.note("--", format!("a leader after {took:?}; {told}"));
     world.check();
     world.trace()
 }
@@ -163,14 +163,14 @@ fn leader_is_elected_in_time_if_transfer_target_dies() {
 async fn retires(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(SETTLED).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     Box::pin(world.agent(owner).clone().retire()).await;
     let took = world.another_owner(owner).await;
     assert!(took < Duration::from_millis(GAP_MAX_MS), "{took:?}");
     world.kill(owner).await;
     world.pass(Duration::from_secs(10)).await;
     let turns = world.audit.turns();
-    assert_eq!(turns.len(), 2, "its end disturbs nobody: {turns:?}");
+    assert_eq!(turns.len(), 2, "the old leader's exit must not change the leader: {turns:?}");
     world.check();
     world.trace()
 }

@@ -39,13 +39,13 @@ const SETTING: &str = "default_storage_location";
 const SETTERS: u64 = 4;
 const PLACERS: u64 = 6;
 
-/// Replicas.
+/// The number of replicated VMs.
 const VMS: u128 = 3;
 
 /// How long a client waits for one answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long clients go on after the last fault.
+/// How long clients keep running after the last fault.
 const CALM: Duration = Duration::from_secs(10);
 /// The minimum number of assignments for the check of replica locations to be meaningful.
 const ASSIGNED: usize = 20;
@@ -60,7 +60,7 @@ type Places = History<VmId, (), Option<Home>>;
 struct Observations {
     settings: Settings,
     places: Places,
-    /// Every assignment that was seen, by anybody.
+    /// Every assignment that any client or node has observed.
     assigned: Arc<Mutex<BTreeSet<(VmId, Home)>>>,
     /// The highest position acknowledged to any client.
     position: Arc<Mutex<Position>>,
@@ -116,7 +116,7 @@ struct Client {
     books: Observations,
     session: u128,
     sequence: u64,
-    /// What it read last.
+    /// The value and revision that this client last read.
     read: Option<(u64, Revision)>,
     /// The last epoch that this client saw for each replica.
     homes: BTreeMap<VmId, Epoch>,
@@ -184,7 +184,7 @@ impl Client {
         }
     }
 
-    /// Places a replica, now and then away from where it is, or asks where one is.
+    /// Places a replica, sometimes on a different node than its current one, or looks up its location.
     async fn ask(&mut self, place: usize, places: bool) {
         let vm = vm(self.random.random_range(0..VMS));
         let (id, at_least) = (vm.id, *self.books.position.lock().unwrap());
@@ -292,7 +292,7 @@ async fn faults(world: &mut World, random: &mut ChaCha12Rng) {
         world.net.set_weather(Weather::CALM);
         world.record.note("--", "healed");
     }
-    world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
+    world.until("leader", OWNER_DEADLINE, |world| world.owner().is_some()).await;
 }
 
 /// Removes calls that do not constrain the order: refused replacements, which [`unexplained`] checks, and unanswered
@@ -354,7 +354,7 @@ fn linearizability_checker_flags_a_failed_compare_and_swap_without_a_concurrent_
         entry(RegisterCall::Replace(1, 2), 4, Some((refused, 7))),
         entry(RegisterCall::Write(3), 8, None),
     ];
-    assert_eq!(unexplained(&settings).len(), 1, "what began after it explains nothing");
+    assert_eq!(unexplained(&settings).len(), 1, "a later write cannot explain the refusal");
     settings.push(entry(RegisterCall::Write(4), 5, None));
     assert!(unexplained(&settings).is_empty(), "a write without an answer may have taken effect");
 }
@@ -384,7 +384,7 @@ async fn histories(seed: u64) -> String {
     let refused = unexplained(&settings);
     assert!(
         refused.is_empty(),
-        "seed {seed}: refused though nothing came between: {refused:#?} {settings:#?}\n{lines}"
+        "seed {seed}: refused without a conflicting write: {refused:#?} {settings:#?}\n{lines}"
     );
     let settings = seen(settings);
     let verdict = check::<Register>(&settings);
@@ -392,7 +392,7 @@ async fn histories(seed: u64) -> String {
     for vm in (0..VMS).map(|number| vm(number).id) {
         let told = books.observations_of(vm);
         let wrong = contradiction(&told);
-        assert!(wrong.is_none(), "seed {seed}: where a replica is, is not linearizable: {wrong:#?}\n{lines}");
+        assert!(wrong.is_none(), "seed {seed}: replica locations are not linearizable: {wrong:#?}\n{lines}");
     }
     let answered = |answers: usize, all: usize, least: usize| {
         assert!(answers >= least, "seed {seed}: {answers} of {all} calls were answered\n{lines}");
@@ -402,7 +402,7 @@ async fn histories(seed: u64) -> String {
     let told = asked.iter().filter(|(_, asked)| asked.answer.is_some()).count();
     let set = settings.iter().filter(|entry| entry.answer.is_some()).count();
     let assigned = books.assigned.lock().unwrap().len();
-    assert!(assigned >= ASSIGNED, "seed {seed}: {assigned} assignments tell little of where replicas are\n{lines}");
+    assert!(assigned >= ASSIGNED, "seed {seed}: too few assignments to check: {assigned}\n{lines}");
     let summary = format!(
         "settings: {}; replicas: {}, {} assignments",
         answered(set, settings.len(), 150),

@@ -16,7 +16,7 @@ impl FormatTime for Since {
     }
 }
 
-/// To be called when the simulation begins.
+/// Call this when the simulation starts.
 pub fn begin() {
     let Some(level) = std::env::var("LANDFALL_LOG").ok().and_then(|level| level.parse::<LevelFilter>().ok()) else {
         return;

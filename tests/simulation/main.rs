@@ -9,15 +9,12 @@
 //! election timeouts. [`entropy`] seeds the remaining randomness: chitchat's choice of partners, the order of
 //! `HashMap`s, and the first branch of tokio's `select!`. So every event and every datagram is reproducible.
 //!
-//! Replicas and images are real files. The agents' work on them runs in turns ([`threads`]), so the seed decides its order
-//! too. [`sites`] takes whole sites through failovers, on the hosts of [`hypervisor`].
+//! Replicas and images are real files. The agents' blocking work on them runs one job at a time ([`threads`]), so the
+//! seed determines its order too. [`sites`] runs failovers of whole sites on the hosts of [`hypervisor`].
 //!
 //! A failure names its seed and the command that runs exactly that one again. `LANDFALL_SEEDS` takes a count or a range
 //! (`LANDFALL_SEEDS=500`, `LANDFALL_SEEDS=17..18`).
-#![allow(
-    unsafe_code,
-    reason = "crates that take the process's randomness are only reached below the C library: entropy.rs"
-)]
+#![allow(unsafe_code, reason = "entropy.rs overrides the C library's getrandom to seed the randomness of dependencies")]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod audit;

@@ -18,11 +18,11 @@ const MINUTES: Duration = Duration::from_secs(180);
 async fn lossy(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.net.set_weather(LOSSY);
-    world.record.note("--", "one in ten is lost from here on");
+    world.record.note("--", "10 % packet loss starts");
     world.pass(MINUTES).await;
     let turns = world.audit.turns();
     assert_eq!(turns.len(), 1, "seed {seed}: the owner changed: {turns:?}\n{}", world.record.lines().join("\n"));
-    assert!(world.owner().is_some(), "seed {seed}: nobody acts at the end");
+    assert!(world.owner().is_some(), "seed {seed}: no leader at the end");
     assert!(world.net.trace().fates(|fate| fate == Fate::Lost) > 1000, "nothing was lost");
     world.check();
     world.trace()
@@ -62,13 +62,13 @@ fn unreliable_network_never_yields_two_leaders_and_one_leads_after_recovery() {
 }
 
 /// The duration of a run in minutes: ten, or a day in the long form.
-const LASTS: (u64, u64) = (10, 24 * 60);
+const RUN_MINUTES: (u64, u64) = (10, 24 * 60);
 
 /// The number of runs, in the short and the long form.
-const LIVES: (u64, u64) = (5, 20);
+const RUNS: (u64, u64) = (5, 20);
 
 /// The polling interval. A node is marked down only after five seconds.
-const DEATHS_LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Five nodes with packet loss, one of them starved of CPU. No node is marked down, and a healthy leader stays.
 async fn five(seed: u64) -> String {
@@ -76,14 +76,14 @@ async fn five(seed: u64) -> String {
     world.net.set_weather(LOSSY);
     let slow = (seed % 5) as usize;
     world.throttle(slow, Share::FIVE_PERCENT);
-    world.record.note("--", "one in ten is lost from here on");
+    world.record.note("--", "10 % packet loss starts");
     let begun = Instant::now();
-    let minutes = Duration::from_secs(60 * rounds(LASTS.0, LASTS.1));
+    let minutes = Duration::from_secs(60 * rounds(RUN_MINUTES.0, RUN_MINUTES.1));
     while begun.elapsed() < minutes {
-        world.pass(DEATHS_LOOK).await;
+        world.pass(POLL_INTERVAL).await;
         for at in 0..world.nodes() {
             let down = world.node(at).down.borrow().clone();
-            assert!(down.is_empty(), "seed {seed}: {down:?} held for dead\n{}", world.record.lines().join("\n"));
+            assert!(down.is_empty(), "seed {seed}: {down:?} marked down\n{}", world.record.lines().join("\n"));
         }
     }
     let turns = world.audit.turns();
@@ -94,6 +94,6 @@ async fn five(seed: u64) -> String {
 
 #[test]
 fn no_node_is_marked_down_with_one_slow_node_and_ten_percent_packet_loss() {
-    let lives = rounds(LIVES.0, LIVES.1);
+    let lives = rounds(RUNS.0, RUNS.1);
     each_seed("packet_loss::no_node_is_marked_down_with_one_slow_node_and_ten_percent_packet_loss", lives, five);
 }

@@ -26,7 +26,7 @@ async fn cut(seed: u64, how: Cut) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     // The seed varies the time of the partition between two lease renewals.
     world.pass(Duration::from_millis(2000 + seed * 137 % 500)).await;
-    let first = world.owner().expect("somebody owns the CAP");
+    let first = world.owner().expect("the cluster has a leader");
     match how {
         Cut::Both => world.isolate(first),
         Cut::Mute => world.mute(first),
@@ -34,8 +34,8 @@ async fn cut(seed: u64, how: Cut) -> String {
     }
     let deadline = if matches!(how, Cut::Both) { OWNER_DEADLINE } else { ONE_WAY_DEADLINE };
     let other = |world: &World| world.owner().is_some_and(|owner| owner != first);
-    let took = world.until("other owner", deadline, other).await;
-    world.record.note("--", format!("the next owner acts after {took:?}"));
+    let took = world.until("new leader", deadline, other).await;
+    world.record.note("--", format!("the new leader acts after {took:?}"));
     assert!(world.node(first).owner.active_term().is_none(), "{:?}", world.audit.turns());
     let next = world.owner().expect("it acts");
     let vacant = world.node(next).owner.watch().borrow().unwrap().vacant;
@@ -58,7 +58,7 @@ async fn cut(seed: u64, how: Cut) -> String {
     world.pass(Duration::from_secs(10)).await;
     assert!(agreed(&world));
     world.check();
-    assert!(world.audit.looks() > 30_000, "nobody looked");
+    assert!(world.audit.looks() > 30_000, "the audit ran too few checks");
     world.trace()
 }
 
@@ -93,11 +93,11 @@ fn leader_that_cannot_receive_steps_down_before_new_leader_acts() {
 async fn bystander(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(2000 + seed * 137 % 500)).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     let bystander = (owner + 1 + seed as usize % 2) % NODES;
     world.isolate(bystander);
     world.pass(CUT_FOR).await;
-    assert_eq!(world.owner(), Some(owner), "the owner has its majority all the time");
+    assert_eq!(world.owner(), Some(owner), "the leader must keep its majority");
     world.net.heal_all();
     world.record.note("--", "healed");
     world.pass(OWNER_DEADLINE).await;
@@ -117,10 +117,10 @@ async fn paused_leader(seed: u64) -> String {
     let world = World::founded(seed, Weather::CALM).await;
     for round in 0..3 {
         world.pass(Duration::from_millis(3000 + (seed * 137 + round * 71) % 500)).await;
-        let owner = world.owner().expect("somebody owns the CAP");
+        let owner = world.owner().expect("the cluster has a leader");
         world.stand_still(owner, Duration::from_secs(2));
         assert_eq!(world.node(owner).owner.active_term(), None, "seed {seed}: it acts before it has asked anybody");
-        world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
+        world.until("leader", OWNER_DEADLINE, |world| world.owner().is_some()).await;
     }
     world.check();
     world.trace()
@@ -163,7 +163,7 @@ const HEARD_AGAIN: Duration = Duration::from_secs(12);
 async fn forgotten(seed: u64) -> String {
     let world = World::founded_of(5, seed, Weather::CALM).await;
     let (first, one, other) = (world.owner(), 1, 2);
-    assert_eq!(first, Some(0), "who founded it owns the CAP");
+    assert_eq!(first, Some(0), "the founder must be the leader");
     let hears = |world: &World, at: usize, whom: usize| {
         let view = world.node(at).view.borrow().clone();
         view.get(&world.node(whom).me).is_some_and(|seen| seen.live && seen.facts.is_some())
@@ -172,8 +172,8 @@ async fn forgotten(seed: u64) -> String {
     world.until("gossip between all", HEARD_AGAIN, hear).await;
     world.sever(one, other);
     world.pass(FORGOTTEN).await;
-    assert!(!hears(&world, one, other) && !hears(&world, other, one), "there was a way");
-    assert_eq!(world.owner(), first, "it was no reason to change the owner");
+    assert!(!hears(&world, one, other) && !hears(&world, other, one), "gossip crossed the partition");
+    assert_eq!(world.owner(), first, "the partition must not change the leader");
     world.net.heal_all();
     world.record.note("--", "healed");
     world.until("gossip between the two", HEARD_AGAIN, hear).await;

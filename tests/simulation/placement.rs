@@ -21,11 +21,11 @@ async fn placement_after_leader_death(seed: u64) -> String {
     pair(&world).await;
     // Wait until each node has reported its VM service.
     world.pass(Duration::from_secs(5)).await;
-    let dead = world.owner().expect("somebody owns the CAP");
+    let dead = world.owner().expect("the cluster has a leader");
     let name = world.node(dead).name.clone();
     world.kill(dead).await;
     world.another_owner(dead).await;
-    let node = world.node(world.owner().expect("somebody owns the CAP"));
+    let node = world.node(world.owner().expect("the cluster has a leader"));
     for sequence in 1..=PLACED {
         let ReplicaRequest { vm, frequency, recovery_points, instead_of, lineage } = fresh_wish();
         let request = RequestId { session: 7, sequence };

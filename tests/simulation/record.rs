@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use landfall_agent::node::Node;
 use tokio::time::Instant;
 
-/// The lines of one run. Clones write to the same.
+/// The log lines of one run. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Record {
     start: Instant,
@@ -18,18 +18,18 @@ impl Record {
         Self { start: Instant::now(), lines: Arc::default() }
     }
 
-    /// Notes an event of `node`.
+    /// Logs an event of `node`.
     pub fn note(&self, node: &str, event: impl std::fmt::Display) {
         let line = format!("{:>12.3} ms  {node}  {event}", self.start.elapsed().as_secs_f64() * 1000.0);
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).push(line);
     }
 
-    /// Everything so far.
+    /// Returns all lines so far.
     pub fn lines(&self) -> Vec<String> {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Notes every claim, term, leader, member and voter that `node` comes to know, until its agent stops.
+    /// Logs every claim, term, leader, member and voter that `node` learns of, until its agent stops.
     pub async fn follow(self, name: String, node: Node) {
         let (mut states, mut status) = (node.consensus.watch_state(), node.consensus.watch_status());
         let mut tenure = node.owner.watch();

@@ -36,7 +36,7 @@ fn links(node: &Node, of: MemberId) -> usize {
 async fn removed(seed: u64) -> String {
     let world = World::founded_of(NODES, seed, Weather::CALM).await;
     world.pass(Duration::from_millis(2000 + seed * 137 % 3000)).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     let gone = (owner + 1 + seed as usize % (NODES - 1)) % NODES;
     let node = world.node(gone);
     assert!(connections(&world, node.me) > 0);
@@ -46,14 +46,14 @@ async fn removed(seed: u64) -> String {
     let out = world.until("end of its connections", OUT_WITHIN, |world| connections(world, node.me) == 0);
     let (answer, took) = tokio::join!(removing, out);
     answer.unwrap();
-    world.record.note("--", format!("out after {took:?}"));
+    world.record.note("--", format!("disconnected after {took:?}"));
 
     // The node can receive again and retries, but every node rejects it.
     world.net.heal_all();
     let begun = tokio::time::Instant::now();
     while begun.elapsed() < TRIES {
         world.pass(Duration::from_millis(50)).await;
-        assert_eq!(connections(&world, node.me), 0, "seed {seed}: let in again after {:?}", begun.elapsed());
+        assert_eq!(connections(&world, node.me), 0, "seed {seed}: reconnected after {:?}", begun.elapsed());
     }
     assert_eq!(world.owner(), Some(owner));
     world.check();
@@ -98,7 +98,7 @@ async fn removed_before_a_restart(seed: u64) -> String {
         let view = node.trust.view();
         let listed = view.own.as_ref().is_some_and(|own| own.list.members.iter().any(|member| member.id == gone.me));
         assert!(!listed, "seed {seed}: believed again after {:?}", begun.elapsed());
-        assert_eq!(links(&node, gone.me), 0, "seed {seed}: let in after {:?}", begun.elapsed());
+        assert_eq!(links(&node, gone.me), 0, "seed {seed}: connected after {:?}", begun.elapsed());
     }
     world.trace()
 }

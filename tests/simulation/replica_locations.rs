@@ -6,7 +6,7 @@
 
 use landfall_kit::wgl::Entry;
 
-/// Where a replica is: its epoch and node, by numbers.
+/// A replica's location: its epoch and the number of its node.
 pub type Home = (u64, u64);
 
 /// A Locate or Place call. The answer is `None` if the replica does not exist yet.
@@ -30,10 +30,10 @@ fn checker_detects_stale_replica_host_lookups_and_two_hosts_for_one_assignment()
     let told = |home, began, ended| Asked { call: (), began, answer: Some((home, ended)) };
     let (first, second) = (Some((3, 1)), Some((5, 2)));
     let fine = [told(None, 0, 1), told(first, 2, 9), told(second, 3, 4), told(second, 10, 11)];
-    assert!(contradiction(&fine).is_none(), "what overlaps may be told either way");
+    assert!(contradiction(&fine).is_none(), "overlapping calls may return either location");
     let wrong = |asked| contradiction(&[fine.as_slice(), &[asked]].concat()).is_some();
-    assert!(wrong(told(first, 5, 20)), "a later answer was told already");
-    assert!(wrong(told(None, 12, 13)), "it was somewhere");
+    assert!(wrong(told(first, 5, 20)), "an earlier call returned a newer epoch");
+    assert!(wrong(told(None, 12, 13)), "an earlier call found the replica");
     assert!(wrong(told(Some((5, 1)), 0, u64::MAX)), "the epoch has another host");
     assert!(!wrong(told(Some((4, 7)), 0, u64::MAX)) && !wrong(Asked { call: (), began: 20, answer: None }));
 }

@@ -35,7 +35,7 @@ async fn back(world: &World, at: usize) {
 async fn put_back(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(4000 + seed * 137 % 3000)).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     let (victim, third) = ((owner + 1) % NODES, (owner + 2) % NODES);
     world.kill(victim).await;
     let copy = world.copy_disk(victim);
@@ -58,27 +58,27 @@ async fn put_back(seed: u64) -> String {
     if dies {
         world.restart(owner).await;
     }
-    world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
+    world.until("leader", OWNER_DEADLINE, |world| world.owner().is_some()).await;
     // With the rolled-back node there would be a majority. Having no leader is safer than a leader that lacks entries.
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     assert_ne!(owner, victim);
     let other = if owner == third { 3 - victim - third } else { third };
     world.kill(other).await;
     world.heal(&[]);
-    world.until("nobody who acts", OWNER_DEADLINE, |world| world.owner().is_none()).await;
+    world.until("step-down of the leader", OWNER_DEADLINE, |world| world.owner().is_none()).await;
     for _ in 0..40 {
         world.pass(LONG / 40).await;
-        assert_eq!(world.owner(), None, "seed {seed}: it votes though it has lost votes");
+        assert_eq!(world.owner(), None, "seed {seed}: the rolled-back node votes");
     }
     world.restart(other).await;
-    world.until("an owner", OWNER_DEADLINE * 2, |world| world.owner().is_some()).await;
+    world.until("leader", OWNER_DEADLINE * 2, |world| world.owner().is_some()).await;
     // The node stays excluded after another restart.
     world.kill(victim).await;
     world.restart(victim).await;
     world.until("word of the loss", BACK_DEADLINE, |world| world.node(victim).gate.loss().is_some()).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     assert_ne!(owner, victim);
-    assert_eq!(world.node(owner).state().tickets.len(), 2 + 5, "what was acknowledged is there");
+    assert_eq!(world.node(owner).state().tickets.len(), 2 + 5, "acknowledged writes must survive");
     world.check();
     world.trace()
 }
@@ -92,7 +92,7 @@ fn node_with_rolled_back_disk_never_votes_again() {
 async fn restart_without_peers(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     world.pass(Duration::from_millis(4000 + seed * 137 % 3000)).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     let victim = (owner + 1 + seed as usize % 2) % NODES;
     world.kill(victim).await;
     world.restart_isolated(victim).await;
@@ -102,7 +102,7 @@ async fn restart_without_peers(seed: u64) -> String {
     }
     world.heal(&[]);
     back(&world, victim).await;
-    assert_eq!((world.owner(), world.audit.turns().len()), (Some(owner), 1), "it disturbs nobody");
+    assert_eq!((world.owner(), world.audit.turns().len()), (Some(owner), 1), "the leader must not change");
     world.check();
     world.trace()
 }
@@ -112,7 +112,7 @@ fn restarted_node_does_not_vote_until_peers_confirm_its_state() {
     each_seed("rollback::restarted_node_does_not_vote_until_peers_confirm_its_state", 3, restart_without_peers);
 }
 
-/// Nodes lose their power, one, two or all of them at any moment, and start again with what their disks have.
+/// One, two or all nodes lose power at random times, and restart from what their disks have retained.
 async fn power_losses(seed: u64) -> String {
     let mut world = World::founded(seed, Weather::CALM).await;
     let mut random = ChaCha8Rng::seed_from_u64(seed ^ 0xB0BA);
@@ -127,7 +127,7 @@ async fn power_losses(seed: u64) -> String {
         for at in &some {
             world.restart(*at).await;
         }
-        world.until("an owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
+        world.until("leader", OWNER_DEADLINE, |world| world.owner().is_some()).await;
         for at in 0..NODES {
             back(&world, at).await;
             assert_eq!(world.node(at).gate.loss(), None, "seed {seed}: a false alarm");
@@ -153,23 +153,23 @@ async fn founder_rollback(seed: u64) -> String {
         Box::pin(world.start(at)).await;
     }
     world.found_alone(0).await;
-    world.until("an owner", OWNER_DEADLINE, |world| world.owner() == Some(0)).await;
+    world.until("leader", OWNER_DEADLINE, |world| world.owner() == Some(0)).await;
     world.kill(0).await;
     let copy = world.copy_disk(0);
     world.restart(0).await;
     // The node cannot be sure that it is the only member, so it waits for one lease.
-    let took = world.until("the owner again", OWNER_DEADLINE, |world| world.owner() == Some(0)).await;
+    let took = world.until("re-election of the founder", OWNER_DEADLINE, |world| world.owner() == Some(0)).await;
     assert!(took >= Duration::from_secs(2), "seed {seed}: it acts after {took:?}");
     Box::pin(world.join_others()).await;
     world.pass(Duration::from_millis(seed * 137 % 3000)).await;
     world.kill(0).await;
     world.put_back(0, copy);
-    world.until("another owner", OWNER_DEADLINE, |world| world.owner().is_some()).await;
+    world.until("new leader", OWNER_DEADLINE, |world| world.owner().is_some()).await;
     let owner = world.owner();
     world.restart(0).await;
     world.until("word of the loss", BACK_DEADLINE, |world| world.node(0).gate.loss().is_some()).await;
     world.pass(LONG).await;
-    assert_eq!(world.owner(), owner, "it disturbs nobody");
+    assert_eq!(world.owner(), owner, "the leader must not change");
     world.check();
     world.trace()
 }

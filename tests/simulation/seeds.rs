@@ -1,4 +1,4 @@
-//! Runs of one scenario under many seeds, each in a process of its own, so that one alone replays exactly.
+//! Runs a scenario under many seeds. Each seed gets its own process, so that it can be replayed exactly on its own.
 
 use std::fs;
 use std::num::NonZero;
@@ -11,10 +11,10 @@ use landfall_kit::power::{rerun, role};
 
 use crate::{entropy, threads};
 
-/// A run's stack: futures of a debug build are large.
+/// The stack size of a run. Futures are large in a debug build.
 const STACK_BYTES: usize = 16 << 20;
 
-/// The seeds to run: `few` of them from zero, or what `LANDFALL_SEEDS` says.
+/// Returns the seeds to run: `0..few`, unless `LANDFALL_SEEDS` is set.
 pub fn seeds(few: u64) -> Range<u64> {
     let Ok(text) = std::env::var("LANDFALL_SEEDS") else { return 0..few };
     let range = match text.split_once("..") {
@@ -57,7 +57,7 @@ pub fn is_child<F: Future<Output = String> + 'static>(scenario: fn(u64) -> F) ->
     let Some(role) = role() else { return false };
     let (seed, path) = role.split_once(' ').expect("a role is a seed and a path");
     let seed: u64 = seed.parse().unwrap();
-    // A thread of its own: the test harness may have drawn randomness on this one.
+    // Use a new thread, because the test harness may have consumed randomness on this one.
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
         entropy::pin(seed);
         threads::take_turns();

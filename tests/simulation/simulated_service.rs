@@ -59,7 +59,7 @@ impl Hosts for Simulated {
         socket.to_owned()
     }
 
-    /// The ledger does not get this VM, so its guest does not write by itself.
+    /// This VM is not in the ledger, so its guest does not write by itself.
     fn define(&self, host: usize, name: &str) -> Vm {
         let id = VmId(uuid::Uuid::from_slice(&blake3::hash(name.as_bytes()).as_bytes()[..16]).unwrap());
         let image = self.folder(name).join("vda.raw");

@@ -23,7 +23,7 @@ const NODES: usize = 5;
 /// The maximum number of nodes that are dead or have a broken disk, so that a majority remains.
 const MAX_DOWN: usize = 2;
 
-/// How long it lasts.
+/// The duration of the fault phase.
 const STORM: Duration = Duration::from_secs(600);
 
 /// How long a client waits for one answer.
@@ -37,7 +37,7 @@ struct Storm {
     random: ChaCha12Rng,
     dead: BTreeSet<usize>,
     /// Nodes whose disk fails or hangs.
-    sick: BTreeSet<usize>,
+    broken_disks: BTreeSet<usize>,
 }
 
 impl Storm {
@@ -45,7 +45,7 @@ impl Storm {
         Duration::from_millis(self.random.random_range(0..most))
     }
 
-    /// A node that runs: the leader a third of the time.
+    /// Picks a running node, with a one-in-three chance of picking the leader.
     fn victim(&mut self, world: &World) -> Option<usize> {
         let alive: Vec<usize> = (0..NODES).filter(|at| !self.dead.contains(at)).collect();
         let drawn = (!alive.is_empty()).then(|| alive[self.random.random_range(0..alive.len())]);
@@ -53,7 +53,7 @@ impl Storm {
     }
 
     fn down(&self) -> usize {
-        self.dead.union(&self.sick).count()
+        self.dead.union(&self.broken_disks).count()
     }
 
     /// Draws random network conditions.
@@ -64,7 +64,7 @@ impl Storm {
     }
 
     /// Injects or repairs one random fault.
-    async fn strike(&mut self, world: &mut World) {
+    async fn random_step(&mut self, world: &mut World) {
         let Some(at) = self.victim(world) else { return Box::pin(self.restart_one(world)).await };
         let kind = self.random.random_range(0..18);
         if matches!(kind, 6 | 7 | 10 | 11) && !self.dead.contains(&at) && self.down() >= MAX_DOWN {
@@ -83,7 +83,7 @@ impl Storm {
             6 | 7 => {
                 Box::pin(world.kill(at)).await;
                 self.dead.insert(at);
-                self.sick.remove(&at);
+                self.broken_disks.remove(&at);
             }
             // Pause only the leader. A pause advances only the paused node's clock, so a follower would release its
             // vote, which it holds for one lease, earlier than the other nodes expect.
@@ -94,16 +94,16 @@ impl Storm {
             9 => world.set_date(at, self.random.random_range(-3_600_000..3_600_000)),
             10 => {
                 world.fail_disk(at, self.random.random_range(0..20));
-                self.sick.insert(at);
+                self.broken_disks.insert(at);
             }
             11 => {
                 world.hang_disk(at, true);
-                self.sick.insert(at);
+                self.broken_disks.insert(at);
             }
             12..16 => {
                 world.heal(&[]);
                 world.net.set_weather(Weather::CALM);
-                world.record.note("--", "the network is well");
+                world.record.note("--", "the network is healthy");
             }
             _ => Box::pin(self.restart_one(world)).await,
         }
@@ -113,7 +113,7 @@ impl Storm {
     async fn restart_one(&mut self, world: &mut World) {
         if let Some(at) = self.dead.pop_first() {
             Box::pin(world.restart(at)).await;
-        } else if let Some(at) = self.sick.pop_first() {
+        } else if let Some(at) = self.broken_disks.pop_first() {
             Box::pin(world.kill(at)).await;
             Box::pin(world.restart(at)).await;
         }
@@ -121,7 +121,7 @@ impl Storm {
 
     /// Repairs all faults.
     async fn end(&mut self, world: &mut World) {
-        while !(self.dead.is_empty() && self.sick.is_empty()) {
+        while !(self.dead.is_empty() && self.broken_disks.is_empty()) {
             Box::pin(self.restart_one(world)).await;
         }
         (0..NODES).for_each(|at| world.set_date(at, 0));
@@ -134,7 +134,7 @@ impl Storm {
 /// Repeatedly changes a setting at random nodes, and reports each acknowledgement to the audit. Returns their number.
 async fn client(seed: u64, running: Running, audit: Audit) -> u64 {
     let mut random = ChaCha12Rng::from_seed(SeededRandom::named(seed, "client").bytes::<32>());
-    let (begun, mut told) = (Instant::now(), 0);
+    let (begun, mut acknowledged) = (Instant::now(), 0);
     while begun.elapsed() < STORM {
         sleep(Duration::from_millis(random.random_range(100..1500))).await;
         let settings = [("default_storage_location".to_owned(), Some(format!("v{}", random.random::<u32>())))].into();
@@ -144,10 +144,10 @@ async fn client(seed: u64, running: Running, audit: Audit) -> u64 {
         });
         if let Ok(Some(Ok(settings))) = timeout(REQUEST_TIMEOUT, set).await {
             audit.told(settings.revision.0);
-            told += 1;
+            acknowledged += 1;
         }
     }
-    told
+    acknowledged
 }
 
 /// Whether there is a leader whom everybody follows, with the same state at every node.
@@ -161,21 +161,21 @@ fn is_settled(world: &World) -> bool {
 async fn storm(seed: u64) -> String {
     let mut world = World::founded_of(NODES, seed, Weather::CALM).await;
     let random = ChaCha12Rng::from_seed(SeededRandom::named(seed, "storm").bytes::<32>());
-    let mut storm = Storm { random, dead: BTreeSet::new(), sick: BTreeSet::new() };
+    let mut storm = Storm { random, dead: BTreeSet::new(), broken_disks: BTreeSet::new() };
     let client = tokio::spawn(client(seed, world.running.clone(), world.audit.clone()));
     let begun = Instant::now();
     while begun.elapsed() < STORM {
         world.pass(storm.millis(8_000)).await;
-        Box::pin(storm.strike(&mut world)).await;
+        Box::pin(storm.random_step(&mut world)).await;
     }
     Box::pin(storm.end(&mut world)).await;
     let took = world.until("owner with the same state everywhere", OWNER_DEADLINE, is_settled).await;
-    let told = client.await.unwrap();
-    world.record.note("--", format!("settled after {took:?}; {told} changes acknowledged"));
+    let acknowledged = client.await.unwrap();
+    world.record.note("--", format!("settled after {took:?}; {acknowledged} changes acknowledged"));
     world.check();
     assert!(
-        told >= MIN_ACKNOWLEDGED,
-        "seed {seed}: only {told} changes were acknowledged\n{}",
+        acknowledged >= MIN_ACKNOWLEDGED,
+        "seed {seed}: only {acknowledged} changes were acknowledged\n{}",
         world.record.lines().join("\n")
     );
     world.net.digest().to_string()

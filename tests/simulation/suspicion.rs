@@ -21,7 +21,7 @@ const LOSSES: [u32; 3] = [0, 10, 25];
 const ROWS: usize = PACES.len() * LOSSES.len();
 
 /// The polling interval after a node is killed.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A detection that takes longer is reported as none.
 const FOUND_MAX: Duration = Duration::from_secs(60);
@@ -43,14 +43,14 @@ async fn life(seed: u64) -> String {
     world.pass(Duration::from_secs(10)).await;
     world.net.set_weather(Weather { loss: f64::from(loss) / 100.0, ..Weather::CALM });
     let (suspected, lost) = count_false_suspicions(&world, || {}).await;
-    let owner = world.owner().expect("somebody owns the CAP");
+    let owner = world.owner().expect("the cluster has a leader");
     let dead = (owner + 1) % NODES;
     let (whose, others) = (world.node(dead).me, [owner, (owner + 2) % NODES]);
     world.kill(dead).await;
     let died = Instant::now();
     let (mut silence, mut death) = (None, None);
     while (silence.is_none() || death.is_none()) && died.elapsed() < FOUND_MAX {
-        world.pass(LOOK).await;
+        world.pass(POLL_INTERVAL).await;
         let after = died.elapsed().as_millis() as i64;
         if silence.is_none() && others.iter().all(|at| silent(&world, *at).contains(&(*at, whose))) {
             silence = Some(after);
@@ -69,15 +69,13 @@ fn measure_failure_detection_by_gossip_interval_and_packet_loss() {
     if is_child(life) {
         return;
     }
-    println!("lives of {} minutes", LIFE.as_secs() / 60);
-    println!(
-        "| round | phi | loss | suspected an hour | held for lost | a death is suspected p50 | worst | held for dead p50 | worst |"
-    );
+    println!("runs of {} minutes", LIFE.as_secs() / 60);
+    println!("| round | phi | loss | suspicions/h | wrongly down | suspected p50 | worst | marked down p50 | worst |");
     println!("|---|---|---|---|---|---|---|---|---|");
     for number in 0..ROWS {
         let lives = lives("suspicion::measure_failure_detection_by_gossip_interval_and_packet_loss", number, ROWS);
-        let told = |line: &String| line.split(' ').map(|number| number.parse().unwrap()).collect::<Vec<i64>>();
-        let lives: Vec<Vec<i64>> = lives.iter().map(told).collect();
+        let parse = |line: &String| line.split(' ').map(|number| number.parse().unwrap()).collect::<Vec<i64>>();
+        let lives: Vec<Vec<i64>> = lives.iter().map(parse).collect();
         let sum = |at: usize| lives.iter().map(|life| life[at]).sum::<i64>();
         let times = |at: usize| spread(lives.iter().map(|life| u64::try_from(life[at]).ok()).collect()).join(" | ");
         let (Pace { round, phi }, loss) = row(number);

@@ -1,7 +1,7 @@
-//! Runs the agents' blocking work one piece at a time, in turns with the runtime's thread.
+//! Runs the agents' blocking jobs one at a time, alternating with the runtime's thread.
 //!
-//! Each piece has a thread, but it runs only while a task of the runtime waits for it, and gives its turn back whenever
-//! it waits itself. So the seed decides the order of all disk work, and virtual time stands still during it.
+//! Each job has a thread, but runs only while a runtime task waits for it, and yields whenever it has to wait itself.
+//! So the seed determines the order of all disk work, and virtual time does not advance during it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
@@ -20,21 +20,21 @@ const STACK_BYTES: usize = 8 << 20;
 
 type Work = Box<dyn FnOnce() + Send>;
 
-/// The right to run, with what wakes the task that has given it.
+/// Permission for a worker thread to run, with the waker of the task that granted it.
 struct Turn {
-    /// What a thread that is idle begins.
+    /// The job that an idle thread should start.
     work: Option<Work>,
     waker: Waker,
 }
 
-/// The runtime's end of a thread.
+/// The runtime's side of the channels to a worker thread.
 struct Worker {
     turns: Sender<Turn>,
-    /// Ends each turn: `Ready` if the work is done.
+    /// Receives the result of each turn: `Ready` if the job is done.
     ends: Receiver<Poll<()>>,
 }
 
-/// The thread's own end.
+/// The worker thread's side of the channels.
 struct Working {
     turns: Receiver<Turn>,
     ends: Sender<Poll<()>>,
@@ -51,12 +51,12 @@ struct InTurns {
     begun: AtomicU64,
 }
 
-/// Has all blocking work of this process run in turns.
+/// Makes all blocking jobs of this process run one at a time.
 pub fn take_turns() {
     replace_threads(Box::<InTurns>::default());
 }
 
-/// Ends this thread's turn with `end`, if it has one, and waits for the next. The process ends while threads wait here.
+/// Reports `end`, if any, as the result of this turn, and waits for the next. Threads still wait here at process exit.
 fn next_turn(end: Option<Poll<()>>) -> Option<Work> {
     WORKING.with_borrow_mut(|working| {
         let working = working.as_mut().expect("only blocking work waits");

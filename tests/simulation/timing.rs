@@ -24,7 +24,7 @@ const ROWS: usize = LEASES.len() * LOSSES.len();
 pub const LIFE: Duration = Duration::from_secs(600);
 
 /// The polling interval.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An election that takes longer is reported as none.
 const NEXT_MAX: Duration = Duration::from_secs(60);
@@ -94,7 +94,7 @@ async fn life(seed: u64) -> String {
     let (before, mut without) = (world.audit.turns().len(), 0);
     let (suspected, lost) = count_false_suspicions(&world, || {
         if world.audit.acting().is_none() {
-            without += LOOK.as_millis() as u64;
+            without += POLL_INTERVAL.as_millis() as u64;
         }
     })
     .await;
@@ -115,7 +115,7 @@ async fn life(seed: u64) -> String {
 pub async fn count_false_suspicions(world: &World, mut look: impl FnMut()) -> (usize, usize) {
     let (begun, mut times, mut suspected, mut lost) = (Instant::now(), 0, BTreeSet::new(), BTreeSet::new());
     while begun.elapsed() < LIFE {
-        world.pass(LOOK).await;
+        world.pass(POLL_INTERVAL).await;
         look();
         let now: BTreeSet<(usize, MemberId)> = (0..NODES).flat_map(|at| silent(world, at)).collect();
         times += now.difference(&suspected).count();
@@ -138,9 +138,9 @@ fn measure_leader_stability_by_lease_length_and_packet_loss() {
     if is_child(life) {
         return;
     }
-    println!("lives of {} minutes", LIFE.as_secs() / 60);
+    println!("runs of {} minutes", LIFE.as_secs() / 60);
     println!(
-        "| lease | loss | owner changes an hour | without an owner | suspected an hour | held for lost | next owner p50 | worst |"
+        "| lease | loss | leader changes/h | without a leader | suspicions/h | wrongly down | next leader p50 | worst |"
     );
     println!("|---|---|---|---|---|---|---|---|");
     for row in 0..ROWS {

@@ -33,14 +33,14 @@ pub const NODES: usize = 3;
 /// R9: once faults stop there is one leader within 4 L + 2 s.
 pub const OWNER_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How long founding a cluster and bringing two nodes in may take.
+/// The deadline for creating a cluster and joining two more nodes.
 const SETUP_DEADLINE: Duration = Duration::from_secs(60);
 
 /// How long a stopped agent's sockets may stay bound while its connections close.
 const UNBIND_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The polling interval.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Clock skew in ppm, up to the 0.1 % that decide/cluster/lease.rs allows. The founder's clock is slow, so it trusts
 /// its lease longest.
@@ -57,7 +57,7 @@ struct Place {
     /// Whether its disk was rolled back. The node may then commit a diverging log on its own.
     is_rolled_back: bool,
     vms: Option<Arc<SimVms>>,
-    /// What attaches the VM service to the agent.
+    /// The task that connects the VM service to the agent.
     link: Option<JoinHandle<()>>,
     agent: Option<Agent>,
 }
@@ -78,7 +78,7 @@ pub struct World {
 }
 
 impl World {
-    /// Three nodes without agents. To be made inside of the simulation: its time starts now.
+    /// Creates three nodes without agents. Call this inside the simulation, because the world's clock starts now.
     pub fn new(seed: u64, weather: Weather) -> Self {
         Self::of(NODES, seed, weather)
     }
@@ -147,8 +147,8 @@ impl World {
 
     /// Creates a join token at `from` for the node `at`.
     pub async fn token(&self, from: usize, at: usize) -> String {
-        let wish = TokenCreate { witness: self.places[at].witness, ..TokenCreate::default() };
-        Box::pin(self.agent(from).token_create(wish)).await.unwrap().token
+        let request = TokenCreate { witness: self.places[at].witness, ..TokenCreate::default() };
+        Box::pin(self.agent(from).token_create(request)).await.unwrap().token
     }
 
     /// Starts the agents, founds a cluster at `r1` and joins the others through the join protocol.
@@ -157,7 +157,7 @@ impl World {
             Box::pin(self.start(at)).await;
         }
         self.found_alone(0).await;
-        self.until("an owner", SETUP_DEADLINE, |world| world.audit.acting().is_some()).await;
+        self.until("leader", SETUP_DEADLINE, |world| world.audit.acting().is_some()).await;
         self.join_others().await;
     }
 
@@ -178,14 +178,14 @@ impl World {
         .await;
     }
 
-    /// Founds a cluster at a node that runs, with nobody else in it.
+    /// Creates a single-node cluster on a running node.
     pub async fn found_alone(&self, at: usize) {
         let (name, cap) = ("Cluster-R".parse().unwrap(), "r-broker-cap.contoso.com".parse().unwrap());
         Box::pin(self.agent(at).found(name, cap, None)).await.unwrap();
         self.follow(at);
     }
 
-    /// Starts the agent of a node on the disk that it has.
+    /// Starts a node's agent with its existing disk.
     pub async fn start(&mut self, at: usize) {
         let (config, seams) = self.config_and_seams(at);
         let service = self.places[at].vms.clone().map(|vms| vms as Arc<dyn VmService>);
@@ -283,21 +283,21 @@ impl World {
         sleep(time).await;
     }
 
-    /// Waits until `condition` holds; fails the test with the record where it does not in time. Returns how long it took.
+    /// Waits until `condition` holds, and returns the time taken. At the deadline, fails the test and prints the log.
     pub async fn until(&self, what: &str, deadline: Duration, condition: impl Fn(&Self) -> bool) -> Duration {
         let begun = Instant::now();
         while !condition(self) {
             if begun.elapsed() > deadline {
                 panic!("seed {}: no {what} within {deadline:?}\n{}", self.seed, self.record.lines().join("\n"));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         begun.elapsed()
     }
 
     /// Waits until a node other than `than` acts as the leader.
     pub async fn another_owner(&self, than: usize) -> Duration {
-        self.until("other owner", OWNER_DEADLINE, |world| world.owner().is_some_and(|owner| owner != than)).await
+        self.until("new leader", OWNER_DEADLINE, |world| world.owner().is_some_and(|owner| owner != than)).await
     }
 
     /// Fails the test if a rule was violated.

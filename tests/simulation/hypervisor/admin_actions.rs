@@ -63,7 +63,8 @@ impl Hypervisors {
         self.hosts[host].domains.entry(vm).and_modify(|domain| domain.saved_with = domain.definition.read().ok());
     }
 
-    /// As `virsh migrate --live --persistent`. Without shared storage the disks are copied, and the old definition goes.
+    /// Like `virsh migrate --live --persistent`. Without shared storage, the disks are copied and the old definition is
+    /// removed.
     pub fn migrate(&mut self, from: usize, to: usize, vm: VmId, leaves_definition: bool) -> Result<(), String> {
         let mut domain = self.hosts[from].domains[&vm].clone();
         if !self.hosts[to].is_on || self.hosts[to].runs(vm) || domain.shutdown.is_some() {
@@ -119,7 +120,7 @@ impl Hypervisors {
         self.change_disks(host, vm, |disks| _ = disks.insert(target.to_owned(), path));
     }
 
-    /// Detaches a disk that the admin wants no more.
+    /// Detaches a disk that the admin no longer needs.
     pub fn detach(&mut self, host: usize, vm: VmId, target: &str) {
         let detached = Disks::from_iter(images::disk(&self.hosts[host].domains[&vm].definition.disks[target], target));
         self.change_disks(host, vm, |disks| _ = disks.remove(target));

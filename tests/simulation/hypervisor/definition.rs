@@ -1,4 +1,4 @@
-//! What a host knows of a VM, and its two stored forms: the disk `machine`, and the XML with which a VM is set aside.
+//! A VM's definition and its two stored forms: the `machine` disk, and the XML that is saved when the VM leaves a host.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ pub struct Definition {
     pub name: String,
     /// The image of each target.
     pub disks: BTreeMap<String, PathBuf>,
-    /// Whether it starts with its host, once it is that host's own.
+    /// Whether the VM starts when its host boots, provided that it is a primary there.
     pub autostart: bool,
 }
 
@@ -59,7 +59,7 @@ impl Definition {
         })
     }
 
-    /// The disk `machine` in `folder`, written again if the definition has changed.
+    /// Returns the `machine` disk in `folder`, and rewrites it if the definition has changed.
     pub fn machine_disk(&self, folder: &Path) -> Image {
         let (path, mut bytes) = (folder.join(format!("{}.{MACHINE_DISK}", self.id)), self.xml().into_bytes());
         let written = folder.join(format!("{}.written", self.id));

@@ -14,11 +14,11 @@ use super::Hypervisors;
 /// By default a host has all that any VM needs.
 #[derive(Clone, Debug, Default)]
 pub struct Equipment {
-    /// In GiB; `None` is plenty.
+    /// In GiB; `None` means unlimited.
     pub memory: Option<u64>,
-    /// Without it a VM starts unconnected.
+    /// If true, VMs start with a disconnected network adapter.
     pub lacks_network: bool,
-    /// Without it a VM does not start.
+    /// If true, VMs that need the firmware fail to start.
     pub lacks_firmware: bool,
     /// The VMs that pass the preflight check but fail to start.
     pub fails: BTreeSet<VmId>,
@@ -48,7 +48,7 @@ impl Hypervisors {
         self.needs_of(vm).network && self.hosts[host].equipment.lacks_network
     }
 
-    /// Whether `vm` does not fit beside the VMs that run. Linux starts it all the same.
+    /// Whether `vm` needs more memory than the running VMs leave free. Linux would still start it.
     pub fn lacks_memory(&self, host: usize, vm: VmId) -> bool {
         let host = &self.hosts[host];
         let running = self.needs.iter().filter(|(other, _)| **other == vm || host.runs(**other));

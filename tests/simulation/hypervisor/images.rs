@@ -1,6 +1,7 @@
 //! The disks of simulated guests: tiny real images, raw or qcow2. A guest fills its disk block by block, and each block
-//! has the number of its write. A block in the middle never changes and has the disk's serial number, as a file system has its
-//! UUID. The rest repeats that number, unless the guests are busy: then it is noise, which is replaced after every few writes.
+//! contains the number of its write. A block in the middle never changes and holds the disk's serial number, like a
+//! file system's UUID. The rest repeats that number. For busy guests it is random data ("noise") instead, which is
+//! replaced every few writes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -15,13 +16,13 @@ use landfall_kit::ledger::Content;
 use landfall_kit::sim::WALL_START;
 use landfall_replica::image::{Image, ImageFormat, Readable, Source, qcow2};
 
-/// Small enough for a reader to need no threads of its own.
+/// Small enough to be read without extra threads.
 pub const DISK_BYTES: u64 = 128 << 10;
 const BLOCK: usize = 128;
 const SERIAL_AT: usize = DISK_BYTES as usize / 2;
 const NOISE_AT: usize = SERIAL_AT + (8 << 10);
 
-/// After how many writes the guests of this process replace their noise, if they are busy. Set before the first disk is made.
+/// The number of writes after which a busy guest replaces its noise. Set this before creating the first disk.
 pub static NOISE_EVERY: OnceLock<usize> = OnceLock::new();
 
 /// Maps `offset` to a position in the image. A busy guest's halves are swapped, so that its noise fills a batch that
@@ -30,7 +31,7 @@ fn place(offset: usize) -> usize {
     if NOISE_EVERY.get().is_some() { offset ^ SERIAL_AT } else { offset }
 }
 
-/// The second half of the disk `serial` after so many `writes`.
+/// Returns the second half of the disk `serial` after the given number of `writes`.
 fn second_half(serial: [u8; 8], writes: usize) -> Vec<u8> {
     let mut half = serial.repeat(SERIAL_AT / 8);
     if let Some(every) = NOISE_EVERY.get() {
@@ -39,7 +40,7 @@ fn second_half(serial: [u8; 8], writes: usize) -> Vec<u8> {
     }
     half
 }
-/// The number of a write that belongs to no VM's history: that of a test, or of a torn read.
+/// The write number for data outside any VM's history: writes of a test failover, or a torn read.
 pub const FOREIGN: usize = u32::MAX as usize;
 
 pub fn image(target: &str, path: PathBuf) -> Image {
@@ -56,13 +57,13 @@ pub fn create(path: &Path, serial: u64, now: Duration) {
     date(path, now);
 }
 
-/// What the ledger calls the disk in an image, if it is attached as `target`.
+/// Returns the ledger's name for the disk in an image that is attached as `target`.
 pub fn name(path: &Path, target: &str) -> Result<String, String> {
     let serial = u64::from_le_bytes(*bytes(path)?[place(SERIAL_AT)..].first_chunk().unwrap());
     Ok(format!("{serial:04}@{target}"))
 }
 
-/// That name, and the disk's writes.
+/// Returns the disk's name in the ledger, and its writes.
 pub fn disk(path: &Path, target: &str) -> Result<(String, Content), String> {
     Ok((name(path, target)?, read(path)?))
 }
@@ -77,7 +78,7 @@ fn block(number: usize) -> Vec<u8> {
     (number as u32).to_le_bytes().repeat(BLOCK / 4)
 }
 
-/// The writes in an image; an error if a guest cannot have left it so.
+/// Returns the writes in an image, or an error if no guest could have produced its content.
 pub fn read(path: &Path) -> Result<Content, String> {
     let (bytes, mut content) = (bytes(path)?, Content::new());
     let [bytes, serial] = [0, SERIAL_AT].map(|half| &bytes[place(half)..][..SERIAL_AT]);
@@ -96,11 +97,11 @@ pub fn read(path: &Path) -> Result<Content, String> {
 }
 
 /// Whether a disk with `content` has space for another write.
-pub fn has_room(content: &Content) -> bool {
+pub fn has_space(content: &Content) -> bool {
     (content.len() + 1) * BLOCK < SERIAL_AT
 }
 
-/// Makes the write `number` at the block `index`.
+/// Stores the write `number` in the block `index`.
 pub fn write(path: &Path, index: usize, number: usize, now: Duration) {
     if NOISE_EVERY.get().is_some_and(|every| (index + 1).is_multiple_of(*every)) {
         let serial = *bytes(path).unwrap()[place(SERIAL_AT)..].first_chunk().unwrap();

@@ -1,4 +1,4 @@
-//! How a simulated host holds an instant of a VM: in copies of its images.
+//! Point-in-time views (instants) of a VM on a simulated host, implemented as copies of its images.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,10 +14,10 @@ use tokio::time::sleep;
 use super::service::{CALL, Service, failed, refused};
 use super::{Domain, Host, images};
 
-/// How long an instant waits for the VM's previous one.
-const TURN_PATIENCE: Duration = Duration::from_secs(15);
+/// How long a new instant waits for the VM's previous one to be released.
+const TURN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// An instant that is held.
+/// An open point-in-time view.
 #[derive(Debug)]
 pub struct Held {
     pub vm: VmId,
@@ -35,7 +35,7 @@ impl Host {
 impl Service {
     /// Waits until nobody else reads `vm`.
     pub(super) async fn await_turn(&self, vm: VmId) -> Result<(), Refusal> {
-        let deadline = self.reach()?.now() + TURN_PATIENCE;
+        let deadline = self.reach()?.now() + TURN_TIMEOUT;
         loop {
             sleep(CALL).await;
             let now = self.reach()?.now();
@@ -48,8 +48,9 @@ impl Service {
         }
     }
 
-    /// Begins an instant. If the VM is off here and another host runs it, libvirt refuses image files by QEMU's lock, and
-    /// reads volumes torn. These disks count as volumes whenever the agent has a way to find out.
+    /// Creates an instant. If the VM is off here and runs on another host, QEMU's lock protects image files from being
+    /// read, but volumes yield torn data. The simulated disks behave like volumes whenever the agent could have
+    /// detected the other writer.
     pub(super) fn hold(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
         let mut all = self.reach()?;
         let (number, now) = (all.next_number(), all.now());
@@ -64,7 +65,7 @@ impl Service {
             return Err(refused("vm_is_replica", "the VM is a replica on this host"));
         }
         let VmReport { mut images, run, fault, .. } = host.report(&domain);
-        // A disk that cannot be read may be one that is not replicated.
+        // An unreadable disk may be excluded from replication.
         let has_none = images.iter().all(|image| image.target.as_str() == MACHINE_DISK);
         fault.filter(|_| has_none).map_or(Ok(()), Err)?;
         let mut copies = Vec::new();

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 /// How often each guest decides whether it writes.
 const GUEST_STEP: Duration = Duration::from_secs(1);
 
-/// A VM as one host has it.
+/// A VM's definition and state on one host.
 #[derive(Clone, Debug)]
 pub struct Domain {
     pub definition: Definition,
@@ -39,11 +39,11 @@ pub struct Domain {
     has_run: bool,
     /// Changes with each start and stop.
     pub run: u64,
-    /// What its disks held when its memory was saved, if it is saved.
+    /// The content of its disks when its memory was saved. `None` if it has no saved memory.
     pub saved_with: Option<Disks>,
     /// Whether it is off because it has migrated away.
     pub has_migrated: bool,
-    /// When its guest will have shut down, and who has asked for that.
+    /// When a pending shutdown will complete, and who requested it.
     pub shutdown: Option<(Duration, Stopper)>,
 }
 
@@ -67,7 +67,7 @@ impl Domain {
 pub struct Host {
     pub name: String,
     pub site: usize,
-    /// The folder of all that only this host has.
+    /// The root directory of the host's local files.
     pub root: PathBuf,
     /// The folder of its VMs' images.
     pub images: PathBuf,
@@ -94,9 +94,9 @@ pub struct Host {
     pub holds_shutdowns: bool,
     /// Whether its guests write only when they start or shut down.
     pub are_guests_idle: bool,
-    /// Since when the other agents of its site can ask its agent.
+    /// Since when its agent has been reachable by the other agents of its site.
     pub answers_since: Option<Duration>,
-    /// The VMs of which it has had the time to learn that they had gone to another site.
+    /// The VMs whose move to another site this host has had enough time to learn of.
     pub could_know: BTreeSet<usize>,
     pub domains: BTreeMap<VmId, Domain>,
     locked: BTreeSet<VmId>,
@@ -160,25 +160,25 @@ pub struct Started {
 pub struct Hypervisors {
     pub hosts: Vec<Host>,
     pub ledger: Ledger,
-    /// The VMs that admins have made, in the ledger's order.
+    /// The VMs that admins have created, in the ledger's order.
     pub vms: Vec<(VmId, String)>,
     pub started: Vec<Started>,
     pub needs: BTreeMap<VmId, equipment::Needs>,
-    /// By the ledger's number.
+    /// The expectations for each VM's next start, by its index in the ledger.
     pub expected: BTreeMap<usize, start_checks::Expected>,
-    /// Whether an operator has accepted that memory is short.
+    /// Whether an operator has allowed memory overcommit.
     pub may_overcommit: bool,
-    /// The hosts to which a planned command has taken a VM without its network.
+    /// The hosts to which a planned command has moved a VM although they lack its network.
     pub moved_unconnected: BTreeSet<usize>,
-    /// The VMs of which an agent has asked for all blocks, and not for those that have changed.
+    /// The VMs for which an agent has requested all blocks instead of only the changed ones.
     pub read_whole: BTreeSet<VmId>,
-    /// The VM that an operator is stopping with a command of Landfall's.
+    /// The VM that an operator is stopping with a Landfall command.
     pub stopping: Option<VmId>,
     /// The images whose storage has failed. Their guests hang.
     damaged: BTreeSet<PathBuf>,
     /// The rules that were broken.
     pub faults: Vec<String>,
-    /// All that has happened, for a failure's report.
+    /// The event log, printed when a test fails.
     pub steps: Vec<String>,
     begun: Instant,
     random: SeededRandom,
@@ -190,7 +190,7 @@ pub struct Hypervisors {
 pub struct Shared(Arc<Mutex<Hypervisors>>);
 
 impl Shared {
-    /// Switches the `hosts` on, and lets their guests run.
+    /// Powers on the `hosts` and runs their guests.
     pub fn new(seed: u64, mut hosts: Vec<Host>) -> Self {
         for host in &mut hosts {
             for folder in [&host.images, &host.storage(), &host.vm_path()] {
@@ -255,7 +255,7 @@ impl Hypervisors {
         self.counter
     }
 
-    /// The ledger's number of a VM. A test has none, and after a fault the ledger is not asked any more.
+    /// Returns a VM's index in the ledger. Returns `None` for a test VM, and for any VM once a rule has been violated.
     fn number(&self, vm: VmId) -> Option<usize> {
         self.vms.iter().position(|(id, _)| *id == vm).filter(|_| self.faults.is_empty())
     }
@@ -319,12 +319,12 @@ impl Hypervisors {
         Ok(())
     }
 
-    /// Whether the agent of `host` has been there to be asked, for long enough that the others know it.
+    /// Whether the agent of `host` has been reachable for long enough that the other agents have noticed.
     pub fn has_answered(&self, host: usize) -> bool {
         self.hosts[host].answers_since.is_some_and(|since| self.now() >= since + Duration::from_secs(15))
     }
 
-    /// Ends a VM immediately.
+    /// Powers off a VM immediately.
     fn switch_off(&mut self, host: usize, vm: VmId, by: Stopper) {
         let run = self.next_number();
         let Some(domain) = self.hosts[host].domains.get_mut(&vm).filter(|domain| domain.is_running) else { return };
@@ -396,7 +396,7 @@ impl Hypervisors {
         let Some(content) = self.ledger.disks_on(number, host).get(&disk) else {
             return self.fault(format!("{} has become another disk while a VM runs from it", path.display()));
         };
-        if images::has_room(content) {
+        if images::has_space(content) {
             images::write(&path, content.len(), next, now);
             self.ledger.wrote(number, host, &disk, now);
         }

@@ -1,4 +1,5 @@
-//! The VM service of a simulated host. It declares what libvirt's does, so the agent takes the same paths with it.
+//! The VM service of a simulated host. It declares the same abilities as the libvirt service, so the agent uses the
+//! same code paths.
 //!
 //! It does not track writes, and has no volumes or guest agents.
 
@@ -29,7 +30,7 @@ use tokio::time::sleep;
 
 use super::{Definition, Domain, Host, Hypervisors, Shared, images};
 
-/// How long a call of libvirt takes, so that other things happen meanwhile.
+/// The latency of a libvirt call, which lets other events interleave with it.
 pub(super) const CALL: Duration = Duration::from_millis(30);
 /// How long QEMU takes to start.
 const START: Duration = Duration::from_millis(600);
@@ -75,7 +76,7 @@ impl Host {
         VmReport { vm, role: *role, state, run: *run, stopped_only: false, images, fault }
     }
 
-    /// The newest definition with which each VM was set aside, unless it is this host's own again.
+    /// Returns the newest saved definition of each VM that has left this host, unless the VM is a primary here again.
     fn set_aside(&self) -> Vec<Definition> {
         let any = retired::definition_file(&self.vm_path(), VmId(uuid::Uuid::nil()), PromotionId(0));
         let files = fs::read_dir(folder_of(&any)).into_iter().flatten().flatten();
@@ -101,7 +102,7 @@ impl Host {
     }
 }
 
-/// The definition of a failover or a test: that of its point, with the run's images and the VM's own.
+/// Builds the definition for a failover or test from the recovery point's, using the run's images and the VM's own.
 fn derive(vm: &VmSpec, run: &Startup, terms: &Terms) -> Result<(Definition, PathBuf), Refusal> {
     let (machine, disks): (Vec<_>, Vec<_>) = run.images.iter().partition(|image| image.target.as_str() == MACHINE_DISK);
     let missing = || refused("no_description", "the recovery point does not describe the VM");
@@ -253,7 +254,7 @@ impl VmService for Service {
             Ok(!locked && host.stopped_for_lock.remove(&vm) && is_own && !has_migrated)
         })?;
         if starts_again {
-            // The service goes on with that if its agent dies.
+            // The service completes the start even if its agent dies.
             let started = self.reach()?.start(self.host, vm);
             started.or_else(|why| {
                 if self.reach()?.hosts[self.host].runs(vm) { Ok(()) } else { Err(failed("libvirt", why)) }

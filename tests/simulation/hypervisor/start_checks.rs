@@ -19,15 +19,15 @@ pub struct Reachable {
 /// The expectations for the next start of a VM.
 #[derive(Clone, Debug, Default)]
 pub struct Expected {
-    /// The points within reach of the command that starts it after a loss. Empty if an operator has chosen a point.
+    /// The points that the command which restarts the VM after a loss could reach. Empty if the operator chose a point.
     pub reachable: Option<Vec<Reachable>>,
     pub is_stopped_on_purpose: bool,
-    /// Where it has run last.
+    /// The host on which the VM last ran.
     pub(super) host: Option<usize>,
 }
 
 impl Hypervisors {
-    /// An agent starts a VM.
+    /// Starts a VM at an agent's request.
     pub(super) fn start_for_landfall(&mut self, host: usize, vm: VmId) -> Result<(), String> {
         let Some(number) = self.number(vm) else { return self.start(host, vm) };
         let expected = self.expected.entry(number).or_default().clone();
@@ -37,9 +37,9 @@ impl Hypervisors {
         }
         if self.ledger.is_moving(number) && expected.host != Some(host) {
             if self.lacks_firmware(host, vm) {
-                self.fault(format!("a planned command starts {what}, which fails its trial"));
+                self.fault(format!("a planned command starts {what}, which fails its preflight check"));
             } else if self.lacks_memory(host, vm) && !self.may_overcommit {
-                self.fault(format!("a planned command starts {what}, beyond its memory"));
+                self.fault(format!("a planned command starts {what}, without enough memory"));
             } else if self.lacks_network(host, vm) && !expected.host.is_some_and(|last| self.lacks_network(last, vm)) {
                 self.moved_unconnected.insert(host);
             }
@@ -68,7 +68,7 @@ impl Hypervisors {
             return tested.map_or(Ok(()), |vm| self.ledger.time_of(vm, &disks).map(drop));
         };
         let place = Place { site: self.hosts[host].site, host };
-        // A copy that Landfall starts meets the old copies on the other hosts.
+        // When Landfall starts a failed-over VM, an old copy may still be running on another host of the site.
         let others = self.running(domain.definition.id).into_iter().filter(|other| *other != host);
         let twin = others.into_iter().find(|other| self.hosts[*other].site == place.site);
         let could_know = match twin.filter(|_| domain.role == VmRole::FailedOver) {

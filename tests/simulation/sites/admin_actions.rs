@@ -9,17 +9,17 @@ use super::commands::date;
 use super::world::cap;
 use crate::hypervisor::Domain;
 
-/// How wrong a clock can be set.
+/// The possible clock offsets, in milliseconds.
 const CLOCK_ERRORS: [i64; 4] = [-90_000, -20_000, 20_000, 90_000];
 
-/// A domain of a VM of the history.
+/// A libvirt domain of one of the history's VMs, with its host.
 struct Found {
     host: usize,
     domain: Domain,
 }
 
 impl History {
-    /// A domain that `fits`, on a host that is on or off.
+    /// Picks a domain that satisfies `fits`, on a host whose power state is `is_on`.
     fn domain(&self, is_on: bool, fits: impl Fn(&Domain) -> bool) -> Option<Found> {
         let hypervisors = self.hypervisors();
         let hosts = hypervisors.hosts.iter().enumerate().filter(|(_, host)| host.is_on == is_on);
@@ -129,7 +129,7 @@ impl History {
         Some(())
     }
 
-    /// A disk gets another name or another image, or another disk gets its name.
+    /// Renames a disk, replaces its image, or attaches another disk under its name.
     pub(super) async fn replace_disk(&mut self) -> Option<()> {
         let found = self.domain(true, |domain| domain.is_running && domain.shutdown.is_none())?;
         let (host, vm) = (found.host, found.domain.definition.id);
@@ -152,7 +152,7 @@ impl History {
         Some(())
     }
 
-    /// A guest installs updates while it shuts down, and the admin cancels what waits for it.
+    /// A guest is slow to shut down, as if installing updates, and the admin cancels the operation that waits for it.
     pub(super) async fn shut_down_late(&mut self) -> Option<()> {
         let Found { host, domain } = self.domain(true, |domain| domain.is_running)?;
         let (name, site) = (domain.definition.name, self.world.nodes[host].site);
@@ -173,7 +173,7 @@ impl History {
         Some(())
     }
 
-    /// A wrong clock blurs every time that the ledger checks, so most histories have none.
+    /// A wrong clock makes the ledger's time checks less precise, so most histories keep their clocks correct.
     fn set_clock(&self) -> Option<()> {
         let error = self.random.one_of(CLOCK_ERRORS).filter(|_| self.seed % 4 == 3)?;
         let node = self.random.one_of(&self.world.nodes)?;

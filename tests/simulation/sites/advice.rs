@@ -13,7 +13,7 @@ use super::world::{SITES, cap};
 
 /// How many commands the operator tries before looking at `status` again.
 const TRIES: usize = 8;
-/// After how many refusals in a row an operator in a hurry gives up.
+/// The number of consecutive refusals after which an impatient operator gives up.
 const REFUSALS: usize = 3;
 /// The words after a command that send the operator to the VM's other site.
 const AT_PEER: [&str; 4] = ["there", "at that site", "at the other site,", "at the replica's site"];
@@ -28,7 +28,7 @@ pub struct Advice {
     sentence: String,
 }
 
-/// Whether a command only shows something.
+/// Whether a command is read-only.
 pub fn only_shows(command: &str) -> bool {
     command.split(' ').any(|word| ["status", "show", "list", "doctor", "tail", "--dry-run", "locate"].contains(&word))
 }
@@ -77,7 +77,7 @@ impl History {
                     .any(|word| advice.command.split(' ').any(|one| one == word));
             assert!(
                 !gives_up || self.hosts_with_outage(advice.vm, host).is_empty(),
-                "the advice gives up what a reachable host has of the outage"
+                "the advice discards post-failover writes that a reachable host still has"
             );
             let remedy = match self.run_advised_landfall(&advice).await {
                 Some(answer) => answer.remedy(),
@@ -98,7 +98,7 @@ impl History {
         let findings = status["doctor"]["findings"].as_array().into_iter().flatten();
         let findings = findings.filter(|finding| finding.to_string().contains(&name));
         let sentences = steps.map(|next| &next["sentence"]).chain(findings.map(|finding| &finding["remedy"]));
-        // A sentence names its first choice first.
+        // The first command in a sentence is the preferred one.
         sentences.filter_map(|sentence| self.advice_in(sentence.as_str()?, site, vm).into_iter().next()).collect()
     }
 
@@ -119,7 +119,7 @@ impl History {
         quoted.filter(|command| command.contains(' ') && !only_shows(command)).map(advice).collect()
     }
 
-    /// The error is the remedy of a refusal.
+    /// Runs an advised command. If it is refused, returns the remedy as the error.
     async fn run_advised_command(&mut self, advice: &Advice) -> Result<(), String> {
         if !advice.command.starts_with("landfall ") {
             return self.run_advised_virsh(advice);
@@ -128,7 +128,7 @@ impl History {
         if answer.is_refused() { Err(answer.remedy()) } else { Ok(()) }
     }
 
-    /// `None` if it is no command of Landfall's, or its site is lost.
+    /// Returns `None` if the advice is not a Landfall command, or if its site is down.
     pub(super) async fn run_advised_landfall(&mut self, advice: &Advice) -> Option<Answer> {
         let command = advice.command.strip_prefix("landfall ")?;
         let host = *self.world.agents_of(advice.site).first()?;
@@ -157,7 +157,7 @@ impl History {
         }
     }
 
-    /// The name of a host that has no definition of the VM, best one with its second copy.
+    /// Returns the name of a host that has no definition of the VM, preferably one with its second copy.
     pub(super) fn another_host(&self, vm: usize, site: usize) -> String {
         let all = self.hypervisors();
         let hosts = self.world.agents_of(site).into_iter().map(|host| &all.hosts[host]);
@@ -169,9 +169,9 @@ impl History {
             .clone()
     }
 
-    /// A command of virsh is run on the host that the sentence names, or else on one that has the VM.
+    /// Runs a virsh command on the host that the advice names, or else on one that has the VM.
     pub(super) fn run_advised_virsh(&self, Advice { site, vm, command, sentence }: &Advice) -> Result<(), String> {
-        // The refusal of a site's command may be about another VM.
+        // The refusal of a site-wide command may be about another VM.
         let vm = self.vms().find(|named| command.ends_with(&self.id(*named).to_string())).unwrap_or(*vm);
         let (id, hosts) = (self.id(vm), self.world.hosts_of(*site));
         let named = hosts.iter().find(|host| sentence.contains(&format!(" {}", self.world.nodes[**host].name)));

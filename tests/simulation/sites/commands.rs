@@ -16,11 +16,11 @@ use super::world::cap;
 use crate::hypervisor::images;
 
 pub struct Verb {
-    /// How often it is drawn.
+    /// The relative probability of choosing this command.
     weight: usize,
-    /// The phases of a VM in which it makes sense, at the site where it is run. `guest` is one that is not at its home.
+    /// The VM phases in which the command applies, at the site where it is run. `guest` means away from its home site.
     phases: &'static str,
-    /// Words in capitals are filled in.
+    /// The command line. Words in capitals are placeholders.
     words: &'static str,
     options: &'static [&'static str],
 }
@@ -67,7 +67,7 @@ pub const VERBS: &[Verb] = &[
     verb(1, "receiving", "point remove VM --point POINT --yes", &[]),
 ];
 
-/// The commands of a history that is about the weeks of an outage.
+/// The commands for histories that focus on a long outage.
 #[rustfmt::skip]
 pub const VERBS_OF_OUTAGES: &[Verb] = &[
     verb(12, "receiving", "site failover THERE --yes", &["--before TIME", "--no-wait"]),
@@ -86,7 +86,7 @@ pub const VERBS_OF_OUTAGES: &[Verb] = &[
     verb(3, "guest", "site failback --yes", &["--no-wait"]),
 ];
 
-/// The commands of a history that is about the VMs' own disks.
+/// The commands for histories that focus on overwriting the VMs' own disks.
 #[rustfmt::skip]
 pub const VERBS_OF_DISKS: &[Verb] = &[
     verb(14, "sending failed_over", "vm restore VM --before PAST --yes", &["--no-wait"]),
@@ -101,12 +101,12 @@ pub const VERBS_OF_DISKS: &[Verb] = &[
     verb(8, "unprotected", "vm enable VM --to OTHER --recovery-points 6", &[]),
 ];
 
-/// The time of a history as a date.
+/// Converts simulated time to a date.
 pub fn date(time: Duration) -> Utc {
     Utc(UnixMillis(WALL_START.0 + time.as_millis() as u64))
 }
 
-/// The time of a history that a date means.
+/// Converts a date to simulated time.
 pub fn time(date: &str) -> Option<Duration> {
     let date: Utc = serde_json::from_value(Value::from(date)).ok()?;
     Some(Duration::from_millis(date.0.0.saturating_sub(WALL_START.0)))
@@ -137,7 +137,7 @@ impl History {
         more.into_iter().filter(|(_, fits)| *fits).map(|(word, _)| word).chain([phase]).collect()
     }
 
-    /// Draws a command and runs it; false if it makes no sense now. One in ten is run whatever the VM's phase.
+    /// Runs a random command. Returns false if it does not apply now. One command in ten ignores the VM's phase.
     pub(super) async fn command(&mut self, verbs: &[Verb]) -> bool {
         let verb = self.random.one_of(verbs.iter().flat_map(|verb| vec![verb; verb.weight])).unwrap();
         let is_blind = self.random.one_in(10);
@@ -176,7 +176,7 @@ impl History {
         self.world.nodes.iter().position(|node| Some(node.name.as_str()) == word_after(line, "--lost-host"))
     }
 
-    /// Reads the plan of a command with `--lost-host`, as an operator does who is asked to confirm it.
+    /// Reads the plan of a `--lost-host` command, as an operator would before confirming it.
     async fn read_announced_losses(&mut self, host: usize, line: &str) {
         let asked_at = self.now();
         let plan = self.world.read(host, &format!("{line} --dry-run")).await;
@@ -187,14 +187,14 @@ impl History {
         }
     }
 
-    /// The other site of a VM's replication, as `site` has it.
+    /// Returns the other site of a VM's replication, according to `site`.
     pub(super) fn peer(&self, vm: usize, site: usize) -> Option<usize> {
         let state = self.world.state(site)?;
         let peer = state.vm(self.id(vm)).peer()?.to_string();
         self.world.sites().find(|other| cap(*other) == peer)
     }
 
-    /// `None` if there is nothing that the word could stand for.
+    /// Returns the value of the placeholder `word`, or `None` if it has none now.
     async fn filled(&self, word: &str, vm: usize, host: usize) -> Option<String> {
         let (name, site) = (self.name(vm), self.world.nodes[host].site);
         Some(match word {
@@ -314,7 +314,7 @@ impl History {
             let counts_here = self.hypervisors().ledger.counts_at(*vm).0 == site;
             !line.contains(if counts_here { "--keep here" } else { "--keep there" })
         };
-        // A restore that is committed starts its VM itself, so a plain failover is allowed nothing there.
+        // A committed restore starts its VM itself, so a plain failover gets no permit for that VM.
         let is_being_restored = |vm: &usize| {
             permit == Permit::Failover { site, before: None }
                 && self.world.state(site).is_some_and(|state| state.rewinds_to(self.id(*vm)).is_some())

@@ -42,7 +42,7 @@ impl History {
             assert!(self.now() < deadline, "the third site gets no point");
             sleep(Duration::from_millis(50)).await;
         }
-        assert!(!self.newest_points(THIRD).is_empty(), "its points have ended before its destination has one");
+        assert!(!self.newest_points(THIRD).is_empty(), "local points stopped before the new replica site had one");
     }
 
     async fn meanwhile(&mut self, kind: u64) {
@@ -97,7 +97,10 @@ async fn history(seed: u64) -> String {
         let before = history.newest_points(AWAY).into_iter().max();
         history.pass(2 * INTERVAL).await;
         let newer = history.newest_points(AWAY).into_iter().filter(|newest| Some(*newest) > before);
-        assert!(history.is_reversing() && newer.count() == 2, "its points have ended before its destination has one");
+        assert!(
+            history.is_reversing() && newer.count() == 2,
+            "local points stopped before the new replica site had one"
+        );
         let said = history.world.call(history.world.agents_of(AWAY)[0], "doctor").await.stdout;
         assert!(said.contains("keeps its recovery points here until"), "{said}");
         history.meanwhile(seed % TROUBLES).await;

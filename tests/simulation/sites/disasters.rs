@@ -125,7 +125,7 @@ impl History {
         let line = format!("site failover {}", cap(HOME));
         if variant % 2 == 1 {
             let said = self.run_following_remedies(HOME, &line).await;
-            assert!(said.contains("virsh destroy"), "the move leaves the VM out without a way forward: {said}");
+            assert!(said.contains("virsh destroy"), "the move skips the VM without advice: {said}");
         }
         let said = self.run_following_remedies(AWAY, &format!("{line} --except web")).await;
         assert!(said.contains("is unreadable") && !said.contains("lose nothing"), "{said}");
@@ -162,7 +162,7 @@ impl History {
         let holder = self.world.state(AWAY).unwrap().members.get(&holder).unwrap().node.to_string();
         let holder = self.world.nodes.iter().position(|node| node.name == holder).unwrap();
         let events = self.world.call(holder, "event tail --no-follow").await.stdout;
-        assert!(events.contains("which is now also point"), "the restored blocks travel back: {events}");
+        assert!(events.contains("which is now also point"), "the restored blocks were replicated again: {events}");
         self.until_db_runs_at(HOME).await;
     }
 
@@ -194,7 +194,7 @@ impl History {
         }
     }
 
-    /// The other site still has no point of what the VM has written there.
+    /// Loses Home again while the other site still has no recovery point of what the VM wrote at Home.
     async fn lose_home_again(&mut self) {
         let writes = |history: &Self| -> Content {
             let host = history.host_of_db();

@@ -22,7 +22,7 @@ impl History {
         reachable
     }
 
-    /// The hosts among them that have some of what the VM wrote at this site.
+    /// Returns the reachable hosts that have some of what the VM wrote at this site.
     pub(super) fn hosts_with_outage(&self, vm: usize, asked: usize) -> Vec<usize> {
         let points = self.reachable_points(vm, asked).into_iter();
         points
@@ -76,7 +76,7 @@ impl History {
         held
     }
 
-    /// After a command. `held` is what [`History::expect_starts`] has returned.
+    /// Call after a command. `held` is the result of [`History::expect_starts`].
     pub(super) fn conclude(
         &mut self,
         host: usize,

@@ -1,4 +1,4 @@
-//! Histories of a failback in rounds. The seed chooses one of its steps, and what is lost or run at that moment.
+//! Histories of a failback in rounds. The seed chooses a step of the failback, and the fault or command that hits it.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ const HOME: usize = 0;
 const AWAY: usize = 1;
 const DB: usize = 0;
 
-/// Too little for the log of a busy guest's whole round.
+/// Too little space for the log of a busy guest's whole round.
 pub(super) const LOW_FREE_BYTES: u64 = 440 << 10;
 
-/// How far the database's failback or restore is when the fault comes.
+/// The progress of the database's failback or restore when the fault is injected.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Moment {
     Step { site: usize, step: RunStep },
@@ -40,7 +40,7 @@ const MOMENTS: [Moment; 9] = [
     Moment::Step { site: HOME, step: RunStep::Starting },
 ];
 
-/// Coprime to the number of moments, so that seeds in a row meet every pair.
+/// Coprime to the number of moments, so that consecutive seeds cover every pair.
 const TROUBLES: u64 = 7;
 
 impl History {
@@ -66,27 +66,31 @@ impl History {
                 self.content_at_home(DB).is_some_and(|content| !content.is_whole()) || self.is_half_restored()
             }
         } {
-            assert!(self.now() < deadline, "the run does not come to {moment:?}");
+            assert!(self.now() < deadline, "the run does not reach {moment:?}");
             sleep(Duration::from_millis(1)).await;
         }
-        self.record(&format!("the run has come to {moment:?}"));
+        self.record(&format!("the run has reached {moment:?}"));
     }
 
-    /// R21: until its hand-back, a VM has its points on two hosts.
+    /// R21: until a VM is handed back to its home site, two hosts have its recovery points.
     fn check_protection(&self) {
         let state = self.world.state(AWAY).unwrap();
         for vm in self.vms().map(|vm| self.id(vm)) {
-            assert_eq!(state.replicas.get(&vm).map(|replica| replica.in_sync.len()), Some(2), "a copy has ended");
-            assert!(state.makes_own_points(vm) || !state.site.holds_release(vm), "its points have ended");
+            assert_eq!(
+                state.replicas.get(&vm).map(|replica| replica.in_sync.len()),
+                Some(2),
+                "the VM needs two in-sync copies"
+            );
+            assert!(state.makes_own_points(vm) || !state.site.holds_release(vm), "the VM gets no more points");
         }
     }
 
-    pub(super) fn limit_home(&self, room: Option<u64>) {
+    pub(super) fn limit_home(&self, free: Option<u64>) {
         for host in self.world.hosts_of(HOME) {
             let all = self.hypervisors();
-            self.world.filesystems.limit(&all.hosts[host].root.join("data"), room.map(|room| STATE_BYTES + room / 2));
-            self.world.filesystems.limit(&all.hosts[host].storage(), room.map(|room| 2 * room));
-            self.world.filesystems.limit(&all.hosts[host].images, room);
+            self.world.filesystems.limit(&all.hosts[host].root.join("data"), free.map(|free| STATE_BYTES + free / 2));
+            self.world.filesystems.limit(&all.hosts[host].storage(), free.map(|free| 2 * free));
+            self.world.filesystems.limit(&all.hosts[host].images, free);
         }
     }
 
@@ -99,7 +103,7 @@ impl History {
         self.pass(2 * MINUTE).await;
         let has_round = |vm: &usize| self.content_at_home(*vm).is_some_and(|content| content.round().is_some());
         let whole: Vec<usize> = self.vms().filter(has_round).collect();
-        // An operator would rather wait than go back to before the outage.
+        // An operator would rather wait than lose all writes made during the outage.
         let except = self.vms().filter(|vm| self.content_at_home(*vm) == Some(HomeContent::Old));
         let except: Vec<String> = except.map(|vm| format!(" --except {}", self.name(vm))).collect();
         self.run_command_at_site(HOME, &format!("site failover {} --yes{}", cap(AWAY), except.concat())).await;

@@ -43,7 +43,7 @@ impl History {
             }
             8 | 9 => {
                 let line = self.random.one_of(self.world.pairs.clone()).unwrap();
-                self.record(&format!("the line between {} and {} is cut", SITES[line[0]], SITES[line[1]]));
+                self.record(&format!("the link between {} and {} is cut", SITES[line[0]], SITES[line[1]]));
                 self.world.cut_links.insert(line);
             }
             10 if self.world.filesystems.is_mounted() => self.fill(host, true),
@@ -58,7 +58,7 @@ impl History {
         let storage = self.hypervisors().hosts[host].storage();
         if std::mem::replace(&mut self.hypervisors().hosts[host].is_storage_full, is_full) != is_full {
             self.world.filesystems.fill(&storage, is_full);
-            let how = if is_full { "is full" } else { "has room again" };
+            let how = if is_full { "is full" } else { "has free space again" };
             self.record(&format!("the storage of {} {how}", self.world.nodes[host].name));
         }
     }
@@ -83,7 +83,7 @@ impl History {
         self.world.hosts_of(site).into_iter().all(|host| !self.hypervisors().hosts[host].is_on)
     }
 
-    /// Repairs what is broken of a host; false if nothing is.
+    /// Repairs all faults of a host. Returns false if it has none.
     pub(super) async fn repair_host(&mut self, host: usize) -> bool {
         let was_full = self.hypervisors().hosts[host].is_storage_full;
         self.fill(host, false);
@@ -103,7 +103,7 @@ impl History {
     pub(super) async fn repair(&mut self, odds: usize, lost_sites_too: bool) -> bool {
         let mut was_broken = false;
         if !self.world.cut_links.is_empty() && self.random.one_in(odds) {
-            self.record("the lines are back");
+            self.record("the links are repaired");
             self.world.cut_links.clear();
             self.world.rewire();
             was_broken = true;
@@ -120,7 +120,7 @@ impl History {
         was_broken
     }
 
-    /// Prepares a failback. A home that is `given_up` stays lost.
+    /// Repairs faults before a failback. If `given_up` is true, lost sites stay down.
     pub(super) async fn repair_some(&mut self, given_up: bool) {
         if self.repair(1, !given_up).await {
             self.pass(Duration::from_secs(5 + self.random.below(30) as u64)).await;

@@ -8,8 +8,8 @@ use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change, moun
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 /// The mount point. Below /dev, the agent would mistake images for devices.
-const COVERED: &str = "/mnt";
-/// The size of a storage that is not full. It takes memory only for what is written.
+const MOUNT_POINT: &str = "/mnt";
+/// The size of a storage location that is not full. A tmpfs uses memory only for what is written.
 const TMPFS_SIZE: &str = "size=200g";
 
 pub struct Filesystems {
@@ -28,21 +28,21 @@ impl Filesystems {
         // SAFETY: only unsharing the file descriptor table could violate memory safety, and this call does not do that.
         let mounted = unsafe { unshare_unsafe(UnshareFlags::NEWNS) }
             .and_then(|()| mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE))
-            .and_then(|()| mount_tmpfs(Path::new(COVERED)));
+            .and_then(|()| mount_tmpfs(Path::new(MOUNT_POINT)));
         if mounted.is_ok() {
-            return Self { root: COVERED.into(), folder: None };
+            return Self { root: MOUNT_POINT.into(), folder: None };
         }
         landfall_kit::say_skipped("full storage in a simulated history", "root");
         let folder = tempfile::tempdir().unwrap();
         Self { root: folder.path().to_owned(), folder: Some(folder) }
     }
 
-    /// Whether it has file systems of its own.
+    /// Whether the private tmpfs is mounted.
     pub fn is_mounted(&self) -> bool {
         self.folder.is_none()
     }
 
-    /// Makes `folder` a file system of its own, which [`Filesystems::limit`] can make small.
+    /// Mounts a separate file system on `folder`, so that [`Filesystems::limit`] can shrink it.
     pub fn add_storage(&self, folder: &Path) {
         std::fs::create_dir_all(folder).unwrap();
         if self.is_mounted() {
@@ -50,13 +50,13 @@ impl Filesystems {
         }
     }
 
-    /// Leaves such a folder `free` bytes, which its files use up; `None` gives it plenty again. Of a `data_dir`'s
-    /// bytes the agent keeps `room::STATE_BYTES`. Without root it does nothing.
+    /// Limits the free space of such a folder to `free` bytes; `None` removes the limit. In a `data_dir`, the agent
+    /// reserves `room::STATE_BYTES` of that space. Does nothing without root.
     pub fn limit(&self, folder: &Path, free: Option<u64>) {
         if self.is_mounted() {
-            let room = rustix::fs::statvfs(folder).unwrap();
+            let stats = rustix::fs::statvfs(folder).unwrap();
             let size =
-                free.map(|free| format!("size={}", (room.f_blocks - room.f_bfree) * room.f_frsize + free.max(1)));
+                free.map(|free| format!("size={}", (stats.f_blocks - stats.f_bfree) * stats.f_frsize + free.max(1)));
             mount_remount(folder, MountFlags::empty(), size.as_deref().unwrap_or(TMPFS_SIZE)).unwrap();
         }
     }

@@ -11,8 +11,8 @@ use super::world::{INTERVAL, MINUTE, SITES, cap};
 
 /// The deadline for operations once all faults are repaired: the product's longest timeout plus a margin.
 const SETTLING: Duration = MINUTE.saturating_mul(20);
-/// How often an operator looks at `status` before giving up.
-const LOOKS: usize = 10;
+/// How many times an operator checks `status` before giving up.
+const STATUS_CHECKS: usize = 10;
 
 impl History {
     pub(super) async fn end(&mut self) {
@@ -24,17 +24,17 @@ impl History {
             history.is_idle() && history.hypervisors().ledger.owed_a_start().is_empty()
         })
         .await;
-        let owed = self.hypervisors().ledger.owed_a_start().join(", ");
-        assert!(owed.is_empty(), "{owed} is off, although no person has stopped it");
+        let not_restarted = self.hypervisors().ledger.owed_a_start().join(", ");
+        assert!(not_restarted.is_empty(), "{not_restarted} is off, although no person has stopped it");
         self.check_places().await;
-        // Whatever is left of old copies is tried once more, now that every host can know.
+        // Try to start any remaining old copies, now that every host has had time to learn where the VMs run.
         for _ in 0..3 {
             self.start_any();
         }
         self.pass(INTERVAL).await;
         let mut followed = Vec::new();
         let mut was_at_rest = true;
-        for _ in 0..LOOKS {
+        for _ in 0..STATUS_CHECKS {
             let since = self.now();
             if self.wait_until(3 * INTERVAL, |history| history.vms().all(|vm| history.is_protected(vm, since))).await {
                 self.check_places().await;
@@ -50,7 +50,7 @@ impl History {
         panic!("the advice does not end at a protected VM");
     }
 
-    /// Whether `condition` has come to hold within `limit`.
+    /// Waits until `condition` holds. Returns false if `limit` expires first.
     pub(super) async fn wait_until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let until = self.now() + limit;
         while !condition(self) && self.now() < until {
@@ -95,12 +95,12 @@ impl History {
             || (running.len() > 1 && self.is_split_on_purpose(vm))
     }
 
-    /// Whether an operator has ended the replication of a VM that had two versions, so that they are two VMs now.
+    /// Whether an operator has disabled the replication of a VM in split brain, which leaves two independent VMs.
     fn is_split_on_purpose(&self, vm: usize) -> bool {
         self.disabled.contains(&vm)
     }
 
-    /// `status` names the host of each VM that runs.
+    /// Checks that `status` names the host of each running VM.
     async fn check_places(&mut self) {
         for (vm, site) in self.vms().flat_map(|vm| self.world.sites().map(move |site| (vm, site))).collect::<Vec<_>>() {
             let running = self.hypervisors().running(self.id(vm));

@@ -26,7 +26,7 @@ const EVERYDAY_VERBS: &[Verb] = &[
 
 impl History {
     fn draw_equipment(&mut self) {
-        // A host of 8 GiB has space for one of them.
+        // A host with 8 GiB of memory can run only one of these VMs.
         self.needs = vec![
             Needs { memory: 6, network: false, firmware: true },
             Needs { memory: 4, network: true, firmware: false },
@@ -75,7 +75,7 @@ impl History {
             self.repair(1, !line.contains("--restart") || self.world.agents_of(site).is_empty()).await;
             assert!(
                 self.wait_until(ROLLBACK_DEADLINE, is_up).await,
-                "a planned command leaves {name} off at both places"
+                "a planned command leaves {name} off at source and target"
             );
         }
         self.hypervisors().hosts.iter_mut().for_each(|host| host.equipment.fails.clear());
@@ -85,7 +85,8 @@ impl History {
         Some(())
     }
 
-    /// A restore of a VM that may have got a disk, and perhaps another one to a time just after it.
+    /// Restores a VM that may have gained a disk, and sometimes restores it again to a time just after the first
+    /// restore.
     async fn restore_twice(&mut self) -> Option<()> {
         let vm = self.random.one_of(self.vms().filter(|vm| self.runs_at(*vm, AWAY) > 0))?;
         let host = self.random.one_of(self.world.agents_of(AWAY))?;
@@ -104,11 +105,11 @@ impl History {
 
     /// If both copies of a VM were lost, an operator follows the advice to its end, and does not wait long for a new
     /// replica.
-    async fn go_on_without_copies(&mut self) {
-        // An operator who doubted a host that is just back would switch it off again.
+    async fn continue_without_copies(&mut self) {
+        // Wait first: an operator would power off a host that has just returned and still looks unreachable.
         self.pass(2 * INTERVAL).await;
         let host = self.world.agents_of(AWAY)[0];
-        // A refusal names one VM at a time, so the operator looks twice.
+        // A refusal names one VM at a time, so the operator checks each VM twice.
         for vm in self.vms().chain(self.vms()) {
             if self.world.read(host, &format!("failover status {}", self.name(vm))).await["fault"]["code"] == "run_lost"
             {
@@ -122,7 +123,7 @@ impl History {
         match self.random.below(26) {
             0..=3 => self.move_as_planned().await.is_some(),
             4..=7 => self.lose_storage(AWAY).await.is_some(),
-            8..=12 => self.give_host_up(AWAY).await.is_some(),
+            8..=12 => self.remove_dead_host(AWAY).await.is_some(),
             13 => self.remove_replica_files(AWAY).await.is_some(),
             14 | 15 => self.follow_status(self.random.below(2), self.random.below(self.vms.len())).await,
             16..=18 => self.command(EVERYDAY_VERBS).await,
@@ -157,10 +158,10 @@ async fn history(seed: u64) -> String {
             history.pause(&[0, 3, 8, 15]).await;
             history.repair(2, history.random.one_in(5)).await;
         }
-        history.record("all hosts get what they lack");
+        history.record("all hosts get their missing resources");
         history.hypervisors().hosts.iter_mut().for_each(|host| host.equipment = Equipment::default());
         history.repair(1, true).await;
-        history.go_on_without_copies().await;
+        history.continue_without_copies().await;
         history.end().await;
     })
     .await

@@ -17,20 +17,20 @@ use landfall_vm::launching::is_disk_of_guest;
 use super::History;
 use crate::hypervisor::{Started, images};
 
-/// How long a host may need to learn where a VM has gone, once it is in touch.
+/// How long a connected host may take to learn that a VM has moved.
 const LEARNING: Duration = Duration::from_secs(20);
-/// How long after its command a permit stays although nothing shows that it is needed.
+/// The grace period after a command, during which its permit remains even if no operation appears to need it.
 const PERMIT_GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Default)]
 pub struct Watch {
     /// The points that were read, by their folders.
     points: BTreeSet<(PathBuf, Root)>,
-    /// When each host was last seen out of touch.
+    /// When each host was last seen disconnected.
     out_of_touch_at: Vec<Duration>,
-    /// The starts from a point whose site has had no leader since.
+    /// Starts from a recovery point that cannot be checked until their site has a leader.
     set_back: Vec<Started>,
-    /// The time as of which each VM was last announced to start, after the loss of its host.
+    /// For each VM whose host was lost, the time of the data with which the last plan said it would restart.
     pub announced: BTreeMap<usize, Duration>,
     /// The time of the target of each restore that has begun to write, by the target's root hash.
     restored: BTreeMap<Root, u64>,
@@ -41,7 +41,7 @@ pub struct Watch {
 }
 
 pub fn entries(folder: &Path) -> Vec<PathBuf> {
-    // A name with a dot in front is being made or removed.
+    // Names that start with a dot are being created or removed.
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.')).map(|entry| entry.path()).collect()
 }
@@ -116,14 +116,14 @@ impl History {
         }
     }
 
-    /// The newest point of each replica is a state that its VM has had.
+    /// Checks that the newest point of each replica is a state that its VM really had.
     fn read_new_points(&mut self) {
         for (host, vm) in
             (0..self.world.nodes.len()).flat_map(|host| self.vms().map(move |vm| (host, vm))).collect::<Vec<_>>()
         {
             let folder = self.hypervisors().hosts[host].storage().join(self.id(vm).to_string());
             let Some(point) = points_in(&folder).pop() else { continue };
-            // Batches must leave it as it is.
+            // Check the point again during a batched transfer, which must not modify it.
             if self.watch.points.insert((folder.clone(), point.root)) || folder.join("parts").exists() {
                 let judged =
                     read_point(&folder, &point).and_then(|disks| self.hypervisors().ledger.time_of(vm, &disks));
@@ -161,11 +161,11 @@ impl History {
             let judged = self.hypervisors().ledger.check_loss(*vm, lost_since, announced);
             judged.unwrap_or_else(|fault| self.hypervisors().fault(fault));
         }
-        // What the other way of a restore replaces stays as a branch.
+        // The other kind of restore keeps the replaced data as a branch.
         let last =
             state.site.runs.values().filter(|run| run.goal.is_restore() && run.row(self.id(*vm)).is_some()).last();
         if let Some(replaced) = replaced.as_ref().filter(|_| last.is_none_or(|run| run.goal == Goal::Restore)) {
-            // It must be in the point that undoes the restore, which anybody may remove later.
+            // The replaced data must be in the restore's undo point now. An operator may remove that point later.
             self.check_no_write_lost();
             self.hypervisors().ledger.discard(*vm, replaced);
         }

@@ -9,9 +9,9 @@ use super::History;
 use super::world::{INTERVAL, MINUTE};
 
 /// How long an operator takes to notice a loss. By then Landfall has noticed it too.
-const NOTICING: Duration = Duration::from_secs(16);
-/// How often an operator looks at `status` for a VM that is down.
-const LOOKS: usize = 4;
+const DETECTION_DELAY: Duration = Duration::from_secs(16);
+/// How many times an operator checks `status` for a VM that is down.
+const STATUS_CHECKS: usize = 4;
 
 impl History {
     /// The failed-over VMs that `host` runs.
@@ -59,7 +59,7 @@ impl History {
                 self.follow_status(site, vm).await;
                 continue;
             }
-            for _ in 0..LOOKS {
+            for _ in 0..STATUS_CHECKS {
                 if !self.is_up(vm) {
                     self.follow_status(site, vm).await;
                     self.wait_until(MINUTE, |history| history.is_up(vm)).await;
@@ -85,20 +85,20 @@ impl History {
         self.hypervisors().ledger.destroyed(&missing);
         self.pass(Duration::from_secs(self.random.below(8) as u64)).await;
         self.repair_host(host).await;
-        self.pass(NOTICING).await;
+        self.pass(DETECTION_DELAY).await;
         self.bring_up(site, guests).await;
         Some(())
     }
 
-    /// A host dies, and an operator has the site go on without it.
-    pub(super) async fn give_host_up(&mut self, site: usize) -> Option<()> {
+    /// A host dies, and an operator removes it from its site.
+    pub(super) async fn remove_dead_host(&mut self, site: usize) -> Option<()> {
         let host = self.victim(site)?;
-        // A peer that is off meanwhile finds the site only by a host that it knows.
+        // A peer that is down meanwhile can only reconnect through a host whose key it knows.
         self.world.hosts_of(site).into_iter().find(|other| *other != host && !self.world.nodes[*other].has_new_key)?;
         let guests = self.failed_over_vms_on(host);
-        self.record(&format!("{} dies, and is given up", self.world.nodes[host].name));
+        self.record(&format!("{} dies, and is removed", self.world.nodes[host].name));
         self.world.power_off(&[host]).await;
-        self.pass(NOTICING).await;
+        self.pass(DETECTION_DELAY).await;
         let asked = self.world.agents_of(site)[0];
         if self.world.state(site).is_none() {
             self.run_command(asked, "cluster recover --yes", false).await;
@@ -115,7 +115,7 @@ impl History {
         Some(())
     }
 
-    /// An operator frees space. That may cost points and branches, but nothing that the VM holds.
+    /// An operator frees disk space. This may delete points and branches, but none of the VM's current data.
     pub(super) async fn remove_replica_files(&mut self, site: usize) -> Option<()> {
         let host = self.random.one_of(self.world.agents_of(site))?;
         let vm = self.random.one_of(self.vms())?;
@@ -143,7 +143,7 @@ impl History {
         }
     }
 
-    /// A host that was given up is back, and joins as the manual says. False if it is a member.
+    /// Rejoins a removed host as the manual describes. Returns false if the host is still a member.
     pub(super) async fn join_again(&mut self, host: usize) -> bool {
         self.note_removals();
         if !self.world.nodes[host].is_removed {
@@ -170,7 +170,7 @@ impl History {
         self.world.rewire();
         let is_single =
             self.wait_until(4 * MINUTE, |history| history.vms().all(|vm| history.runs_at(vm, site) < 2)).await;
-        assert!(is_single, "a VM runs twice, although its old host has joined again");
+        assert!(is_single, "a VM runs on two hosts after its old host rejoined");
         true
     }
 }

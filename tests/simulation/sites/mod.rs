@@ -50,12 +50,12 @@ use crate::hypervisor::equipment::Needs;
 use crate::seeds::{each_seed, is_child, run};
 
 const VMS: [&str; 2] = ["db", "web"];
-/// The steps of a history.
+/// The default number of steps in a history.
 const STEPS: usize = 16;
 /// How much later than its instant a point's timestamp may be.
 const POINT_TIME_TOLERANCE: Duration = Duration::from_secs(1);
 
-/// The runtime catches the panic of a task, and the agent would go on without that task.
+/// Records panics, because the runtime catches a task's panic and the agent would continue without that task.
 static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
 
 struct History {
@@ -63,10 +63,10 @@ struct History {
     watch: Watch,
     random: SeededRandom,
     seed: u64,
-    /// How many steps are drawn.
+    /// The number of random steps.
     steps: usize,
     vms: Vec<VmId>,
-    /// What they need of their hosts, if those differ.
+    /// The resources that the VMs need, in histories whose hosts differ.
     needs: Vec<Needs>,
     /// When the last command ended.
     typed_at: Duration,
@@ -78,7 +78,7 @@ struct History {
 }
 
 impl History {
-    /// Sites of a shape that the seed decides.
+    /// Creates sites whose layout depends on the seed.
     fn drawn(seed: u64) -> Self {
         let random = SeededRandom::named(seed, "sites");
         let below = |bound: u8| usize::from(random.bytes::<1>()[0] % bound);
@@ -170,7 +170,7 @@ impl History {
                 let token = self.run_until_success(hosts[0], "token create").await;
                 self.run_until_success(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
             }
-            // Without a rewind journal, change sets land in other ways.
+            // Sometimes omit the rewind journal, because change sets are then applied by other code paths.
             if !self.random.one_in(4) {
                 self.run_until_success(hosts[0], "settings set rewind=8h").await;
             }
@@ -228,7 +228,7 @@ impl History {
         self.repair(2, lost_sites_too).await;
     }
 
-    /// Waits for one of these numbers of `seconds`, and checks what a step has done.
+    /// Waits for a random choice of `seconds`, and checks the effects of the last step.
     async fn pause(&mut self, seconds: &[u64]) {
         let pause = self.random.one_of(seconds).unwrap();
         self.pass(Duration::from_millis(pause * 1000 + self.random.below(1000) as u64)).await;
@@ -238,7 +238,7 @@ impl History {
         self.watch();
     }
 
-    /// What each site says, for a failure's report.
+    /// Collects each site's status output for the failure report.
     async fn report(&self) -> String {
         let mut report = self.hypervisors().steps.join("\n");
         for host in self.world.sites().filter_map(|site| self.world.agents_of(site).first().copied()) {
@@ -342,7 +342,7 @@ fn same_seed_reproduces_the_same_history() {
     let folder = tempfile::tempdir().unwrap();
     let [first, second] = ["first", "second"].map(|name| {
         let trace = run("sites::same_seed_reproduces_the_same_history", 1, &folder.path().join(name));
-        // Without root, paths and free space differ from run to run, and datagrams have both.
+        // Without root, paths and free space differ from run to run, and datagrams contain both.
         if rustix::process::geteuid().is_root() { trace } else { trace.lines().take(8).collect() }
     });
     let difference = first.lines().zip(second.lines()).find(|(first, second)| first != second);

@@ -20,7 +20,8 @@ impl History {
         self.world.rewire();
     }
 
-    /// Returns a VM that is running at its primary site, with that site and its replica site, if all hosts of both work.
+    /// Returns a VM that is running at its primary site, with that site and its replica site, if all hosts of both
+    /// work.
     fn running_primary(&self) -> Option<(usize, usize, usize)> {
         let vm = self.random.one_of(self.vms())?;
         let [host] = self.hypervisors().running(self.id(vm))[..] else { return None };
@@ -64,10 +65,10 @@ impl History {
         self.pass(3 * INTERVAL).await;
         let [home_host, away_host] = [home, away].map(|site| self.world.agents_of(site)[0]);
         let status = self.world.read(away_host, "status").await.to_string();
-        assert!(!status.contains("site failover"), "a site that refuses this one is taken for lost: {status}");
+        assert!(!status.contains("site failover"), "a site that refuses this one is treated as lost: {status}");
         self.run_command(away_host, &format!("site failover {} --yes", cap(home)), false).await;
         self.pass(INTERVAL).await;
-        assert_eq!(self.hypervisors().running(self.id(vm)).len(), 1, "the VM runs twice without --force");
+        assert_eq!(self.hypervisors().running(self.id(vm)).len(), 1, "split brain without --force");
         let invitation = self.run_until_success(away_host, "peer invite --authorize").await;
         self.run_until_success(home_host, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap()))
             .await;

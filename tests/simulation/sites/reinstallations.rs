@@ -14,7 +14,7 @@ const HOME: usize = 0;
 const AWAY: usize = 1;
 
 impl History {
-    /// Returns true if Away has a VM that is not a replica. No replica storage can bring back that VM's site.
+    /// Returns true if Away has a VM that is not a replica. Such a site cannot be rebuilt from replica storage.
     fn has_own_vm_at_away(&self) -> bool {
         let all = self.hypervisors();
         let mut domains = all.hosts.iter().filter(|host| host.site == AWAY).flat_map(|host| host.domains.values());

@@ -12,11 +12,11 @@ use crate::seeds::each_seed;
 
 /// The space that a host may have left for spools and indexes. A busy guest changes 56 KiB of a disk at a time.
 const FREE_BYTES: [u64; 4] = [70 << 10, 100 << 10, 200 << 10, 1 << 30];
-/// The bytes that a link may carry in a second.
+/// The possible link bandwidths, in bytes per second.
 const RATES: [u32; 4] = [3_000, 6_000, 20_000, 10_000_000];
 
 impl History {
-    /// Its guests replace their noise after so many `writes`.
+    /// Makes the guests busy: they replace their random data after this many `writes`.
     pub(super) fn with_busy_guests(self, writes: usize) -> Self {
         NOISE_EVERY.set(writes).unwrap();
 
@@ -27,7 +27,7 @@ impl History {
         self.hypervisors().hosts.iter().map(|host| host.root.join("data")).collect()
     }
 
-    /// Change sets then overwrite that point, which no batch may.
+    /// Keeps only the newest point. Change sets then overwrite it in place, which a batch must never do.
     async fn keep_only_the_newest_point(&mut self) {
         self.run_until_success(self.world.hosts_of(1)[0], "settings set rewind=off").await;
         for vm in VMS {
@@ -39,11 +39,11 @@ impl History {
     fn draw_resource_limits(&self) {
         let rate = self.random.one_of(RATES).unwrap();
         self.world.limit_bandwidth(rate);
-        let rooms: Vec<u64> = self.world.nodes.iter().map(|_| self.random.one_of(FREE_BYTES).unwrap()).collect();
-        for (folder, room) in self.data_dirs().iter().zip(&rooms) {
-            self.world.filesystems.limit(folder, Some(STATE_BYTES + room));
+        let limits: Vec<u64> = self.world.nodes.iter().map(|_| self.random.one_of(FREE_BYTES).unwrap()).collect();
+        for (folder, free) in self.data_dirs().iter().zip(&limits) {
+            self.world.filesystems.limit(folder, Some(STATE_BYTES + free));
         }
-        self.record(&format!("the lines carry {rate} bytes a second, and the hosts have room for {rooms:?}"));
+        self.record(&format!("the links carry {rate} bytes/s, and the hosts have {limits:?} bytes free"));
     }
 
     async fn random_event_with_limits(&mut self) -> bool {

@@ -41,7 +41,7 @@ fn copy_folder(from: &Path, to: &Path) {
 }
 
 impl History {
-    /// Migrations, crashes and lost acknowledgements never make a sender wait for an operator.
+    /// Checks that migrations, crashes and lost acknowledgements never make a sender wait for an operator.
     pub(super) fn check_no_needless_wait(&self) {
         for host in (0..self.world.nodes.len()).filter(|host| !self.watch.restored_hosts.contains(host)) {
             for vm in self.vms().filter(|vm| self.is_waiting(host, *vm)) {
@@ -90,7 +90,7 @@ impl History {
         self.pass(INTERVAL).await;
         let root = self.hypervisors().hosts[HOST].root.clone();
         let now = self.now();
-        // Two of the folders are mount points, and stay.
+        // Two of the folders are mount points, which cannot be removed.
         run(Command::new("find").arg(&root).args(["-mindepth", "2", "-delete"]));
         copy_folder(&backup.files, &root);
         self.world.nodes[HOST].disk.put_back(backup.store);
@@ -168,11 +168,11 @@ impl History {
         self.check_all_protected().await;
     }
 
-    /// Replication goes on, both alerts end, and no write is lost however many points follow.
+    /// Checks that replication resumes, both alerts clear, and no write is lost however many points follow.
     async fn check_all_protected(&mut self) {
         let since = self.now();
         let is_protected = |history: &Self| history.vms().all(|vm| history.is_protected(vm, since));
-        assert!(self.wait_until(10 * MINUTE, is_protected).await, "replication does not go on");
+        assert!(self.wait_until(10 * MINUTE, is_protected).await, "replication does not resume");
         self.pass(INTERVAL).await;
         for (site, vm) in [HOME, AWAY].into_iter().flat_map(|site| self.vms().map(move |vm| (site, vm))) {
             assert_eq!(self.remedy_for_wait(site, vm).await, None);
@@ -298,7 +298,7 @@ fn host_restored_from_backup_suspends_replication_until_vms_get_newer_data() {
                 history.pass(A_WHILE).await;
                 assert!(history.newest_states() == newer, "a plan replaces the newer data");
 
-                // A restore that is cancelled after it has sent the older disks has chosen nothing.
+                // Cancelling a restore after it has sent the older disks does not count as choosing a version.
                 history.hypervisors().hosts[HOST].holds_shutdowns = true;
                 history.expect(HOME, &format!("vm restore db --point {} --yes --no-wait", newer[0].0), 0).await;
                 history.pass(INTERVAL).await;

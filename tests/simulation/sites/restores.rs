@@ -1,5 +1,4 @@
-//! Histories of a restore. As in `failbacks`, the seed chooses one of its steps, and what is lost or run at that
-//! moment.
+//! Histories of a restore. As in `failbacks`, the seed chooses a step, and the fault or command that hits it.
 
 use landfall_kit::ledger::Content;
 use landfall_proto::model::{Goal, RunStep};
@@ -122,7 +121,7 @@ impl History {
         }
     }
 
-    /// A pause may fail a restore that has written nothing. It must neither hold one up, nor go unmentioned.
+    /// A pause may fail a restore that has written nothing. It must not block a restore, and it must be reported.
     async fn pause_during_restore(&mut self, site: usize) {
         self.run_command_at_site(site, "vm pause db").await;
         let has_written = self.last_restore_step() >= Some(RunStep::Released);
@@ -182,7 +181,7 @@ async fn history(seed: u64) -> String {
             history.limit_home(Some(LOW_FREE_BYTES));
             line += " --in-place";
         }
-        // The steps take long enough for the fault to fall into them.
+        // Make the steps slow enough for the fault to occur during one of them.
         history.world.limit_bandwidth(20_000);
         history.expect(HOME, &line, 0).await;
         if no_undo {

@@ -1,4 +1,4 @@
-//! Histories of a restore whose log fits nowhere. The seed chooses when its batches are disturbed, and how.
+//! Histories of a restore without enough space for its log. The seed chooses when and how its batches are disturbed.
 
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ async fn history(seed: u64) -> String {
         let before = run(history);
         let refused = history.run_command_at_site(HOME, &line).await;
         assert!(refused.code == Some(1) && refused.stderr.contains("--in-place"), "{refused:?}");
-        assert_eq!(run(history), before, "the VM was stopped for a restore that had no room");
+        assert_eq!(run(history), before, "the VM was stopped for a restore that lacked disk space");
 
         history.world.limit_bandwidth(20_000);
         history.run_command_at_site(HOME, &format!("{line} --in-place --no-wait")).await;

@@ -59,7 +59,8 @@ impl Write for Screen {
 }
 
 impl World {
-    /// Runs `landfall` and `line` at a host whose agent runs. The world may change before the answer comes.
+    /// Runs `landfall` with the arguments in `line` on a host whose agent is up. The world may change before it
+    /// returns.
     pub fn call(&self, host: usize, line: &str) -> impl Future<Output = Answer> + use<> {
         self.call_with(host, line, |console| console)
     }
@@ -93,7 +94,7 @@ impl World {
         }
     }
 
-    /// What a command that changes nothing prints as JSON, if it does.
+    /// Runs a read-only command and returns its JSON output, if any.
     pub async fn read(&self, host: usize, line: &str) -> Value {
         serde_json::from_str(&self.call(host, &format!("{line} -o json")).await.stdout).unwrap_or_default()
     }

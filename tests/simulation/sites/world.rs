@@ -26,7 +26,7 @@ use crate::hypervisor::service::Service;
 use crate::hypervisor::{Host, Shared};
 use crate::world::{config, is_free};
 
-/// The names of the sites. Their hosts begin with the same letter.
+/// The names of the sites. A host's name starts with its site's initial.
 pub const SITES: [&str; 3] = ["Home", "Away", "Third"];
 /// How often a VM gets a recovery point.
 pub const INTERVAL: Duration = Duration::from_secs(10);
@@ -59,11 +59,11 @@ pub struct Node {
     pub life: Option<Life>,
     /// Whether it has no link to any other host.
     pub is_cut_off: bool,
-    /// Whether its site has gone on without it, so that it must join again.
+    /// Whether it was removed from its site, and must join again.
     pub is_removed: bool,
-    /// Whether it has joined again, and so has another key than when the sites were paired.
+    /// Whether it has rejoined, and so has a different key than when the sites were paired.
     pub has_new_key: bool,
-    /// Whether it announces ports that lead nowhere. Only for a site's single host.
+    /// Whether it advertises unreachable ports. Only for a site's single host.
     pub is_behind_nat: bool,
     pub address: IpAddr,
     pub disk: SimDisk,
@@ -75,7 +75,7 @@ pub struct World {
     pub filesystems: Filesystems,
     /// The sites that are paired, the lower number first.
     pub pairs: Vec<[usize; 2]>,
-    /// Those of them that cannot reach each other.
+    /// The pairs of sites that cannot reach each other.
     pub cut_links: BTreeSet<[usize; 2]>,
     pub net: SimNet,
     /// The length of a day for the agents, if it is shortened.
@@ -88,7 +88,7 @@ pub struct World {
 }
 
 impl World {
-    /// Hosts that are on, without agents.
+    /// Creates powered-on hosts without agents.
     pub fn new(seed: u64, shapes: &[SiteShape], pairs: Vec<[usize; 2]>) -> Self {
         let (filesystems, mut hosts, mut nodes) = (Filesystems::new(), Vec::new(), Vec::new());
         for (site, shape) in shapes.iter().enumerate() {
@@ -220,7 +220,7 @@ impl World {
         }
     }
 
-    /// Starts whatever of a host is off.
+    /// Starts every component of a host that is not running.
     pub async fn power_on(&mut self, host: usize) {
         if !self.hypervisors.lock().hosts[host].is_on {
             self.hypervisors.lock().power_on(host);
@@ -262,7 +262,7 @@ impl World {
         }
     }
 
-    /// Whether `host` is in touch with its own site, and that with every site that it is paired with.
+    /// Whether `host` is connected to its own site, and that site to all its peers.
     pub fn is_in_touch(&self, host: usize) -> bool {
         let site = self.nodes[host].site;
         let hypervisors = self.hypervisors.lock();

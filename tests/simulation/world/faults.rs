@@ -22,7 +22,7 @@ impl Place {
 impl World {
     /// Simulates a pause of a node: its clocks jump ahead by `time`.
     pub fn stand_still(&self, at: usize, time: Duration) {
-        self.record.note(&self.places[at].name, format!("stood still for {time:?}"));
+        self.record.note(&self.places[at].name, format!("paused for {time:?}"));
         self.places[at].clock.stand_still(time);
     }
 
@@ -90,7 +90,7 @@ impl World {
 
     /// Rolls the disk of a killed node back to `copy`.
     pub fn put_back(&mut self, at: usize, copy: DiskCopy) {
-        self.record.note(&self.places[at].name, "its disk is put back from a copy");
+        self.record.note(&self.places[at].name, "its disk is restored from a copy");
         self.places[at].is_rolled_back = true;
         self.places[at].disk.put_back(copy);
     }

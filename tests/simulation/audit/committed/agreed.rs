@@ -6,7 +6,7 @@ use std::sync::Arc;
 use landfall_proto::id::Position;
 use landfall_store::State;
 
-/// How many states are kept to compare with: nodes that are further apart than this are not compared.
+/// The number of states kept for comparison. Nodes that are further apart than this are not compared.
 const KEPT: usize = 4096;
 
 #[derive(Default)]
@@ -31,7 +31,7 @@ impl Agreed {
 
     pub fn owned(&self, state: &State) -> Option<String> {
         (state.applied < self.told)
-            .then(|| format!("it has applied {}, though somebody was told of {}", state.applied, self.told))
+            .then(|| format!("it has applied {}, but {} was acknowledged", state.applied, self.told))
     }
 }
 

@@ -21,7 +21,7 @@ impl Answered {
             }
             let forgotten = before.sessions.get(id).map_or(0, |session| session.forgotten);
             if session.forgotten < forgotten {
-                faults.push(format!("session {id:x} takes requests again from {} on", session.forgotten));
+                faults.push(format!("session {id:x} accepts old requests again, from {}", session.forgotten));
             }
         }
         faults

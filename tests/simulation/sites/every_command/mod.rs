@@ -87,13 +87,13 @@ impl History {
                 }
             } else {
                 let explains = remedy.split('`').nth(1).is_some_and(only_shows);
-                return explains.then_some(()).ok_or(format!("its advice names nothing to type: {}", answer.error()));
+                return explains.then_some(()).ok_or(format!("its advice names no command: {}", answer.error()));
             }
         }
-        Err("its advice goes in a circle".to_owned())
+        Err("its advice loops".to_owned())
     }
 
-    /// Tries each command of a remedy until one succeeds, perhaps by the advice of its own refusal.
+    /// Tries each command of a remedy until one succeeds, following further advice if a command is refused.
     async fn follow_remedy(&mut self, remedy: &str, site: usize, refusals: usize) -> Option<()> {
         for advice in self.advice_in(remedy, site, DB) {
             let Some(answer) = self.run_advised_landfall(&advice).await else { continue };
@@ -107,7 +107,7 @@ impl History {
     }
 }
 
-/// The hundreds of `seed` are the situation, and the rest is the first row.
+/// `seed / 100` selects the situation, and `seed % 100` the first row.
 async fn run_rows(seed: u64) -> String {
     let situation = &SITUATIONS[seed as usize / 100];
     // `vm move` needs a second host where the replica is.

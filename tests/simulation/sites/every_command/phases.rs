@@ -12,11 +12,11 @@ use crate::sites::commands::date;
 use crate::sites::world::{INTERVAL, cap};
 
 pub struct Situation {
-    /// Its word in [`super::rows::Row::works`].
+    /// The name used in [`super::rows::Row::works`].
     pub name: &'static str,
     /// The site at which the commands are run.
     pub site: usize,
-    /// What leads there: `SITE: COMMAND`, or an event of [`History::apply_step`].
+    /// The steps that create the situation: `SITE: COMMAND`, or an event of [`History::apply_step`].
     steps: &'static [&'static str],
 }
 
@@ -65,7 +65,7 @@ impl History {
     }
 
     pub(super) async fn enter(&mut self, situation: &Situation) {
-        // Without a rewind journal, only the options of a VM keep its points.
+        // Without a rewind journal, points are retained only if the VM's options say so.
         self.run_until_success(1, "settings set rewind=off").await;
         self.run_until_success(0, "vm disable web").await;
         self.run_until_success(0, &format!("vm seed export db {}", self.folder("CARRIED").display())).await;

@@ -17,7 +17,7 @@ use crate::sites::world::INTERVAL;
 
 pub struct Row {
     pub command: &'static str,
-    /// Words in capitals are filled in.
+    /// Words in capitals are placeholders.
     arguments: &'static str,
     /// The situations in which it must not be refused. `outage` stands for those of a failed-over VM.
     pub works: &'static str,
@@ -27,7 +27,7 @@ const fn row(command: &'static str, arguments: &'static str, works: &'static str
     Row { command, arguments, works }
 }
 
-/// In this order, each row finds what it needs.
+/// The order matters: later rows depend on the state that earlier rows leave.
 #[rustfmt::skip]
 pub const ROWS: &[Row] = &[
     row("vm list", "", "all"),
@@ -64,7 +64,7 @@ pub struct Typed {
     pub site: usize,
     pub at: Duration,
     pub printed: String,
-    /// The points of the database before it, by their numbers.
+    /// The database's recovery points before the command, by number.
     pub points: BTreeMap<u64, Disks>,
 }
 
@@ -85,7 +85,7 @@ impl History {
         self.situation(site) == Some("sending") || promotion == Some(PromotionState::Reversing)
     }
 
-    /// The points of the database there.
+    /// Returns the database's recovery points at the replica site.
     pub(super) fn points(&self) -> BTreeMap<u64, Disks> {
         let mut points = BTreeMap::new();
         for host in self.world.agents_of(self.replica_site()) {
@@ -95,7 +95,7 @@ impl History {
         points
     }
 
-    /// How many of them have something that the database wrote after `time`.
+    /// Counts the recovery points that contain a write made after `time`.
     fn points_after(&self, time: Duration) -> usize {
         self.points().values().filter(|disks| self.hypervisors().ledger.time_of(DB, disks).unwrap() > time).count()
     }
@@ -111,7 +111,7 @@ impl History {
             .find(|host| self.hypervisors().hosts[*host].domains.contains_key(&self.id(DB)))
     }
 
-    /// Prepares what shows the effect of a row, and returns its command line.
+    /// Sets up the state needed to observe a row's effect, and returns its command line.
     pub(super) async fn prepare(&mut self, row: &Row, site: usize) -> String {
         if let Some(host) = self.host_at(site).filter(|_| row.command == "vm show" && self.runs_db(site)) {
             self.hypervisors().attach(host, self.id(DB), "vdc");
@@ -123,7 +123,7 @@ impl History {
         let fill = |word| match word {
             "SEED" | "CARRIED" | "FOLDER" => self.folder(word).display().to_string(),
             "OLDEST" => points.first().unwrap_or(&1).to_string(),
-            // The newest one is about to be replaced.
+            // Skip the newest point, which is about to be replaced.
             "NEWER" => points.iter().rev().take(2).next_back().unwrap_or(&1).to_string(),
             "HOST" => self.another_host(DB, self.replica_site()),
             "TIME" => date(self.now() - 2 * INTERVAL).to_string(),
@@ -144,7 +144,7 @@ impl History {
         let flows = |history: &Self| history.points_after(at) > 0;
         match command {
             "point create" => self.points().values().any(|disks| self.hypervisors().ledger.is_as_new_as(DB, disks, at)),
-            // These act on one side only, which does not make the points.
+            // These commands affect only this site, which is not the one that creates the points.
             "vm pause" if matches!(self.situation(site), Some("departed" | "branched")) => {
                 typed.printed.contains("paused since")
             }
@@ -179,7 +179,7 @@ impl History {
                 };
                 self.wait_until(INTERVAL, is_there).await && self.hypervisors().ledger.owed_a_start().is_empty()
             }
-            // The ledger judges what it has started with.
+            // The ledger checks the data with which the VM started.
             "vm restore" => self.hypervisors().ledger.counts_at(DB).1 > at && self.runs_at(DB, site) == 1,
             "vm unbar" => !self.hypervisors().hosts.iter().any(|host| host.has_reserved(db)),
             "vm set" => {

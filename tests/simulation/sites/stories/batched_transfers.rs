@@ -44,7 +44,7 @@ fn replication_backlog_shows_write_and_link_rates_and_clears_with_more_send_buff
             assert!(status.contains("the guest changes at least") && status.contains("the link carries"), "{status}");
             let copies = history.hosts_with_parts();
             let since = history.now();
-            // Too little for an ordinary cycle, which takes a quarter.
+            // Too little space for an ordinary cycle, which may use a quarter of it.
             history.world.filesystems.limit(&history.data_dirs()[0], Some(STATE_BYTES + (200 << 10)));
             assert!(history.wait_until(8 * A_WHILE, |history| history.is_protected(DB, since)).await);
             let events = history.expect(1, "event tail --no-follow", 0).await;

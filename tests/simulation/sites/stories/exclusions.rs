@@ -8,7 +8,8 @@ use crate::sites::world::INTERVAL;
 use crate::sites::{History, run_history};
 
 impl History {
-    /// Checks the database's excluded disks, the disks of its newest point, and whether `doctor` warns of a reused name.
+    /// Checks the database's excluded disks, the disks of its newest point, and whether `doctor` warns of a reused
+    /// name.
     async fn check_exclusions(&mut self, excluded: &[&str], replicated: &[&str], is_warned: bool) {
         self.pass(2 * INTERVAL).await;
         assert_eq!(self.world.read(0, "vm show db").await["excluded_disks"], json!(excluded));
@@ -35,7 +36,7 @@ fn disk_exclusion_follows_renamed_disk_and_not_its_old_name() {
             history.expect(0, "vm set db --include vdb", 0).await;
             history.check_exclusions(&["vdc"], &["vda", "vdb"], false).await;
 
-            // The agent does not see the disk go.
+            // The agent does not observe the disk's removal.
             history.world.kill_agent(0).await;
             history.hypervisors().detach(0, db, "vdc");
             history.hypervisors().attach(0, db, "vdc");

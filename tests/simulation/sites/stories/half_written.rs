@@ -12,7 +12,7 @@ use crate::sites::world::cap;
 use crate::sites::{History, run_history};
 
 impl History {
-    /// Leaves on Home's host what an interrupted failback of the database does. Returns the image and its record.
+    /// Simulates an interrupted failback of the database on Home's host. Returns the half-written image and its record.
     fn leave_half_written_image(&self, left_by: PromotionId) -> (PathBuf, PathBuf) {
         let db = self.id(DB);
         let image = self.hypervisors().hosts[0].images.join("old.raw");

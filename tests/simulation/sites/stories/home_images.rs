@@ -24,7 +24,7 @@ fn repeated_failback_writes_to_images_of_the_current_definition() {
     });
 }
 
-/// The ledger fails a start from the outdated copy. The seed decides how far the failback has come.
+/// The ledger fails the test if the outdated copy starts. The seed selects the stage of the failback.
 #[test]
 fn vm_never_starts_from_stale_image_swapped_in_during_failback() {
     run_scenario(3, |seed| async move {

@@ -23,7 +23,7 @@ impl History {
         }
         let said = self.expect(site, line, 1).await;
         self.pass(A_WHILE).await;
-        assert_eq!(self.host_of_db(), host, "it is not back");
+        assert_eq!(self.host_of_db(), host, "the VM is not back on its original host");
         assert_ne!(self.hypervisors().hosts[host].domains[&db].run, run, "it was never stopped");
         self.hypervisors().hosts.iter_mut().for_each(|host| host.equipment.fails.clear());
         said

@@ -14,7 +14,7 @@ use crate::sites::{History, run_history};
 const TWO_HOSTS: SiteShape = SiteShape { hosts: 2, shares_storage: false };
 
 impl History {
-    /// The numbers of the points of the database on `host`, and what the newest has.
+    /// Returns the numbers of the database's points on `host`, and the content of the newest.
     fn points_on(&self, host: usize) -> (Vec<u64>, Option<Disks>) {
         let folder = self.hypervisors().hosts[host].storage().join(self.id(DB).to_string());
         let points = points_in(&folder);
@@ -168,7 +168,7 @@ fn draining_a_host_with_vm_restart_moves_a_failed_over_vm_without_data_loss() {
             history.expect(1, &format!("vm move db --to {other} --restart --wait"), 0).await;
             assert_eq!(history.world.nodes[history.host_of_db()].name, other);
             history.pass(Duration::from_secs(2)).await;
-            assert_eq!(history.arrivals, arrivals, "it has never been set back");
+            assert_eq!(history.arrivals, arrivals, "the moves must not roll the VM back");
             history.repair_and_fail_back().await;
         })
         .await

@@ -15,7 +15,7 @@ fn two_hosts(seed: u64) -> History {
 }
 
 impl History {
-    /// Creates a point of the database, lets its guest write on, and returns the point's number.
+    /// Creates a point of the database, lets its guest write more, and returns the point's number.
     async fn point_before_more_writes(&mut self) -> u64 {
         let target = self.world.read(0, "point create db").await["point"].as_u64().unwrap();
         self.pass(3 * INTERVAL).await;

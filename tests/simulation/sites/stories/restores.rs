@@ -66,7 +66,7 @@ fn restore_by_time_never_selects_recovery_points_discarded_by_failover_to_an_ear
             history.expect(1, "site failback --yes", 0).await;
             history.pass(A_WHILE).await;
 
-            // The points that it has made at the other site are of its own disks.
+            // The points that the VM created at the other site belong to the same disks.
             history.expect(0, &format!("vm restore db --before {away} --yes --wait"), 0).await;
             history.pass(A_WHILE).await;
             let said = history.expect(0, "point list db", 0).await;
@@ -202,8 +202,8 @@ fn guest_shutting_down_after_aborted_failover_restarts_unless_stopped_by_user() 
             let run = domain(history).run;
             history.hypervisors().hosts[host].holds_shutdowns = true;
             history.expect(0, "failover planned db --yes", 0).await;
-            let is_given_up = |history: &History| history.world.state(0).unwrap().departures.is_empty();
-            assert!(history.wait_until(75 * MINUTE, is_given_up).await, "it has no deadline");
+            let has_timed_out = |history: &History| history.world.state(0).unwrap().departures.is_empty();
+            assert!(history.wait_until(75 * MINUTE, has_timed_out).await, "the planned failover never times out");
             history.world.kill_agent(host).await;
             history.world.start_agent(host).await;
             history.pass(A_WHILE).await;

@@ -62,7 +62,7 @@ impl History {
         remains
     }
 
-    /// Does what the command does at its end, and requires that nothing remains.
+    /// Runs the self-test's final cleanup, and checks that nothing remains.
     async fn clean_selftest(&mut self, vm: VmId, phase: &str) {
         self.run_at_home(&format!("vm disable {vm}")).await;
         self.hypervisors().destroy(HOME, vm);

@@ -6,7 +6,7 @@ use crate::sites::{History, run_history};
 
 const TWO_HOSTS: SiteShape = SiteShape { hosts: 2, shares_storage: false };
 
-/// Three sites, all paired. Home is lost, and its VMs run at the second and are protected at the third.
+/// Three sites, all paired. Home is lost, and its VMs run at the second site and replicate to the third.
 async fn away_from_home(seed: u64, shapes: [SiteShape; 3], story: impl AsyncFnOnce(&mut History)) -> String {
     run_history(History::new(seed, &shapes, vec![[0, 1], [1, 2], [0, 2]]), async |history| {
         history.lose_home().await;
@@ -27,7 +27,7 @@ impl History {
         assert!(self.is_protected(DB, since));
     }
 
-    /// Runs the failover of the VMs of `from` at `site`, which is a move if that is the same.
+    /// Fails over the VMs of `from`, running the command at `site`. If the sites are the same, the failover is planned.
     async fn fail_over(&mut self, site: usize, from: usize) {
         self.expect(site, &format!("site failover {} --yes", cap(from)), 0).await;
         self.pass(A_WHILE).await;
@@ -141,7 +141,7 @@ fn original_site_does_not_give_up_a_vm_to_a_third_site_while_an_unreachable_host
             history.pass(A_WHILE).await;
             let home = history.world.state(0).unwrap();
             let is_open = home.vm(db).rival.is_some_and(|rival| !rival.yielded);
-            assert!(is_open || !history.hypervisors().hosts[silent].runs(db), "home has given up a VM that it runs");
+            assert!(is_open || !history.hypervisors().hosts[silent].runs(db), "Home yielded a VM that it still runs");
         })
     });
 }
