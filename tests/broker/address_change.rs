@@ -11,7 +11,7 @@ use crate::stage::{LONG, P_CAP, R_CAP, WORK, goes_on, one_to_one, replicas, text
 /// The initial address of every host.
 const OLD: &str = "127.0.0.1:";
 
-/// Changes the address in the node's file to `ip`, while its agent is off.
+/// Changes the address in the node's configuration file to `ip`, while its agent is stopped.
 fn readdress(node: &Node, ip: &str) {
     let file = std::fs::read_to_string(node.config_file()).unwrap();
     assert!(file.contains(OLD), "{file}");
@@ -76,14 +76,14 @@ fn primary_finds_a_replica_host_whose_address_changed() {
 
 #[test]
 fn peer_connect_command_resumes_replication_over_a_new_tcp_port_when_udp_is_blocked() {
-    // The command tries this port too. Here it stays silent.
+    // The command tries this port too, but gets no answer here.
     let Ok(_usual) = TcpListener::bind("127.0.0.44:443") else {
         return landfall_kit::say_skipped("peer connect over TCP", "it needs port 443 of loopback");
     };
     let (p, r) = one_to_one();
     let [p1, r1] = [&p, &r].map(Cluster::first);
     goes_on(r1, WORK);
-    // On an address that no other test takes ports of.
+    // Use an address on which no other test binds ports.
     let tcp = TcpListener::bind("127.0.0.44:0").unwrap().local_addr().unwrap().to_string();
     for node in [p1, r1] {
         assert!(node.end_agent().success());

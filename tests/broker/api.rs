@@ -23,7 +23,7 @@ impl Api {
         Self { stream: BufReader::new(stream) }
     }
 
-    /// One request with its status and answer; the connection stays.
+    /// Sends one request, and returns its status and body. The connection stays open.
     pub fn ask(&mut self, method: &str, path: &str, body: &Value) -> (u16, Value) {
         let body = body.to_string();
         let head = format!("{method} {path} HTTP/1.1\r\nhost: landfall\r\ncontent-type: application/json\r\n");
@@ -46,7 +46,7 @@ impl Api {
         let (mut name, mut data) = (String::new(), None);
         loop {
             let line = self.line();
-            // What is not part of an event is a chunk's length, a comment, or an empty line.
+            // Other lines are chunk lengths, comments or empty.
             if let Some(found) = line.strip_prefix("event: ") {
                 name = found.to_owned();
             } else if let Some(found) = line.strip_prefix("data: ") {

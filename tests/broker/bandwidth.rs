@@ -9,14 +9,14 @@ use crate::stage::{LONG, R_CAP, SOON, found, goes_on, number, primaries, replica
 use crate::traffic::{noise, write};
 
 const MIB: u64 = 1 << 20;
-/// The disk, all noise: at the first limit it takes half a minute.
+/// The size of the disk of random data, which takes half a minute at the first limit.
 const DISK: u64 = 32 * MIB;
-/// Mbit/s, and the same in bytes a second.
+/// The limit in Mbit/s and in bytes per second.
 const LIMIT: (&str, f64) = ("8", 1e6);
 /// The measured amount: less than half of the disk, after the initial burst.
 const PART: u64 = 3 * MIB;
 
-/// Puts a stopped VM with a disk of noise on `node`.
+/// Creates a stopped VM with a disk of random data on `node`.
 fn put(node: &Node, name: &str, seed: u64) {
     let folder = VmFolder::new(name).disk("vda", DISK, seed).create_in(&node.vm_path()).unwrap();
     write(&folder.join("vda.raw"), &noise(DISK, seed), 0);

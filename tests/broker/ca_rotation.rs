@@ -18,7 +18,7 @@ pub fn pinned(node: &Node, cap: &str) -> Result<Value, String> {
     peer.map(|peer| peer["ca_key"].clone()).ok_or_else(|| peers.to_string())
 }
 
-/// The cluster's CAs, as `node` says.
+/// Returns the site's CAs according to `node`.
 pub fn ca(node: &Node) -> Result<Value, String> {
     Ok(node.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?["ca"].clone())
 }
@@ -46,11 +46,11 @@ fn ca_rotation_survives_agent_kills_and_replication_continues() {
     let before = ca(r1).unwrap();
     let old = before["present"].clone();
     assert_eq!((pinned(p1, R_CAP), &before["rotation"]), (Ok(old.clone()), &Value::Null));
-    // Made before the rotation, used after it.
+    // Created before the rotation, and used after it.
     let token = r1.create_token(&[]);
     let double = Intruder::as_node(r.node("r2"), r1);
     double.probes(r1).expect("a certificate of the old CA counts");
-    // One member and one peer are not there.
+    // One member and one peer are down.
     rw.lose();
     q1.lose();
 

@@ -53,14 +53,14 @@ fn restored_or_replaced_image_sends_only_the_differing_blocks() {
     write(&disk, &noise(MIB, 5), 2 * MIB);
     goes_on(r1, WORK);
 
-    // Restored from the older copy, times and all: another file under the old name.
+    // Restore the older copy with its timestamps: a different file under the same name.
     let before = traffic(p1).0;
     fs::rename(&older, &disk).unwrap();
     goes_on(r1, WORK);
     assert_eq!(traffic(p1).0 - before, MIB, "what the older copy has of its own");
     assert_point_equals_disk(&r, &disk, "restored");
 
-    // Replaced by another disk that differs in ten blocks, and then in nothing.
+    // Replace it with a disk that differs in ten blocks, and then with an identical one.
     let other = disk.with_extension("other");
     fs::copy(&disk, &other).unwrap();
     (0..10).for_each(|at| write(&other, &noise(BLOCK, at), at * MIB));
@@ -136,7 +136,7 @@ fn wait_for_sender(node: &Node, code: &str) {
     });
 }
 
-/// A change set of 12 MiB, slowly: six seconds.
+/// The size of a change set that takes six seconds at the bandwidth limit.
 const LARGE: u64 = 12 * MIB;
 /// The most that may be resent after an interruption: frames in flight, and data that the replica host had not written.
 const AGAIN: u64 = 4 * MIB;

@@ -51,7 +51,7 @@ fn survivor_of_two_hosts_recovers_the_site_and_the_lost_host_must_rejoin() {
     let after = left.cli(["vm", "locate", WORK]);
     assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
     assert_eq!(after["node"], left.name());
-    // The primary follows by itself, from the last acknowledged point.
+    // The primary resumes automatically from the last acknowledged point.
     goes_on(left, WORK);
     wait_until_both_sites_know_of_recovery(p1, left);
     the_old_node_does_no_harm(&r, left, lost);

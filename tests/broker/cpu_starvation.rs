@@ -29,7 +29,7 @@ fn recovers(nodes: &[&str]) {
         say_skipped("a_starved_hub", "only root can limit a process, by control groups");
         return;
     };
-    // The length of the fault, not a wait for something.
+    // This sleep is the duration of the fault; it does not wait for a condition.
     std::thread::sleep(STARVED);
     drop(limp);
 

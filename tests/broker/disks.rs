@@ -77,7 +77,7 @@ fn grown_added_and_removed_disks_are_replicated_and_old_recovery_points_keep_the
     let events = p.first().call(["event", "tail", "--recent", "1000", "--no-follow"]).stdout;
     assert!(events.contains("vdb has grown from 1048576") && events.contains("vdc was added"), "{events}");
     assert!(events.contains("vdc was removed"), "{events}");
-    // The oldest point that is still there restores with the disks of its time.
+    // The oldest remaining point restores with the disks that the VM had then.
     if let Ok(exported) = export(r.first(), BRANCH, Some(first), &r.folder().join("old")) {
         assert_eq!(exported["files"][1]["bytes"], 1 << 20, "{exported}");
     }
@@ -168,7 +168,7 @@ fn qcow2_disk_is_replicated_by_its_guest_visible_content() {
     let content = std::fs::read(raw.create_in(&p1.vm_path()).unwrap().join("vda.raw")).unwrap();
     found(p1, raw.name());
     replicate(raw.name());
-    // Its files stay, and nothing writes them any more.
+    // Its files remain, and are no longer written.
     p1.cli(["vm", "disable", raw.name()]);
     let files = std::fs::read_dir(r1.storage_path().join(raw.uuid().to_string())).unwrap();
     let images = files.map(|file| file.unwrap().path()).filter(|file| file.extension().is_some_and(|is| is == "qcow2"));

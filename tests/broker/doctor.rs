@@ -50,7 +50,7 @@ fn diagnostics_pass_healthy_sites_and_report_static_addresses_and_unreachable_ho
     let text = r1.call(["doctor", "-o", "table"]);
     assert!(text.code == Some(0) && text.stdout.starts_with("ok: no fault found"), "{text}");
 
-    // An agent whose announced control address leads nowhere is reached through its own connection.
+    // An agent whose advertised control address is unreachable is reached through a connection that it opened.
     let mut spec = quick("q1");
     spec.config.insert("advertise".to_owned(), "127.0.0.1:9".into());
     let q = Cluster::of(LANDFALL, "Cluster-Q", "q-broker-cap.contoso.test").spec(spec).start();

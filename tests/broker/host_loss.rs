@@ -38,7 +38,7 @@ fn replica_host_lost_during_initial_replication_is_replaced_immediately() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = primaries(&["p1"]).start();
     pair_with_one_copy(&p, &r);
-    // The wait for a node that has the only copy stays at 15 minutes.
+    // The timeout for a host that has the only copy stays at 15 minutes.
     r.first().cli(["settings", "set", "node_down_after=2s"]);
     put(&workload(WORK), p.first());
     // At 1 Mbit/s the copy takes more than four minutes: nothing is acknowledged.

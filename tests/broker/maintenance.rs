@@ -22,7 +22,7 @@ fn leadership_moves_quickly_and_only_to_eligible_hosts() {
     for round in 0..MOVES {
         let (old, status) = (owner(at), at.cli(["broker", "status"]));
         let next = r.data_nodes().find(|node| node.name() != old).unwrap();
-        // At any agent: the witness, too.
+        // The command works at any agent, including the witness.
         let moved = r.nodes()[round % 3].cli(["broker", "move", next.name()]);
         assert_eq!(moved["owner"], next.name());
         assert!(number(&moved["term"]) > number(&status["term"]), "{moved} {status}");

@@ -29,7 +29,7 @@ fn pairing_with_an_authorizing_code_allows_replication_and_diagnostics_flag_miss
     p1.cli(["failover", "planned", WORK, "--yes", "--timeout", "55s"]);
     r1.cli(["failover", "reverse", WORK, "--timeout", "55s"]);
 
-    // A second run leaves an entry as an operator has changed it.
+    // A second run preserves the operator's changes to an entry.
     p1.cli(["authorization", "add", R_CAP, "--trusted"]);
     p1.cli(["peer", "accept", code, "--authorize"]);
     assert_eq!(p1.cli(["authorization", "list"])[0]["trusted"], true);

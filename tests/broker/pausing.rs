@@ -224,7 +224,7 @@ fn paused_at_the_primary(p: &Cluster, r: &Cluster) {
     assert_eq!(shown["vm_state"], "running", "{shown}");
     assert_eq!(wait_until_points_stop(r), last, "it stays paused across restarts");
 
-    // The VM goes to another node meanwhile, and the role with it.
+    // The VM migrates to another host meanwhile, and the sender role follows it.
     fs::rename(p1.vm_path().join(WORK), p2.vm_path().join(WORK)).unwrap();
     p1.wait_for(LONG, "p2 to have the role", ["vm", "show", WORK], |shown| {
         let host = shown["primary_host"].as_str().unwrap_or_default();
@@ -313,7 +313,7 @@ fn check_manual_resync(p: &Cluster, r: &Cluster) {
     assert!(goes_on(r.first(), WORK) > last);
     assert_eq!(p.first().cli(["vm", "show", WORK])["compared"]["at"], at);
 
-    // A stopped VM's disks and the newest point are the same bytes.
+    // The newest point of a stopped VM equals its disks.
     p.first().cli(["vm", "resync", WORK]);
     goes_on(r.first(), WORK);
     let folder = r.folder().join("after-the-comparison");

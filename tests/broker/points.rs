@@ -7,7 +7,7 @@ use crate::stage::{
     LONG, WORK, check, enable, export, goes_on, hashes, newest, number, primaries, put, replicas, text, workload,
 };
 
-/// Points looked at before the VM is stopped.
+/// The number of points that are checked before the VM is stopped.
 const LOOKS: u64 = 3;
 
 #[test]
@@ -30,7 +30,7 @@ fn recovery_points_are_consistent_and_the_newest_equals_the_stopped_vms_disks() 
         if last["consistency"] == "off" { Ok(number(&last["point"])) } else { Err(last.to_string()) }
     });
     let to = r.folder().join("off");
-    // A stopped VM gets further points, which push that one out.
+    // A stopped VM still gets new points, so retention prunes that one.
     assert!(number(&export(r.first(), WORK, None, &to).unwrap()["point"]) >= off);
     assert_eq!(hashes(&to), hashes(&folder));
     assert!(check(r.first(), &to) >= earlier);

@@ -21,7 +21,7 @@ use landfall_proto::tls::Identity;
 use landfall_proto::trust::{ClusterTrust, Trust, TrustView};
 use landfall_store::files::DiskFiles;
 
-/// For one call or frame.
+/// The timeout for one call or frame.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Endpoints that use the identity of a host.
@@ -32,7 +32,7 @@ pub struct Intruder {
 }
 
 impl Intruder {
-    /// Takes the identity of `node` out of its data folder, and trusts the cluster of `other` as `node` does.
+    /// Loads the identity of `node` from its data folder, and trusts the site of `other` as `node` does.
     pub fn as_node(node: &Node, other: &Node) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let _inside = runtime.enter();
@@ -98,7 +98,7 @@ impl Intruder {
         }
     }
 
-    /// As [`Intruder::opens`]; an error where the node takes no such session, or ends it without an answer.
+    /// Like [`Intruder::opens`], but returns an error if the node refuses the session or closes it without an answer.
     pub fn tries(&self, node: &Node, vm: &VmFolder, epoch: Epoch) -> Result<Welcome, String> {
         let mut address: SocketAddr = node.address().parse().unwrap();
         // The kit's nodes listen for data on the next port.

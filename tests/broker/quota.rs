@@ -10,7 +10,7 @@ use crate::stage::{LONG, R_CAP, WORK, export, found, goes_on, named_primaries, n
 
 const BIG: &str = "big";
 
-/// Waits until `node` says that the VM waits for its quota of `size`, and how to raise that.
+/// Waits until `node` reports that the VM is blocked by its quota of `size`, and how to raise it.
 fn says_over_quota(node: &Node, size: &str) {
     eventually(LONG, &format!("{} to name the quota", node.name()), || {
         let shown = node.cli(["vm", "show", BIG]);
@@ -27,13 +27,13 @@ fn site_over_its_quota_waits_without_blocking_others_until_the_quota_is_raised()
     pair_with_one_copy(&q, &r);
     let (r1, q1) = (r.first(), q.first());
     let quota = |size| r1.try_cli(["authorization", "add", q.cap(), "--quota", size, "--networks", "br1, br0"]);
-    // A new cluster reaches its level within seconds.
+    // A new site reaches its feature level within seconds.
     let entry = eventually(LONG, "a quota", || quota("2M"));
     assert_eq!((&entry["quota_bytes"], &entry["networks"]), (&json!(2 << 20), &json!(["br0", "br1"])));
     let table = r1.call(["authorization", "list", "-o", "table"]).stdout;
     assert!(table.contains("2.0 MiB") && table.contains("br0,br1") && table.contains("unlimited"), "{table}");
 
-    // Its first copy has 4 MiB of data.
+    // Its initial replication has 4 MiB of data.
     let disk = VmFolder::new(BIG).disk("vda", 8 << 20, 5).create_in(&q1.vm_path()).unwrap().join("vda.raw");
     found(q1, BIG);
     q1.cli(["vm", "enable", BIG, "--to", R_CAP, "--frequency", "30"]);

@@ -76,7 +76,7 @@ fn missed_two_thousand_commits(r: &Cluster) {
     r3.cli(["settings", "set", "--timeout", "120s", "apply_vm_limit=5"]);
 }
 
-/// Every value differs from the last one's, whoever set that: each commit is a change.
+/// Each value differs from the previous one, whichever writer set it, so every commit is a change.
 fn write_many(node: &Node, writer: u64) {
     let mut api = Api::at(node);
     let own = 1024 / WRITERS;
@@ -98,7 +98,7 @@ fn assert_stream_is_complete_or_resyncs(stream: &mut Api, newest: u64, value: &V
         let revision = match name.as_str() {
             "change" => {
                 assert_eq!((&data["key"], &data["more"]), (&KEY.into(), &false.into()));
-                // Each value follows from the one before: nothing is missing and nothing comes twice.
+                // The values are consecutive: none is missing or duplicated.
                 assert!(last.is_none_or(|last| last == data["old"]), "a gap before {data}");
                 last = Some(data["new"].clone());
                 changes += 1;

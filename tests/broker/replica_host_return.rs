@@ -14,7 +14,7 @@ use crate::stage::{
     replicas, text, workload,
 };
 
-/// The reasons that `shown` gives for its health.
+/// Returns the file names in a folder, except those of the storage probe.
 fn reasons(shown: &Value) -> String {
     let reasons = shown["health_reasons"].as_array().into_iter().flatten();
     reasons.filter_map(Value::as_str).collect::<Vec<_>>().join("; ")
@@ -156,7 +156,7 @@ fn replica_host_lost_before_the_first_connection_is_replaced_without_waiting() {
     let vm = VmFolder::new("later").disk("vda", 1 << 20, 5);
     vm.create_in(&p1.vm_path()).unwrap();
     found(p1, vm.name());
-    // The node is chosen now, and nothing is sent to it before the first copy begins.
+    // The host is chosen now, but gets no data before the initial replication starts.
     p1.cli(["vm", "enable", vm.name(), "--to", R_CAP, "--frequency", "30", "--start", "+1h"]);
     let before = r.first().cli(["vm", "locate", vm.name()]);
     let lost = r.node(&text(&before["node"]));

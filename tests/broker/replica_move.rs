@@ -38,7 +38,7 @@ fn check_primary_follows_moves(r: &Cluster) {
         let listed = newest(r.first(), WORK).unwrap();
         let sent = number(&p.first().cli(["vm", "show", WORK])["sent_bytes"]);
 
-        // The command is given at the node that the replica leaves, then at the one that it goes to.
+        // Run the command at the source host, then at the destination host.
         let at = if turn == 0 { &from } else { to };
         let after = r.node(at).cli(["vm", "move", WORK, "--to", to, "--timeout", "120s"]);
         assert_eq!(after["node"], to);
@@ -54,7 +54,7 @@ fn check_primary_follows_moves(r: &Cluster) {
         let sent = number(&shown["sent_bytes"]) - sent;
         assert!(sent < CHANGES_MAX, "nothing is sent again after a move: {sent} bytes");
 
-        // Old points went along and restore there.
+        // The old points moved too, and can be restored there.
         let points = r.first().cli(["point", "list", WORK]);
         let oldest = number(&points[0]["point"]);
         let folder = r.folder().join(format!("turn-{turn}"));

@@ -97,7 +97,7 @@ fn wait_for_settings(node: &Node, settings: &Value) {
     assert_eq!(node.cli(["settings", "show"])["settings"], settings["settings"]);
 }
 
-/// What `cluster status` at `node` says of `about` having been rolled back.
+/// Returns the warning in `cluster status` at `node` that `about` was rolled back.
 fn warning(node: &Node, about: &str) -> Option<String> {
     let status = node.cli(["cluster", "status"]);
     let warnings = status["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);

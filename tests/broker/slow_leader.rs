@@ -7,10 +7,10 @@ use landfall_kit::say_skipped;
 
 use crate::stage::{LONG, R_CAP, WORK, found, goes_on, holder, one_to, owner, replicas};
 
-/// How many hundredths of a core the agent gets. With the last of them a debug build cannot keep its lease.
+/// The agent's CPU share in percent. At the last value a debug build cannot keep its lease.
 const PERCENTS: [u32; 2] = [5, 1];
 
-/// For how long the cluster is watched each time: three times `node_down_after`.
+/// The duration of each observation: three times `node_down_after`.
 const WATCHED: Duration = Duration::from_secs(15);
 
 /// The allowed leader changes: one away from the slow host, and more for split votes or a busy test machine.

@@ -17,7 +17,7 @@ pub const SOON: Duration = Duration::from_secs(60);
 /// The deadline for an election, a host's loss or an initial replication on such a machine, including one retry.
 pub const LONG: Duration = Duration::from_secs(120);
 
-/// How much later than designed something may be seen on a machine with other work.
+/// The extra delay allowed on a busy machine.
 pub const SLACK: Duration = Duration::from_secs(5);
 
 /// The CAP of the replicas.
@@ -33,7 +33,7 @@ const GUEST_OFFSET: u64 = 1 << 20;
 /// How much of each disk it writes, over and over. It is small because each change set carries all of it, so
 /// a limit on the bytes sent would otherwise depend on timing.
 const GUEST_LENGTH: u64 = 16 << 10;
-/// The disks' sizes. The second does not end with a block of any size that is used.
+/// The disks' sizes. The second is not a multiple of any block size in use.
 pub const DISKS: [(&str, u64); 2] = [("vda", 64 << 20), ("vdb", (4 << 20) + 3 * 512)];
 
 /// The program under test.
@@ -60,7 +60,7 @@ pub fn one_to_one() -> (Cluster, Cluster) {
     (one_to(&r), r)
 }
 
-/// The workload at a cluster of one that replicates to `r`, with its first point.
+/// Starts a single-host site that replicates the workload to `r`, and waits for the first point.
 pub fn one_to(r: &Cluster) -> Cluster {
     let p = primaries(&["p1"]).start();
     pair_with_one_copy(&p, r);
@@ -176,7 +176,7 @@ pub fn number(value: &Value) -> u64 {
     value.as_u64().unwrap_or_else(|| panic!("no number: {value}"))
 }
 
-/// Waits until `node` has a quorum and an owner, and returns the owner.
+/// Waits until `node` has a quorum and a leader, and returns the leader.
 pub fn owner(node: &Node) -> String {
     eventually(LONG, &format!("{} to know an owner", node.name()), || {
         let status = node.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
@@ -187,7 +187,7 @@ pub fn owner(node: &Node) -> String {
     })
 }
 
-/// Waits until `node`'s VM service has `revision` applied, as its own file says.
+/// Waits until the state file of `node`'s VM service shows that `revision` is applied.
 pub fn service_has(node: &Node, revision: u64) {
     let file = node.vm_path().join(".landfall").join("settings.json");
     eventually(SOON, &format!("the VM service of {} to have revision {revision}", node.name()), || {
@@ -207,12 +207,12 @@ pub fn flip(node: &Node) {
 pub fn flip_at_once(nodes: &[&Node]) {
     let shown = nodes[0].cli(["vm", "show", WORK]);
     let folder = |node: &Node| node.storage_path().join(text(&shown["uuid"]));
-    // The harness fills the disk but for its second MiB.
+    // The harness fills the disk except for its second MiB.
     let to = nodes[0].folder().join("before-the-flip");
     let _ = fs::remove_dir_all(&to);
     export(nodes[0], WORK, None, &to).unwrap();
     let content = fs::read(to.join("vda.raw")).unwrap()[5000..5064].to_vec();
-    // A change set that was on its way may still be merged into its base, which takes another name then.
+    // A change set in flight may still be merged into the base, which renames the base.
     eventually(SOON, "the bases to be there", || {
         let places: Vec<Place> =
             nodes.iter().map(|node| Place::of(&folder(node), &content)).collect::<Result<_, _>>()?;
@@ -226,7 +226,7 @@ pub fn flip_at_once(nodes: &[&Node]) {
     });
 }
 
-/// Where some content of `vda` is in a replica's base.
+/// The location of some content of `vda` in a replica's base.
 struct Place {
     base: PathBuf,
     at: u64,

@@ -15,7 +15,7 @@ use crate::stage::{
 
 /// The memory that an agent may take for reading or receiving a disk of any size.
 const MEMORY_MAX: u64 = 64 << 20;
-/// A disk whose blocks' hashes alone, 32 bytes for each 4 KiB, would take that much.
+/// A disk size whose block hashes alone, 32 bytes per 4 KiB, would reach that limit.
 const LARGE: u64 = 8 << 30;
 /// How much of it is written; the rest is a hole.
 const WRITTEN: u64 = 256 << 20;
@@ -28,7 +28,7 @@ fn images_moved_within_a_host_are_resynced_without_a_full_copy() {
     let sent = || number(&p1.cli(["vm", "show", WORK])["sent_bytes"]);
     let first_copy = sent();
 
-    // As an administrator does it: the VM is taken off the node, its images go to another disk, and it is put back.
+    // Do as an administrator would: remove the VM from the host, move its images to another disk, and add it again.
     let (folder, aside) = (p1.vm_path().join(WORK), p1.folder().join("aside"));
     fs::rename(&folder, &aside).unwrap();
     p1.wait_for(SOON, "the VM to be off", ["vm", "show", WORK], |shown| shown["vm_state"] != "running");
@@ -38,7 +38,7 @@ fn images_moved_within_a_host_are_resynced_without_a_full_copy() {
     let mut text = fs::read_to_string(&file).unwrap();
     for (target, _) in DISKS {
         let (name, to) = (format!("{target}.raw"), elsewhere.join(format!("{target}.raw")));
-        // A copy and not a rename: another file with other times and another number.
+        // Copy instead of renaming, so that the file has new timestamps and a new inode.
         fs::copy(aside.join(&name), &to).unwrap();
         fs::remove_file(aside.join(&name)).unwrap();
         text = text.replace(&format!("\"{name}\""), &format!("\"{}\"", to.display()));
@@ -60,7 +60,7 @@ fn large_disk_is_replicated_and_resynced_in_bounded_memory() {
     let p = primaries(&["p1"]).start();
     pair_with_one_copy(&p, &r);
     let (p1, r1) = (p.first(), r.first());
-    // Made elsewhere, so that it is never seen with its written part alone.
+    // Create it elsewhere, so that the agent never sees it before it has its full size.
     let aside = p1.folder().join("aside");
     let made = VmFolder::new("large").disk("vda", WRITTEN, 7).create_in(&aside).unwrap();
     fs::File::options().write(true).open(made.join("vda.raw")).and_then(|image| image.set_len(LARGE)).unwrap();

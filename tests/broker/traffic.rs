@@ -12,7 +12,7 @@ use rand_chacha::ChaCha12Rng;
 use crate::stage::{LONG, WORK, enable, export, found, goes_on, number, primaries, replicas};
 
 const MIB: u64 = 1 << 20;
-/// The disk: text, then noise, then a hole, 8 MiB each.
+/// The size of each of the disk's three parts: text, random data and a hole.
 const PART: u64 = 8 * MIB;
 /// The tolerance between the counters of both sides: the first two frames of each session.
 const OPENING: u64 = 64 << 10;
@@ -75,11 +75,11 @@ fn only_changed_blocks_are_sent_and_compressible_ones_are_compressed() {
     let (_, received) = traffic(r1);
     assert!(wire.abs_diff(traffic(p1).1.min(received)) < OPENING, "{wire} sent, {received} received");
 
-    // A byte in each of 20 blocks: blocks of 4 KiB travel, each by itself.
+    // Change one byte in each of 20 blocks. Each is sent as a separate block of 4 KiB.
     let (sent, wire) = cost(p1, r1, || (0..20).for_each(|at| write(&disk, b"!", PART + at * 100 * 4096 + 7)));
     assert_eq!(sent, 20 * 4096);
     assert!(wire < sent * 115 / 100, "{wire} bytes for {sent}");
-    // Zeroes over text, and the same bytes once more over noise.
+    // Overwrite text with zeroes, and rewrite random data unchanged.
     let same = fs::read(&disk).unwrap()[PART as usize..].to_vec();
     let (sent, wire) = cost(p1, r1, || {
         write(&disk, &vec![0; MIB as usize], 0);
@@ -95,7 +95,7 @@ fn only_changed_blocks_are_sent_and_compressible_ones_are_compressed() {
     let (sent, wire) = cost(p1, r1, || write(&disk, &text(MIB, 4), 0));
     assert!(sent == MIB && wire < MIB / 2, "{wire} bytes for {sent}, compressed");
 
-    // Counters outlive the agent.
+    // The counters survive an agent restart.
     let before = traffic(p1);
     p1.kill_agent();
     p.start_agents();

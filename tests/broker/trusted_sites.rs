@@ -19,7 +19,7 @@ fn granting_and_revoking_trust_in_a_site_does_not_interrupt_replication() {
     let mut trusted = before[0].clone();
     trusted["trusted"] = true.into();
     let add = |flag| r1.try_cli(["authorization", "add", p.cap(), flag]).map_err(|failure| failure.to_string());
-    // A new cluster reaches its level within seconds.
+    // A new site reaches its feature level within seconds.
     assert_eq!(eventually(LONG, "trust", || add("--trusted")), trusted);
     r1.restart_agent();
     eventually(LONG, "the trust after a restart", || r1.cli(["authorization", "list"]) == json!([trusted]));

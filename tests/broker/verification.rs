@@ -10,7 +10,7 @@ use crate::stage::{
     workload,
 };
 
-/// How far apart points are here: many change sets.
+/// The interval between points, which spans many change sets.
 const APART: Duration = Duration::from_secs(4);
 
 /// [`one_to_one`], with further points.

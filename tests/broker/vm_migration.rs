@@ -66,7 +66,7 @@ fn check_migration(r: &Cluster, from: &Node, to: &Node) {
         if done { Ok(shown) } else { Err(shown.to_string()) }
     });
     assert!(number(&shown["sender_epoch"]) > epoch);
-    // The new sender's first change set is the one that the comparison made.
+    // The new sender's first change set is the result of the resync.
     let sent = number(&shown["sent_bytes"]) - sent_before;
     assert!(sent < MIGRATION_MAX, "{sent} bytes were sent after a migration");
     let told = to.log();

@@ -30,7 +30,7 @@ pub async fn lock_blocks_start_and_incoming_migration(hosts: &dyn Hosts) {
     assert_reported(first, vm.id, VmRole::Primary, VmState::Running).await;
     second.lock(vm.id, false).await.unwrap();
 
-    // A lock does not keep a VM from leaving.
+    // A lock does not block a migration to another host.
     first.lock(vm.id, true).await.unwrap();
     hosts.migrate(FIRST, SECOND, &vm, OldDefinition::Goes).unwrap();
     first.lock(vm.id, false).await.unwrap();

@@ -119,7 +119,7 @@ async fn set_aside(hosts: &dyn Hosts, vm: &Vm) -> String {
     definition
 }
 
-/// The second host runs a failover in place of its replica, and makes that VM its own.
+/// The second host starts a failover VM in place of its replica, and adopts it as a local VM.
 async fn runs_as_failover(hosts: &dyn Hosts, vm: VmId, failover: &Registration) {
     let service = hosts.service(SECOND);
     let replica = Registration { run: None, ..failover.clone() };

@@ -24,7 +24,7 @@ pub const SECOND: usize = 1;
 /// How long a service may take to report what an admin has done, on a busy machine.
 const NOTICED_WITHIN: Duration = Duration::from_secs(60);
 
-/// A VM with the one disk `vda`. Its guest obeys the power button, and writes only when it is told to.
+/// A VM with the one disk `vda`. Its guest shuts down on the power button, and writes only on request.
 pub struct Vm {
     pub id: VmId,
     /// The raw image that it was defined with.
@@ -38,7 +38,7 @@ pub enum OldDefinition {
     Goes,
 }
 
-/// Two hosts, and what an admin does there with `virsh`. An error is a refusal of libvirt.
+/// Two hosts, and an admin's `virsh` operations on them. An error means that libvirt refused.
 pub trait Hosts {
     fn service(&self, host: usize) -> &dyn VmService;
     /// The folder of that service's own files.
@@ -56,7 +56,7 @@ pub trait Hosts {
     fn destroy(&self, host: usize, vm: &Vm);
     fn managed_save(&self, host: usize, vm: &Vm);
     fn migrate(&self, from: usize, to: usize, vm: &Vm, old: OldDefinition) -> Result<(), String>;
-    /// Has the guest write a block to the image that it was defined with.
+    /// Makes the guest write a block to its original image.
     fn write(&self, host: usize, vm: &Vm);
 }
 
@@ -97,7 +97,7 @@ async fn until(service: &dyn VmService, vm: VmId, what: &str, condition: impl Fn
     }
 }
 
-/// Waits until a VM of the host's own is reported in `state`.
+/// Waits until a local VM of the host is reported in `state`.
 async fn wait_for_state(service: &dyn VmService, vm: &Vm, state: VmState) -> VmReport {
     let condition = |found: Option<&VmReport>| found.is_some_and(|found| found.state == state);
     until(service, vm.id, &format!("{state:?}"), condition).await;

@@ -72,7 +72,7 @@ pub async fn definition_left_by_migration_is_recognized_as_migrated(hosts: &dyn 
     assert_eq!(instant.may_be_outdated, !hosts.is_storage_known_to_be_shared());
     first.thaw(instant.id()).await.unwrap();
     hosts.start(SECOND, &vm).unwrap();
-    // Only now: after a start that has failed, libvirt no longer says that the VM has migrated.
+    // Do this last: after a failed start, libvirt no longer reports that the VM has migrated.
     assert!(hosts.start(FIRST, &vm).is_err(), "the other QEMU has locked the image");
 
     hosts.migrate(SECOND, FIRST, &vm, OldDefinition::Goes).unwrap();

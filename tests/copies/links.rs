@@ -27,7 +27,7 @@ impl Lines {
         cluster
     }
 
-    /// Drops all traffic between the two hosts.
+    /// It may have asked just before the replica host knew of the copy, and been refused.
     pub fn part(&self, one: &Node, other: &Node) {
         for (at, from) in [(one, other), (other, one)] {
             for relay in [&self.control[at.name()], &self.data[at.name()]] {

@@ -23,7 +23,7 @@ fn events(node: &Node) -> String {
     node.call(["event", "tail", "--recent", "1000", "--no-follow"]).stdout
 }
 
-/// Waits until both nodes list the newest point, with nothing taken any more.
+/// Waits until both hosts list the newest point, and no new points are created.
 fn wait_for_points_on_both_copies(node: &Node) -> u64 {
     eventually(LONG, "every point to be on both", || {
         let points = node.try_cli(["point", "list", WORK]).map_err(|failure| failure.to_string())?;
@@ -57,7 +57,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
 
     // The second copy's host scrubs the modified file, and repairs it from the replica host.
     flip(second);
-    // A slow restart must not cost the copy its place.
+    // A slow restart must not remove the copy from the in-sync set.
     held.cli(["settings", "set", "scrub_rate=1000", "node_down_after=120s"]);
     second.restart_agent();
     eventually(LONG, "the second copy to be repaired", || {
@@ -121,7 +121,7 @@ fn failed_replica_repair_is_reported_with_its_cause_until_it_succeeds() {
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
     held.pause_replica(WORK, p.first());
-    // A directory takes the place in which the repair writes the new file.
+    // Put a directory at the path where the repair writes its new file.
     let obstacle = durable::temporary(&corrupt_newest_file(held, wait_for_points_on_both_copies(held)));
     fs::create_dir(&obstacle).unwrap();
     let cause = format!("its repair on {} failed: cannot ", held.name());
@@ -139,7 +139,7 @@ fn failed_replica_repair_is_reported_with_its_cause_until_it_succeeds() {
 fn corrupt_newest_file(node: &Node, head: u64) -> PathBuf {
     let shown = node.cli(["vm", "show", WORK]);
     let folder = node.storage_path().join(shown["uuid"].as_str().unwrap());
-    // A point for which the guest wrote nothing has the file of an earlier one.
+    // A point without new writes shares the file of an earlier point.
     let manifest = Manifest::load(&folder.join("manifest")).unwrap().unwrap();
     let file = folder.join(&manifest.point(head).unwrap().disks[0].file);
     let before = fs::metadata(&file).unwrap();
@@ -157,10 +157,10 @@ fn corrupt_image_file_is_rebuilt_from_the_other_copy_and_replication_continues()
     let p = replicated(&r, 2);
     let held = r.node(&holder(r.first(), WORK));
     let second = other(&r, held.name());
-    // The holder repairs what it lacks; the other copy leaves the set and comes back with what it lacks.
+    // The replica host repairs its copy. The second copy leaves the in-sync set, fetches the missing data and rejoins.
     for (node, told) in [(held, "point_repaired"), (second, "copy_joined")] {
         let before = events(node).matches(told).count();
-        // Paused so that the file is the newest one until it is spoilt; the next change set finds it.
+        // Pause, so that the file is still the newest when it is corrupted. The next change set detects the damage.
         held.pause_replica(WORK, p.first());
         corrupt_newest_file(node, wait_for_points_on_both_copies(held));
         held.cli(["vm", "resume", WORK]);
@@ -185,7 +185,7 @@ fn every_point_restores(node: &Node) {
 
 #[test]
 fn unrepairable_recovery_point_blocks_neither_a_replica_move_nor_a_second_copy() {
-    // The first point stays, whatever comes after it.
+    // The first point is retained regardless of later points.
     let apart = |name: &str| NodeSpec::new(name).with_testing("point_interval_ms = 900000");
     let r = replicas().spec(apart("r1")).spec(apart("r2")).witness("rw").start();
     let p = primaries(&["p1"]).start();
@@ -202,7 +202,7 @@ fn unrepairable_recovery_point_blocks_neither_a_replica_move_nor_a_second_copy()
     to.cli(["vm", "move", WORK, "--to", to.name(), "--timeout", "120s"]);
     held_by(to, to.name());
     assert!(states(to).iter().all(|state| state == "damaged"), "{:?}", states(to));
-    // The move ends with its commit, and the event follows the old holder's answer.
+    // The move is complete at its commit, but the event is recorded only after the old replica host answers.
     eventually(LONG, "the damage to be reported", || events(to).contains("point_damaged"));
     let failure = to.try_cli(["failover", "test", WORK]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "damaged"), "{failure}");

@@ -56,7 +56,7 @@ pub fn other<'a>(r: &'a Cluster, holder: &str) -> &'a Node {
     r.data_nodes().find(|node| node.name() != holder).unwrap()
 }
 
-/// The machine-readable reasons for the replica's health, as `node` says.
+/// Returns the reason codes for the replica's health, according to `node`.
 pub fn reasons(node: &Node) -> Vec<String> {
     let shown = node.cli(["vm", "show", WORK]);
     shown["health_details"].as_array().into_iter().flatten().map(|detail| text(&detail["code"])).collect()

@@ -25,7 +25,7 @@ fn reversed_replica_gets_a_second_copy_that_can_be_failed_over() {
     goes_on(r1);
     twice(r1);
     goes_on(r1);
-    // The node that had the VM's disks is lost: the other one has every acknowledged byte.
+    // Lose the host that had the VM's disks. The other one has every acknowledged byte.
     let holder = r1.cli(["vm", "locate", WORK])["node"].as_str().unwrap().to_owned();
     let shown = r1.cli(["vm", "show", WORK]);
     let mut copies = shown["in_sync"].as_array().unwrap().iter().filter_map(|node| node.as_str());

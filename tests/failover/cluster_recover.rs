@@ -27,7 +27,7 @@ fn replicated(second: &str) -> (Cluster, Cluster, std::path::PathBuf) {
     (r, p, folder)
 }
 
-/// The file without which the VM does not stop.
+/// The VM does not stop until this file exists.
 fn gate(p1: &Node) -> std::path::PathBuf {
     p1.vm_path().with_file_name("may-stop")
 }
@@ -48,7 +48,7 @@ const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 fn released(p1: &Node, left: &Node, gone: &Node) {
     for tried in 0..TRIES {
         println!("try {tried} with the holder {}", left.name());
-        // The other way round P would first wait for an answer of the node that is gone.
+        // In the opposite order, P would first wait for an answer from the lost host.
         begin_to_stop(p1, &gate(p1));
         gone.lose();
         std::fs::write(gate(p1), "").unwrap();
@@ -64,7 +64,7 @@ fn released(p1: &Node, left: &Node, gone: &Node) {
         std::fs::remove_file(gate(p1)).unwrap();
         failover(p1, &["cancel", WORK, "--timeout", "50s"]).unwrap();
         gone.start_and_wait();
-        // R lists points without a majority, too. The next try needs one that counts at P.
+        // R lists points even without quorum. The next attempt needs one whose acknowledgement P accepts.
         let counted = || p1.cli(["vm", "show", WORK])["last_point_at"].clone();
         let before = counted();
         eventually(LONG, "a point that counts", || if counted() == before { Err(before.to_string()) } else { Ok(()) });
@@ -131,7 +131,7 @@ fn site_that_lost_its_record_of_a_planned_failover_in_quorum_recovery_waits_for_
     p1.restart_agent();
     runs(p1);
     assert_eq!((status(p1)["right_to_run"].as_bool(), guests(left)), (Some(true), 0));
-    // What the survivor did not have is sent anew.
+    // The data that the survivor lacked is sent again.
     goes_on(left);
     assert_eq!(p1.kill_with_argument("write"), 1);
     assert!(records(p1, &folder) >= last);

@@ -112,7 +112,8 @@ fn failback_neither_overwrites_backing_or_excluded_disks_nor_deletes_disks_used_
     let before = [&archive, &base].map(|image| fs::read(image).unwrap());
     home.cli(["site", "failover", "Home", "--yes"]);
 
-    // At home the template becomes a base. At the other site db gets a stand-in, and another VM one of the template's disks.
+    // At the home site the template becomes a backing image. At the other site db gets a stand-in, and another VM gets
+    // one of the template's disks.
     let mut create = Command::new("qemu-img");
     create.args(["create", "-qf", "qcow2", "-F", "raw", "-b"]).arg(&base).arg(template.join("clone.qcow2"));
     assert!(create.status().unwrap().success());
@@ -166,7 +167,7 @@ pub fn attach(folder: &Path, target: &str, image: &Path) {
     fs::rename(folder.join("new"), folder.join("vm.toml")).unwrap();
 }
 
-/// A node whose images take one write a second.
+/// A node whose images accept one write per second.
 fn with_slow_images(node: &str, programs: &Path) -> NodeSpec {
     let script = r#"#!/bin/sh
 PATH=${PATH#*:}

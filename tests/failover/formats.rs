@@ -48,7 +48,7 @@ fn every_image_format_replicates_fails_over_and_replicates_back() {
     let volume = Volume::new(test, 8 << 20);
     let mut disks = Vec::from(FORMATS.map(|format| (format, format!("disk.{format}"))));
     disks.extend(volume.iter().map(|volume| ("raw", volume.device.clone())));
-    // The guest writes what the file `turn` says, whenever that is there.
+    // The guest performs the write described in the file `turn` whenever that file appears.
     let (mut writes, mut sections) = (String::new(), String::new());
     for ((format, path), letter) in disks.iter().zip('a'..) {
         writes += &format!("qemu-io -f {format} -c \"$what\" {path} ; ");

@@ -11,8 +11,8 @@ use crate::site::{spec, until};
 use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, WORK};
 
 const MIB: usize = 1 << 20;
-/// Data that follows a gap is divided by the gap's hours, which are short here. So this is over 1,000 times both the
-/// floor and the limit that the small writes lead to.
+/// The detector divides data that follows a gap by the gap's length in hours, which are shortened here. This size is
+/// therefore over 1,000 times both the floor and the limit that results from the small writes.
 const OVERWRITE_BYTES: usize = 40 * MIB;
 
 #[test]

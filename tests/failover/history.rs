@@ -86,7 +86,7 @@ fn untrusted_site_cannot_stop_the_failed_over_vm_before_or_after_replication_is_
     let guest = r1.family().with_argument("write");
     refused(p1, &keep_here, "only_from_away");
 
-    // The old site decides while the refusal cannot reach it, and its agent asks later.
+    // The old site decides while it cannot receive the refusal, and its agent sends the request later.
     r1.kill_agent();
     failover(p1, &keep_here[..5]).unwrap();
     r1.start_and_wait();

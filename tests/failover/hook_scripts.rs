@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::site::{are_sent, findings, make, running, sites, until};
 use crate::stage::{LONG, P_CAP, R_CAP};
 
-/// The pause by which the guest's process is known.
+/// The guest's sleep argument, which identifies its process.
 const GUEST: &str = "20011";
 /// A name as a hostile primary might choose it.
 const NAME: &str = "$(touch x) `y` <b>";
@@ -29,7 +29,7 @@ fn install(node: &Node, folder: &Path) {
     }
 }
 
-/// The arguments and the input of each call since this was last asked.
+/// Returns the arguments and the input of each hook call since the last query.
 fn calls(folder: &Path) -> (Vec<String>, Vec<Value>) {
     let text = fs::read_to_string(folder.join("calls")).unwrap();
     fs::remove_file(folder.join("calls")).unwrap();

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::stage::{LONG, WORK, at_step, failover, guests, node_of, refused, replicated, runs};
 
-/// Twice the time after which a replica without a live copy gets another home.
+/// Twice the time after which a replica without a live copy is reassigned.
 const WATCHED: Duration = Duration::from_secs(10);
 
 #[test]

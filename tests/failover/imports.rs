@@ -17,7 +17,7 @@ use crate::stage::{
     runs, workload,
 };
 
-/// The pause of the guests that `make` creates here, by which their processes are known.
+/// The sleep argument of the guests that `make` creates here, which identifies their processes.
 const PAUSE: &str = "20021";
 const LABEL: &str = "before-update";
 const ADDRESS: &str = "10.9.7.5/24";
@@ -231,7 +231,7 @@ fn site_with_storage(host: &str, path: &Path) -> Cluster {
 fn import_of_moved_storage_skips_replica_folders_that_are_in_use_damaged_or_stale() {
     let (r, p) = sites(&["r1"], "");
     let r1 = r.first();
-    // An import goes by UUID, so it meets the damaged folder first.
+    // An import proceeds in UUID order, so it reaches the damaged folder first.
     let mut names = ["db", "web", "dns"];
     names.sort_by_key(|name| VmFolder::new(name).uuid());
     let [damaged, stale, intact] = names;
@@ -322,7 +322,8 @@ fn import_picks_the_newer_of_two_replica_copies_and_replication_leaves_their_met
     replicate_small_vms(&r, &p, &["db", "web"]);
     ["db", "web"].into_iter().for_each(wait_for_two_copies);
 
-    // The record still changes when the first point is dated. These cycles outlast the 5 s between two datings.
+    // The record still changes when the first point gets its timestamp. These cycles outlast the 5 s between two such
+    // updates.
     eventually(LONG, "twenty cycles that do not write the record", || {
         let record_stamps = || [r1, r2].map(|host| stamp(&folder(host, "db").join("record")));
         let before = record_stamps();

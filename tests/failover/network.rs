@@ -76,7 +76,7 @@ fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
     let plan = failover(r1, &["test", WORK, "--dry-run"]).unwrap();
     assert!(plan["steps"].to_string().contains("adapter 'eth0' with 10.9.7.5/24, by a subnet rule"), "{plan}");
 
-    // A test has the same addresses, an instance of its own, and leaves nothing.
+    // A test failover gets the same addresses and its own instance ID, and leaves nothing behind.
     let begun = failover(r1, &["test", WORK, "--timeout", "50s"]).unwrap();
     let test_uuid = begun["run_vm"].as_str().unwrap().to_owned();
     let test = read_by_guest(r1, &test_uuid, 1);

@@ -98,8 +98,8 @@ fn planned_failover_to_an_unreachable_site_keeps_the_vm_running_and_can_be_cance
     assert_eq!(guests(r1), 0);
 }
 
-/// Returns two sites with a replicated VM, and a relay before the replica host's control port. The VM does not stop
-/// until the file `gate` exists.
+/// Returns two sites with a replicated VM, and a relay in front of the replica host's control port. The VM does not
+/// stop until the file `gate` exists.
 fn replicated_behind_a_relay(gate: &Path) -> (Cluster, Cluster, Relay) {
     let mut spec = quick("r1");
     let relay = Relay::before(Port::Control, &mut spec);

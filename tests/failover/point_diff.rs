@@ -8,7 +8,7 @@ use crate::stage::{WORK, points, replicated};
 fn diff_of_two_recovery_points_lists_exactly_the_differing_blocks() {
     let (r, p, _) = replicated(&["r1", "r2"]);
     let r1 = r.first();
-    // Nothing is merged away meanwhile.
+    // Ensure that retention merges no point meanwhile.
     p.first().cli(["vm", "pause", WORK]);
     let listed = points(r1).unwrap();
     let [.., from, to] = listed.as_slice() else { panic!("{listed:?}") };

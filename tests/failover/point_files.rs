@@ -1,4 +1,4 @@
-//! Single files out of a recovery point.
+//! Restoring single files from a recovery point.
 
 use std::fs;
 use std::process::Command;
@@ -24,7 +24,7 @@ fn single_files_are_restored_from_a_recovery_point_without_overwriting_existing_
         return landfall_kit::say_skipped(test, "it needs mke2fs");
     }
     eventually(LONG, "a first point", || p1.try_cli(["vm", "enable", "mail", "--to", R_CAP, "--wait"]));
-    // Three points a second would pile up behind the one that is read.
+    // At three points per second, new points would pile up while one is being read.
     p1.cli(["vm", "pause", "mail"]);
     eventually(LONG, "the pause", || p1.cli(["vm", "show", "mail"])["activity"] == "paused");
     let ask = |words: &[&str]| r1.call_within(5 * LONG, [&["point", "files", "mail"], words].concat());
@@ -50,7 +50,7 @@ fn single_files_are_restored_from_a_recovery_point_without_overwriting_existing_
     let mut asking = command.env("LANDFALL_SOCKET", r1.socket()).args(["point", "files", "mail", "/"]).spawn().unwrap();
     let inspectors = || r1.family().with_argument("--inspector").len();
     eventually(LONG, "guestfish", || inspectors() > 0);
-    // Stopped, it cannot end by itself.
+    // Suspend it, so that it cannot exit by itself.
     let stopped = r1.family().with_argument("--inspector").iter().map(ToString::to_string).collect::<Vec<_>>();
     Command::new("/bin/sh").args(["-c", "kill -s STOP \"$@\"", "sh"]).args(stopped.first()).status().unwrap();
     asking.kill().unwrap();

@@ -79,7 +79,7 @@ fn reverse_replication_and_failback_after_a_planned_failover_send_only_differenc
 
 #[test]
 fn reverse_replication_turns_the_original_disks_into_a_recovery_point_dated_at_the_failover() {
-    // Later change sets do not stay, so they cannot push that point out.
+    // Later change sets are not retained, so they cannot displace that point.
     let (r, p) = sites(&["r1"], "point_interval_ms = 900000");
     let (r1, p1) = (r.first(), p.first());
     workload("").create_in(&p1.vm_path()).unwrap();

@@ -160,7 +160,7 @@ fn in_place_restore_overwrites_the_vms_images_and_can_be_undone() {
     run_command(p1, &format!("{undo} --yes"));
     story.runs_with(3);
 
-    // Labelled points need no trail. A VM that is off stays so.
+    // Labelled points need no rewind journal. A stopped VM stays stopped.
     run_command(r1, "settings set rewind=");
     until(r1, &["point", "list", WORK, "--from", "1h"], "the trail to go", |trail| trail["ticks"] == 0);
     r1.restart_agent();
@@ -227,7 +227,7 @@ fn restore_succeeds_when_any_process_is_killed_at_any_step() {
             1 => _ = p1.kill_with_argument("vm-service"),
             2 => r1.restart_agent(),
             _ => {
-                // Once the first byte may be written, the other site is not needed.
+                // Once the restore may start writing, it no longer needs the other site.
                 r1.kill_agent();
                 p1.restart_agent();
                 eventually(LONG, "the VM to run", || step < 3 || guests(p1) == 1);
@@ -266,7 +266,7 @@ fn recovery_journal_is_pruned_to_meet_quota_and_free_space_reserve_and_diagnosti
     assert!(run_command(r1, "vm show VM").contains("removed early") && ticks(r1, &first)["rows"] == json!([]));
     assert!(r1.events().iter().all(|event| event["kind"] != "replica_waits"));
 
-    // The last write may have cost the whole trail, and the reserve needs one to remove.
+    // The last write may have evicted the whole rewind journal, and the reserve check needs a journal to prune.
     run_command(r1, &format!("authorization add {P_CAP} --quota unlimited"));
     (21..=22).for_each(|version| drop(story.write(version)));
     run_command(r1, "settings set failover_reserve=100000");

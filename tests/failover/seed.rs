@@ -61,7 +61,7 @@ fn after_a_seed_import_only_later_changes_are_sent() {
     let listed = r1.cli(["point", "list", WORK]);
     assert_eq!(listed.as_array().map(Vec::len), Some(0), "nothing of a seed is a point: {listed}");
 
-    // Kept over a restart, and compared by the first session.
+    // The seed survives a restart, and the first session resyncs against it.
     let holder = r1.cli(["vm", "locate", WORK])["node"].as_str().unwrap().to_owned();
     r.node(&holder).restart_agent();
     p1.cli(["vm", "resume", WORK]);

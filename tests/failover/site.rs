@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 
 use crate::stage::{GUEST_LENGTH, GUEST_OFFSET, LANDFALL, LONG, P_CAP, R_CAP};
 
-/// The VMs in boot order, each with the pause of its guest, by which its process is known.
+/// The VMs in boot order, each with its guest's sleep argument, which identifies its process.
 const VMS: [(&str, &str); 3] = [("dns", "20001"), ("db", "20002"), ("web", "20003")];
 
-/// A node with `testing` in its file.
+/// A node with `testing` in its configuration file.
 pub fn spec(node: &str, testing: &str) -> NodeSpec {
     let mut spec = NodeSpec::new(node).with_testing(&format!("interval_ms = {QUICK_INTERVAL_MS}\n{testing}"));
-    // As all guests of the tests, that of `guestfish` runs without KVM.
+    // Like all test guests, the `guestfish` appliance runs without KVM.
     spec.environment.push(("LIBGUESTFS_BACKEND_SETTINGS".to_owned(), "force_tcg".to_owned()));
     spec
 }
@@ -90,14 +90,14 @@ pub fn findings(node: &Node) -> String {
 
 #[test]
 fn whole_site_goes_through_replication_dr_drill_failover_and_failback_to_its_original_images() {
-    // A fault may last for one of these minutes, and a cycle that a shutdown has cut is retried only after seconds.
+    // A fault may last for one shortened minute, and a cycle that a shutdown interrupts is retried only after seconds.
     let (r, p) = sites(&["r1", "r2"], "minute_ms = 5000\nday_ms = 8000");
     let (r1, p1) = (r.first(), p.first());
     let folders = protected(&r, &p, &[]);
     let originals = folders.each_ref().map(|folder| description(folder));
     p1.cli(["vm", "set", "db", "--limit", "900"]);
 
-    // The rule takes a new VM by itself, and leaves an exempt one.
+    // The rule protects a new VM automatically, and skips an exempt one.
     let [old, _] = [("old", "20004"), ("scratch", "20005")].map(|vm| make(p1, vm, &[]));
     eventually(LONG, "a finding", || findings(p1).matches("\"vm_unprotected\"").count() >= 4);
     p1.cli(["vm", "disable", "scratch"]);
@@ -134,7 +134,7 @@ fn whole_site_goes_through_replication_dr_drill_failover_and_failback_to_its_ori
     assert_eq!(["20001", "20002", "20003", "20004"].map(|pause| running(&r, pause)), [1, 1, 1, 0]);
     assert_eq!(r1.try_cli(["site", "failback", "--yes"]).unwrap_err().code, "peer_unreachable");
 
-    // One old copy runs again, and writes what the other site never gets.
+    // One old copy runs again, and writes data that never reaches the other site.
     p1.start_and_wait();
     drop(p1.try_cli(["vm", "start", "db"]));
     until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
@@ -151,7 +151,7 @@ fn whole_site_goes_through_replication_dr_drill_failover_and_failback_to_its_ori
     );
     are_sent(r1, 4);
 
-    // What the old copy wrote is there until it is discarded.
+    // The old copy's writes are kept until they are discarded.
     let branch = home["vms"][1]["branch"].as_str().unwrap();
     assert!(
         p1.storage_path()
@@ -166,13 +166,13 @@ fn whole_site_goes_through_replication_dr_drill_failover_and_failback_to_its_ori
 fn site_failovers_can_be_cancelled_and_an_oversized_vm_blocks_no_other_vm() {
     let (r, p) = sites(&["r1"], "minute_ms = 4000");
     let (r1, p1) = (r.first(), p.first());
-    // The VM that stops last takes ten seconds for it, in which none is handed over.
+    // The last VM takes ten seconds to stop, during which no VM is handed over.
     let folders = protected(&r, &p, &["/usr/bin/env", "--ignore-signal=TERM"]);
     let are_at = |here: &Cluster, there: &Cluster| {
         VMS.iter().all(|(_, pause)| (running(here, pause), running(there, pause)) == (1, 0))
     };
 
-    // The other site falls silent while the VMs shut down: all of them start again.
+    // The other site becomes unreachable while the VMs shut down, so all of them restart.
     p1.cli(["site", "failover", "Home", "--yes", "--no-wait"]);
     until(p1, &["site", "status", "last"], "the first VM to stop", |run| run["vms"][2]["step"] == "stopped");
     r1.stop_agent();
@@ -201,7 +201,7 @@ fn site_failovers_can_be_cancelled_and_an_oversized_vm_blocks_no_other_vm() {
     assert!(r1.cli(["site", "cancel", "--yes"]).to_string().contains(&format!("site cancel {first}`")));
     assert_eq!(VMS.map(|(_, pause)| running(&r, pause)), [1, 0, 1]);
     assert!(r1.try_cli(["site", "cancel", "--yes"]).unwrap_err().remedy.unwrap().contains(&format!("cancel {first}`")));
-    // The run waits five of its short minutes for the slow VM.
+    // The run waits five shortened minutes for the slow VM.
     let cancelled = r1.call(["site", "cancel", &first, "--yes", "-o", "json"]);
     let have_stopped = cancelled.code == Some(0) && VMS.map(|(_, pause)| running(&r, pause)) == [0; 3];
     assert!(have_stopped || (cancelled.code == Some(1) && cancelled.stderr.contains("still_stopping")), "{cancelled}");

@@ -18,7 +18,7 @@ pub const R_CAP: &str = "r-broker-cap.contoso.test";
 pub const P_CAP: &str = "p-broker-cap.contoso.test";
 /// Where the guest writes on each disk.
 pub const GUEST_OFFSET: &str = "1048576";
-/// How much it writes there, over and over. It is small because each change set carries all of it, so a limit
+/// The size of the range that it keeps overwriting. It is small because each change set carries all of it, so a limit
 /// on the bytes sent would otherwise depend on timing.
 pub const GUEST_LENGTH: &str = "16384";
 /// The bytes of all disks.
@@ -32,13 +32,14 @@ pub fn lingering(gate: &Path) -> VmFolder {
     workload(&format!("sh -c 'trap \": >{gate}.asked\" TERM; until [ -e {gate} ]; do sleep 0.05; done' & true"))
 }
 
-/// Begins the planned failover of such a VM. Returns once the other site has admitted it, and it is asked to stop.
+/// Starts the planned failover of a [`lingering`] VM. Returns once the other site has accepted it and the VM was asked
+/// to stop.
 pub fn begin_to_stop(node: &Node, gate: &Path) {
     failover(node, &["planned", WORK, "--yes"]).unwrap();
     eventually(LONG, "the shutdown", || std::fs::remove_file(gate.with_extension("asked")).is_ok());
 }
 
-/// A VM with two disks, over which its guest writes; `script` is what a shell does before.
+/// A VM whose guest writes to two disks. A shell runs `script` before the guest starts.
 pub fn workload(script: &str) -> VmFolder {
     let started = format!("{script}; exec \"$@\"");
     let guest = guest(LANDFALL);
@@ -165,7 +166,7 @@ pub fn records(node: &Node, folder: &Path) -> u64 {
     answer.stdout.trim().parse().expect("a number of records")
 }
 
-/// The records of a point, exported into a folder of the cluster's.
+/// Exports a point into the cluster's folder, and returns its number of records.
 pub fn records_of_point(cluster: &Cluster, point: u64) -> u64 {
     let to = cluster.folder().join(format!("point-{point}"));
     cluster.first().cli(["point", "export", WORK, "--point", &point.to_string(), &to.display().to_string()]);
@@ -179,7 +180,7 @@ pub fn records_of_newest(cluster: &Cluster) -> u64 {
     records(cluster.first(), &to)
 }
 
-/// The images of the runs of a kind (`test` or `run`) in the replica's folder at a node.
+/// Returns the images of the runs of one kind (`test` or `run`) in the replica's folder on a node.
 pub fn run_images(node: &Node, kind: &str) -> Vec<PathBuf> {
     let replicas = std::fs::read_dir(node.storage_path()).into_iter().flatten().flatten();
     let folders = replicas.flat_map(|replica| std::fs::read_dir(replica.path()).into_iter().flatten().flatten());

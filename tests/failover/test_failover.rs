@@ -30,7 +30,7 @@ fn test_failover_runs_beside_replication_and_leaves_no_files() {
     assert_eq!(enabled.code, "test_vm", "{enabled}");
     goes_on(r1);
 
-    // The VM outlives the agent, and what the agent left is found again.
+    // The VM survives the agent, and the restarted agent finds it again.
     let guest = r1.family().with_argument("write");
     r1.restart_agent();
     runs(p.first());

@@ -19,7 +19,7 @@ fn assert_dry_run_changes_nothing(node: &Node, verb: &[&str]) {
     assert_eq!((&after["step"], &after["promotion"]), (&before["step"], &before["promotion"]), "{verb:?}");
 }
 
-/// Waits until every node has only the point `left` of those that the primary has `sent`.
+/// Waits until every node lists only the point `left` out of those that the primary has `sent`.
 fn only_one_is_left(r: &Cluster, left: u64, sent: RangeInclusive<u64>) {
     for node in r.nodes() {
         eventually(LONG, &format!("{} to list what is left", node.name()), || {

@@ -5,7 +5,8 @@ use serde_json::Value;
 
 use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, failover, goes_on, refused, runs, workload};
 
-/// A hub of two nodes that do not call back, and a branch whose ports lead nowhere, which sends its VM to the hub.
+/// Starts a hub of two nodes with callbacks disabled, and a branch site with unreachable ports that replicates its VM
+/// to the hub.
 fn hub_and_branch() -> (Cluster, Cluster) {
     let hub = Cluster::of(LANDFALL, "Cluster-R", R_CAP).node("r1").node("r2");
     let hub = hub.with_testing("interval_ms = 300\nnever_call_back = true").start();
@@ -13,7 +14,7 @@ fn hub_and_branch() -> (Cluster, Cluster) {
     spec.config.insert("advertise".to_owned(), "127.0.0.1:9".into());
     spec.config.insert("data_advertise".to_owned(), "127.0.0.1:10".into());
     let branch = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(spec).start();
-    // One copy: the other node hears the branch only if that happens to ask it.
+    // With one copy, the other node hears from the branch site only if the branch site happens to contact it.
     pair_with_one_copy(&branch, &hub);
     workload("").create_in(&branch.first().vm_path()).unwrap();
     runs(branch.first());

@@ -10,8 +10,8 @@ use crate::site_views::get;
 use crate::stage::{LANDFALL, P_CAP, R_CAP, WORK, enable, points, runs, workload};
 
 const MIB: usize = 1 << 20;
-/// An hour of the shortened day lasts 166 ms, so every pause between two cycles counts as hours of silence, which divide
-/// the data after them. With this floor the overwrite stays unusual after a pause of minutes.
+/// A shortened hour lasts 166 ms, so every pause between two cycles counts as a gap of hours, by which the detector
+/// divides the data that follows. With this floor the overwrite is still unusual after a pause of minutes.
 const FLOOR_BYTES: usize = 1024;
 
 #[test]

@@ -41,7 +41,7 @@ fn host_key_in_use_at_two_addresses_raises_an_alarm_and_removal_locks_out_the_cl
     let event = event.expect("an event at the host that hears it").to_string();
     assert!(event.contains("\"critical\"") && event.contains(r3.address().as_str()), "{event}");
 
-    // The remedy: the key is shut out, whoever has it.
+    // The remedy revokes the key for both the node and its clone.
     r3.kill_agent();
     eventually(LONG, "the removal", || r1.try_cli(["node", "remove", "r3"]).map_err(|failure| failure.to_string()));
     eventually(LONG, "the clone to be out", || match asks() {

@@ -50,7 +50,7 @@ fn events(node: &Node) -> Vec<serde_json::Value> {
     node.events().into_iter().filter(|event| event["kind"] == "request_refused").collect()
 }
 
-/// How `victim` ends a connection on whose first stream it gets `frame`.
+/// Sends `frame` on the first stream of a connection, and returns how `victim` closes it.
 fn end_after(double: &Double, victim: &Node, alpn: Alpn, frame: &[u8]) -> quinn::ConnectionError {
     let (control, data) = victim.ports();
     let address = if alpn == Alpn::Data { data } else { control };

@@ -13,9 +13,9 @@ use landfall_proto::id::MemberId;
 use crate::impostor::Double;
 use crate::{LONG, SOON, cluster, resource_usage};
 
-/// Forged messages, to each of two nodes.
+/// The number of forged messages sent to each of two nodes.
 const FORGED: usize = 10_000;
-/// What they may add to an agent's memory.
+/// The limit on the growth of an agent's memory.
 const GROWTH_MAX: u64 = 1 << 20;
 /// The kinds of forgeries; see [`Liar::forged`].
 const KINDS: usize = 12;
@@ -49,7 +49,7 @@ fn forged_gossip_changes_no_leader_or_replica_host_marks_no_host_down_and_uses_b
     std::thread::scope(|scope| {
         let watchers: Vec<_> = good.iter().map(|node| scope.spawn(|| watch(node, &good, &done))).collect();
         good.iter().for_each(|node| liar.tells(node, FORGED));
-        // A node whose real heartbeats no longer count is missed after some three seconds.
+        // A node whose real heartbeats were ignored would be seen as down after about three seconds.
         std::thread::sleep(Duration::from_secs(8));
         done.store(true, Ordering::Relaxed);
         let looks: Vec<usize> = watchers.into_iter().map(|watcher| watcher.join().unwrap()).collect();
@@ -84,7 +84,7 @@ fn forged_gossip_changes_no_leader_or_replica_host_marks_no_host_down_and_uses_b
     });
 }
 
-/// A node's state, and its VM service's, as `at` has them.
+/// Returns the states of a node and of its VM service, according to `at`.
 fn states(at: &Node, name: &str) -> (String, String) {
     let nodes = at.cli(["node", "list"]);
     let text = |key: &str| entry(&nodes, name)[key].as_str().unwrap_or_default().to_owned();
@@ -156,7 +156,7 @@ impl Liar {
         self.double.runtime.block_on(async {
             for number in 0..count {
                 let mut stream = link.connection().open_uni().await.expect("the connection stays");
-                // A message beyond the bound is stopped on its way.
+                // An oversized message is rejected in transit.
                 drop(stream.write_all(&self.forged(number)).await);
                 drop(stream.finish());
             }
@@ -194,7 +194,7 @@ impl Liar {
         let unknown = |at: u64| ChitchatId::new((n * 50 + at).to_string(), 1, ([10, 1, 2, 3], 7443).into());
         let mine = self.myself(1);
         let forged = match number % KINDS {
-            // Heartbeats that no real one can follow.
+            // Heartbeats so high that no real one can exceed them.
             0 => message(lives.map(|id| known(id, u64::MAX)).collect(), Vec::new()),
             // Later generations, which would supersede the real ones.
             1 => message(lives.clone().map(|id| known(&later(id), 1)).collect(), Vec::new()),
@@ -243,7 +243,8 @@ impl Liar {
             0 => n.to_le_bytes().repeat(30),
             1 => vec![0x53; 80_000],
             _ => {
-                // A value of version 1,000 and more, after which the node's newest version is said to be 999.
+                // A value with a version of at least 1,000, followed by the claim that the node's newest version is
+                // 999.
                 let life = self.lives.values().next().unwrap();
                 let values = vec![Value { key: "x".into(), text: "x".into(), version: 1000 + n, status: 0 }];
                 let news = vec![NodeDelta { id: life.clone(), last_gc_version: 0, from_version: 0, values }];

@@ -17,15 +17,15 @@ use crate::attacker::{Forged, client, tls};
 use crate::impostor::{Double, cluster_of};
 use crate::{LONG, SOON, cluster, resource_usage};
 
-/// Handshakes under way at once: below what one address may have ([`landfall_proto::limits::HANDSHAKES_PER_ADDRESS`]), so
-/// that each is looked at and none is turned away for its number.
+/// The number of concurrent handshakes. It is below the limit per address
+/// ([`landfall_proto::limits::HANDSHAKES_PER_ADDRESS`]), so that each is examined and none is rejected by that limit.
 const AT_ONCE: usize = 16;
-/// For one handshake and its end.
+/// The timeout for one handshake, until the connection is closed.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// What they may add to the agent's memory: handshakes under way, and what the allocator keeps of them.
+/// The limit on the growth of the agent's memory, for pending handshakes and memory that the allocator retains.
 const GROWTH_MAX: u64 = 16 << 20;
 
-/// A kind of bad handshake: what it shows, and which protocol it asks for.
+/// A kind of invalid handshake: the credentials that it presents, and the protocol that it requests.
 struct Kind {
     name: &'static str,
     shown: Option<(Vec<u8>, Arc<NodeKey>)>,
@@ -83,7 +83,7 @@ fn kinds(r1: &Node, p1: &Node, gone: &Node) -> Vec<Kind> {
     ]
 }
 
-/// Dials `victim` and waits for how it ends; a connection that stays open is the error.
+/// Connects to `victim` and waits until the connection is closed. Returns an error if it stays open.
 async fn ends(
     endpoint: &quinn::Endpoint,
     victim: SocketAddr,

@@ -30,7 +30,7 @@ pub struct Double {
 }
 
 impl Double {
-    /// Takes the identity of `node` out of its data folder and listens at `control`; it talks to the cluster of `other`.
+    /// Loads the identity of `node` from its data folder, listens at `control`, and talks to the site of `other`.
     pub fn of(node: &Node, other: &Node, control: SocketAddr) -> Self {
         let (papers, enrolment, own) = cluster_of(node);
         let (_, _, theirs) = cluster_of(other);
@@ -43,7 +43,7 @@ impl Double {
         Self { runtime, calls, me: enrolment.member, own_name, other: cap, list }
     }
 
-    /// A node that belongs to no cluster, and knows that of `other` all the same.
+    /// A node that belongs to no site, but knows the site of `other`.
     pub fn stranger(other: &Node) -> Self {
         let (_, enrolment, theirs) = cluster_of(other);
         let (list, cap) = (theirs.list.clone(), theirs.cap.clone());

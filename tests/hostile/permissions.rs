@@ -24,12 +24,12 @@ use crate::gossip::standing;
 use crate::impostor::Double;
 use crate::{LONG, SOON, cluster};
 
-/// For one call.
+/// The timeout for one call.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Refused requests that are asked for one after the other.
+/// The number of consecutive forbidden requests.
 const FLOOD: usize = 1000;
 
-/// One of every control request, as the golden bytes have them.
+/// Returns one of each control request, from the golden wire files.
 fn requests() -> Vec<ControlRequest> {
     let mut file: &[u8] = include_bytes!("../../proto/tests/golden/control_request.bin");
     let mut requests = Vec::new();
@@ -211,7 +211,7 @@ fn other_local_user_is_refused_at_the_socket_and_logged() {
     }
     let r = cluster("R", &["r1"]).start();
     let node = r.first();
-    // As if somebody had opened the socket to all.
+    // Simulate a socket that was made accessible to all users.
     for path in node.socket().ancestors().take_while(|path| *path != std::env::temp_dir()) {
         fs::set_permissions(path, Permissions::from_mode(0o777)).unwrap();
     }

@@ -4,7 +4,7 @@ use std::fs;
 
 use landfall_kit::process::Node;
 
-/// What an agent has in use.
+/// An agent's resource usage.
 #[derive(Clone, Copy, Debug)]
 pub struct Costs {
     /// Bytes of memory.

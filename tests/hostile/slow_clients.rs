@@ -26,13 +26,13 @@ const GROWTH_MAX: u64 = 64 << 20;
 /// The deadline for one request.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// The first flight of a handshake, as often as asked for, no two of one connection.
+/// Returns the first flights of the requested number of distinct handshakes.
 fn first_flights(runtime: &tokio::runtime::Runtime, count: usize) -> Vec<Vec<u8>> {
     let _inside = runtime.enter();
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let config = client(tls(None, Alpn::Control.name()));
     let flight = |_| {
-        // An address of its own, so that nothing of another connection comes there.
+        // Use a separate address, so that it receives no packets of other connections.
         let sink = UdpSocket::bind("127.0.0.1:0").unwrap();
         sink.set_read_timeout(Some(SOON)).unwrap();
         let connecting = endpoint.connect_with(config.clone(), sink.local_addr().unwrap(), "landfall").unwrap();
@@ -105,14 +105,14 @@ fn half_open_and_slow_connections_use_bounded_resources_and_block_no_requests() 
         });
         let dripping = start_slow_requests(&peer, owner);
         let busy = placement_times(&peer, owner);
-        // A new replica finds its place all the same.
+        // A new replica is still placed.
         placed(p1, &r, "second");
         let after = resource_usage::costs(owner);
         println!("{HALF_OPEN} half-open and {DRIPPING} dripping: {before:?} before, {after:?} meanwhile");
         let p99 = |took: &[Duration]| took[took.len() * 99 / 100 - 1];
         println!("Place p99: {:?} idle, {:?} meanwhile", p99(&idle), p99(&busy));
         assert!(after.memory < before.memory + GROWTH_MAX, "{before:?}, {after:?}");
-        // One socket serves all of them; what else is open belongs to the second VM.
+        // One socket serves all of them. The other open files belong to the second VM.
         assert!(after.files < before.files + 32 && after.threads < before.threads + 32, "{before:?}, {after:?}");
         done.store(true, Ordering::Relaxed);
         drop(dripping);
@@ -130,7 +130,7 @@ fn start_slow_requests(peer: &Double, node: &Node) -> Vec<tokio::task::JoinHandl
         peer.runtime.spawn(async move {
             loop {
                 let Ok(link) = calls.link(&target, Alpn::Control).await else { return };
-                // Past the streams that one connection may have, the others wait at this end.
+                // Streams beyond the connection's limit wait on the client side.
                 let Ok((mut send, _receive)) = link.connection().open_bi().await else { continue };
                 while send.write_all(&[0]).await.is_ok() {
                     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -148,7 +148,7 @@ fn a_thousand_event_subscribers_that_never_read_block_no_raft_commit_and_no_othe
     let before = resource_usage::costs(r1);
     let mut watchers = Vec::new();
     for _ in 0..WATCHERS {
-        // Past the bound the kernel's queue is full for a moment, or the agent closes at once.
+        // Beyond the limit, the kernel's queue is briefly full, or the agent closes the connection at once.
         let Ok(mut stream) = UnixStream::connect(r1.socket()) else { continue };
         stream.set_write_timeout(Some(SOON)).unwrap();
         if stream.write_all(b"GET /v1/settings/watch HTTP/1.1\r\nHost: landfall\r\n\r\n").is_ok() {
@@ -166,7 +166,7 @@ fn a_thousand_event_subscribers_that_never_read_block_no_raft_commit_and_no_othe
     let after = resource_usage::costs(r1);
     println!("{} watchers: {before:?} before, {after:?} meanwhile", watchers.len());
     assert!(after.memory < before.memory + GROWTH_MAX && after.files < before.files + 128, "{before:?}, {after:?}");
-    // The first of them reads at last, and has everything.
+    // The first watcher finally reads, and has missed nothing.
     let newest = r2.cli(["settings", "show"])["revision"].to_string();
     let mut text = String::new();
     watchers[0].set_read_timeout(Some(SOON)).unwrap();

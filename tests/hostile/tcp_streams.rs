@@ -53,7 +53,7 @@ fn unauthenticated_tcp_streams_are_limited_and_closed_while_a_known_host_connect
     let before = resource_usage::costs(r1);
 
     let silent: Vec<TcpStream> = (0..3 * GREETINGS_PER_ADDRESS).map(|_| connect(2, port)).collect();
-    // The agent accepts in order, so it has decided on all of those when it has answered this one.
+    // The agent accepts in order, so an answer to this stream means that it has handled all earlier ones.
     let mut too_long = greet(3, port, &greeting).unwrap();
     assert!(silent.iter().filter(|stream| !is_closed(stream)).count() <= GREETINGS_PER_ADDRESS);
     assert!(greet(3, port, b"GET / HTTP/1.1\r\n\r\n").is_err());

@@ -1,4 +1,4 @@
-//! Text in a message is cut and stripped of control characters before anything can display it.
+//! Text in a message is truncated and stripped of control characters before anything can display it.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -13,9 +13,9 @@ use landfall_api::client::{Client, Patience};
 
 use crate::net;
 
-/// How often every kernel is asked.
+/// The polling interval for the kernels.
 const KERNELS_EVERY: Duration = Duration::from_millis(10);
-/// How often every agent is asked.
+/// The polling interval for the agents.
 const AGENTS_EVERY: Duration = Duration::from_millis(20);
 
 /// A node that is audited.
@@ -25,12 +25,12 @@ pub struct Audited {
     pub socket: PathBuf,
 }
 
-/// What was seen.
+/// The observations.
 #[derive(Default)]
 struct Seen {
     /// The holders of the address, with a timestamped entry for each change.
     holders: Vec<(Instant, Vec<String>)>,
-    /// Samples in which two had one of the addresses.
+    /// Samples in which two nodes held the same address.
     twice: Vec<(IpAddr, Vec<String>)>,
     samples: u64,
     /// Each report of acting as leader: the node, its term, and the times of the request and the response.
@@ -114,7 +114,7 @@ fn overlaps(acting: &[(String, u64, Instant, Instant)]) -> Vec<String> {
     let mut terms: Vec<(&str, u64, Instant, Instant)> = Vec::new();
     for (who, term, asked, answered) in acting {
         match terms.iter_mut().find(|(other, known, ..)| other == who && known == term) {
-            // It acted from when it first answered until it was last asked, at the least.
+            // It was leader at least from its first response until the last request.
             Some(run) => run.3 = run.3.max(*asked),
             None => terms.push((who, *term, *answered, *answered)),
         }

@@ -44,7 +44,7 @@ struct Results {
     knocks: Vec<(Instant, String)>,
     /// The number of connections to the IPv6 address.
     knocks_six: usize,
-    /// When a question was asked, and how long its answer took.
+    /// The start time and duration of each locate request.
     located: Vec<(Instant, Duration)>,
     placed: Vec<(Instant, Duration)>,
     placed_by_agents: Vec<(Instant, Duration)>,
@@ -59,7 +59,7 @@ pub struct Client {
     thread: Option<JoinHandle<()>>,
 }
 
-/// How often something was done, and how long its answers took at most.
+/// The number of requests of one kind, and their longest duration.
 pub struct Count {
     pub times: usize,
     pub longest: Duration,
@@ -93,7 +93,7 @@ impl Client {
         Self { told, asks, stop, thread: Some(thread) }
     }
 
-    /// Begins to place and locate: the client is authorized now.
+    /// Starts the place and locate requests. The client must be authorized by now.
     pub fn ask(&self) {
         self.asks.store(true, Ordering::Relaxed);
     }
@@ -214,8 +214,8 @@ async fn place(
     }
 }
 
-/// A node of a cluster of its own, with a certificate of its own CA, paired as any cluster is. It is no agent: nobody
-/// calls it, since it lives in the clients' network alone.
+/// Pairs the client as a site with its own CA. It runs no agent and is never called, because it is only in the client
+/// network.
 async fn pair(code: &str, at: SocketAddr) -> (Endpoint, Calls, BrokerClient) {
     let outside = Outside::machine();
     let cap: Fqdn = CAP.parse().expect("a name");

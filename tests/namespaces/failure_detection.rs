@@ -8,7 +8,7 @@ use crate::net::{CLIENTS, OWN};
 use crate::stage::{NODES, Stage};
 use crate::{LONG, median_and_max, rounds};
 
-/// Nodes that have nothing to do with the CAP lose their power, one after the other.
+/// Crashes the nodes that do not hold the CAP, one after the other.
 pub fn check_detection(stage: &Stage) {
     let (mut suspected, mut down) = (Vec::new(), Vec::new());
     for round in 0..rounds() {

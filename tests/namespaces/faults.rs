@@ -8,7 +8,7 @@ use crate::net::{CLIENTS, OWN};
 use crate::stage::{ADDRESS, ADDRESS_V6, INTRUDER, Moved, NODES, OUTSIDE, PLAIN, Stage, give};
 use crate::{LONG, can_run, failure_detection, median_and_max, rounds};
 
-/// The kernel's lifetime, the second that it may be late, a quarter of the lease, and what a sample may be off.
+/// The address's lifetime in the kernel, plus a second for late expiry, a quarter of the lease, and the sampling error.
 const GONE_WITHIN: Duration = Duration::from_millis(1000 + 1000 + 500 + 100);
 
 /// A fault on the leader, and its repair.
@@ -110,7 +110,7 @@ fn fail(stage: &Stage, fault: &Fault) -> Moved {
     let lost = stage.auditor.lost_by(name, since).expect("the old owner to have lost it") - since;
     assert!(lost <= GONE_WITHIN, "{}: {name} had the address for {lost:?}", fault.name);
     if fault.ends_by_itself {
-        // A process that comes back long after finds it gone, and leaves it so.
+        // A process that resumes much later finds the address removed, and does not add it again.
         eventually(LONG, "two seconds more", || since.elapsed() > lost + Duration::from_secs(2));
     }
     (fault.heal)(stage, owner);
@@ -151,7 +151,8 @@ fn check_leader_without_packet_sockets(stage: &Stage) {
     assert_eq!(moved.holder, PLAIN);
     let took = moved.answered.saturating_sub(moved.held);
     assert!(took < LEARNED_WITHIN, "the address answered {took:?} after {PLAIN} had it");
-    // Without an announcement, it would take five seconds to distrust its cache entry, and three more to resolve it again.
+    // Without an announcement, it would take five seconds to distrust its cache entry, and three more to resolve it
+    // again.
     eventually(LEARNED_WITHIN, "the client to have heard that it moved", || learned(PLAIN));
     let report = stage.whole().call(["doctor", "-o", "json"]);
     assert!(!report.stdout.contains("cap_address"), "{report}");

@@ -20,7 +20,7 @@ fn holds(net: &Net, address: &str) -> Result<(), String> {
     if shown.contains(&format!(" {address} ")) { Ok(()) } else { Err(shown) }
 }
 
-/// The address from which the node would call `to`.
+/// Returns the source address that the node would use to reach `to`.
 fn source(net: &Net, to: &str) -> String {
     let route = net.ip(NODE, &["route", "get", to]);
     let words = route.split_whitespace().skip_while(|word| *word != "src").nth(1);
@@ -52,7 +52,8 @@ fn host_keeps_its_own_address_if_the_cap_address_was_added_first() {
     let (cap, cap_v6) = ("10.78.0.50", ADDRESS_V6);
     eventually(LONG, "the CAP's address", || holds(&net, &format!("{cap}/32")));
     eventually(LONG, "the CAP's IPv6 address", || holds(&net, &format!("{cap_v6}/64")));
-    // As the interface's only IPv4 address, it is the source address. For IPv6, another interface's address is preferred.
+    // As the interface's only IPv4 address, it is the source address. For IPv6, another interface's address is
+    // preferred.
     assert_eq!(source(&net, &client), cap);
     assert_ne!(source(&net, &client_v6), cap_v6);
 
@@ -69,7 +70,7 @@ fn host_keeps_its_own_address_if_the_cap_address_was_added_first() {
             assert_eq!(holds(&net, &address), Ok(()), "it went with the CAP's");
         }
     };
-    // Taken away by the agent, then by the kernel.
+    // The address is removed first by the agent, then by expiry in the kernel.
     assert!(s.first().end_agent().success());
     eventually(LONG, "the CAP's addresses to be gone", gone);
     own_stand();

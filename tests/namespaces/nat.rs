@@ -12,8 +12,8 @@ use crate::{LANDFALL, LONG, can_run};
 const VM: &str = "web";
 const ROUTER: &str = "nat";
 
-/// The branch's LAN is the nodes' own network, and the clients' network stands for the Internet. `passes` are the
-/// router's rules for what it forwards.
+/// The cluster network serves as the branch's LAN, and the client network as the Internet. `passes` are the router's
+/// forwarding rules.
 fn behind_a_router(test: &str, hub: &[&str], passes: &str) -> Option<Net> {
     if !can_run(test) {
         return None;
@@ -56,7 +56,8 @@ fn until(node: &Node, what: &str, command: &[&str], holds: impl Fn(&Value) -> bo
     })
 }
 
-/// Pairs, replicates, and takes the VM to the hub and home. `routes` are those of the sender there and back.
+/// Pairs, replicates, fails the VM over to the hub, and fails it back. `routes` are the sender's routes in each
+/// direction.
 fn fail_over_and_back(branch: &Cluster, hub: &Cluster, routes: [&str; 2]) {
     let (b1, h1, show) = (branch.first(), hub.first(), ["vm", "show", VM]);
     pair(branch, hub);

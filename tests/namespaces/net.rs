@@ -91,7 +91,7 @@ impl Net {
         ip(&["-n", &self.bridges(), "link", "set", &port, "up"]);
     }
 
-    /// Takes the interface away.
+    /// Removes the interface.
     pub fn remove(&self, node: &str, interface: &str) {
         ip(&["-n", &self.of(node), "link", "del", interface]);
     }
@@ -112,7 +112,7 @@ impl Net {
         ip(&["-n", &self.of(node), "link", "set", interface, state]);
     }
 
-    /// What `node` sends in the nodes' own network goes nowhere, and what is sent to it arrives.
+    /// Drops the outgoing traffic of `node` on the cluster network. Incoming traffic still arrives.
     pub fn mute(&self, node: &str) {
         for other in self.nodes.iter().filter(|other| *other != node) {
             let to = self.address(other);
@@ -127,7 +127,7 @@ impl Net {
         }
     }
 
-    /// Adds or deletes an address by hand, whoever else has it.
+    /// Adds or deletes an address manually, even if another node has it.
     pub fn claim(&self, node: &str, verb: &str, address: &str) {
         let unasked: &[&str] = if address.contains(':') { &["nodad"] } else { &[] };
         ip(&[&["-n", &self.of(node), "addr", verb, address, "dev", CLIENTS][..], unasked].concat());
@@ -163,7 +163,7 @@ impl Net {
         after("link/ether", &ip(&["-n", &self.of(node), "link", "show", CLIENTS])).expect("an Ethernet interface")
     }
 
-    /// The link-layer address at which `node` would look for `neighbour` in the clients' network, if it knows one.
+    /// Returns the link-layer address of `neighbour` in the neighbour cache of `node` on the client network, if any.
     pub fn learned(&self, node: &str, neighbour: &str) -> Option<String> {
         after("lladdr", &ip(&["-n", &self.of(node), "neigh", "show", neighbour, "dev", CLIENTS]))
     }

@@ -12,20 +12,20 @@ use crate::{LANDFALL, LONG};
 
 /// The nodes.
 pub const NODES: [&str; 3] = ["r1", "r2", "r3"];
-/// The one that may change addresses (CAP_NET_ADMIN) and nothing else.
+/// The node whose only capability is CAP_NET_ADMIN.
 pub const PLAIN: &str = "r3";
-/// Where clients are.
+/// The clients' namespace.
 pub const OUTSIDE: &str = "c1";
 /// A machine that has nothing to do with the cluster.
 pub const INTRUDER: &str = "x1";
-/// The address, as it is given.
+/// The CAP address, as configured.
 pub const ADDRESS: &str = "10.78.0.50/24";
 /// The CAP's IPv6 address.
 pub const ADDRESS_V6: &str = "fd78::50";
 const PORT: u16 = 7443;
 const CAP: &str = "r-broker-cap.contoso.test";
 
-/// The stage. Its parts are dropped in this order: the network last.
+/// The test environment. Its fields are dropped in order, so the network goes last.
 pub struct Stage {
     pub client: Client,
     pub auditor: Auditor,
@@ -34,7 +34,7 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// Forms the cluster, and lets auditor and client begin.
+    /// Forms the cluster, and starts the auditor and the client.
     pub fn set() -> Self {
         let net = Net::new(&[&NODES[..], &[OUTSIDE, INTRUDER]].concat());
         let r = Cluster::of(LANDFALL, "Cluster-R", CAP).specs(NODES.map(|node| spec(&net, node)));
@@ -101,7 +101,8 @@ impl Stage {
         }
     }
 
-    /// Waits until another node than `old` has the address, and answers there; how long each took since `since`.
+    /// Waits until a node other than `old` holds the address and answers on it. Returns the times elapsed after
+    /// `since`.
     pub fn elsewhere(&self, old: &str, since: Instant) -> Moved {
         let what = format!("another host than {old} to have the address");
         let (holder, held) = eventually(LONG, &what, || self.auditor.taken_by_another(old, since));
@@ -126,7 +127,7 @@ pub fn give(owner: &Node, name: &str) {
     eventually(LONG, &format!("{name} to take the CAP"), given);
 }
 
-/// How long it took until an address was elsewhere.
+/// The timings of an address's move to another node.
 pub struct Moved {
     /// Who has it now.
     pub holder: String,

@@ -12,12 +12,12 @@ use landfall_replica::folder::{Import, ReplicaStore};
 use crate::matrix::{Fault, every, put};
 use crate::replica::{Acked, Holder, KEEP, vm};
 
-/// What is copied, and what is in its place before: nothing, points that are all at the other node as well, points of which
-/// none is.
+/// The source's points, and the destination's initial content: nothing, points that the source also has, or points that
+/// it no longer has.
 const CASES: [(&str, u64, u64); 3] =
     [("into an empty place", 7, 0), ("over points that are the same", 8, 7), ("over points that are gone", 14, 4)];
 
-/// One of so many changes is tried in the short form, and of the syncs, which are fewer.
+/// The short form tries every nth disk change. Syncs are fewer, and have their own step.
 const CHANGES_SHORT: u64 = 7;
 const SYNCS_SHORT: u64 = 2;
 
@@ -26,13 +26,13 @@ struct Copies {
     holder: Holder,
     /// The other node's folder.
     from: tempfile::TempDir,
-    /// What is in place before.
+    /// The destination's initial content.
     before: tempfile::TempDir,
     broken_off: u64,
     faults: u64,
 }
 
-/// Copies the other node's replica into its place on `disk`, as an agent does: it removes what an earlier try has left.
+/// Copies the other node's replica to `disk` as an agent does, first removing the leftovers of an earlier attempt.
 fn copy(from: &Path, disk: &Path) -> Result<(), Refusal> {
     let mut store = ReplicaStore::open(&from.join("replica"), vm())?;
     let mut source = store.copy_source(true)?;
@@ -89,7 +89,7 @@ impl Copies {
         self.holder.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}, next: {fault}"));
     }
 
-    /// What is on the disk before: nothing, or an older copy.
+    /// Writes the disk's initial content: nothing, or an older copy.
     fn lay(&self, before: u64) {
         Import::discard(&self.disk.path().join("replica"), vm()).unwrap();
         put(&self.before.path().join("replica"), self.disk.path());

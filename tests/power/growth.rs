@@ -1,4 +1,4 @@
-//! Power cuts while a base gets the tables of a disk that has grown.
+//! Power cuts while a base image's tables are extended for a disk that has grown.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use landfall_replica::folder::layout::Layout;
 use landfall_replica::image::{Readable, durable};
 use rand_chacha::ChaCha12Rng;
 
-/// By how much the disk grows in each round. It ends within a cluster and within a table.
+/// The disk's growth per round. It is aligned neither to a cluster nor to a table.
 const STEP: u64 = (200 << 20) + 4096;
 
 /// A disk that grows in rounds. Each writes its number into the new last block.

@@ -1,5 +1,5 @@
-//! Power cuts and failed syncs while an import claims a replica's folder and replaces its record. After each, the folder
-//! has the old record or the new one and every point, and the import can finish.
+//! Power cuts and failed syncs while an import claims a replica's folder and replaces its record. After each, the
+//! folder has the old record or the new one and every point, and the import can finish.
 
 use std::path::Path;
 

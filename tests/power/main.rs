@@ -26,7 +26,7 @@ fn cuts() -> u64 {
     landfall_kit::rounds(30, 1_000)
 }
 
-/// How many cuts beneath an ext4 on a loop device, each of which is a mount and a replay more.
+/// The number of cuts under ext4 on a loop device, where each also costs a mount and a journal replay.
 fn cuts_under_ext4() -> u64 {
     landfall_kit::rounds(20, 1_000)
 }

@@ -3,8 +3,8 @@
 //! restored and compared, nothing that was reported as staged or listed may be lost, and the next change set must
 //! apply.
 //!
-//! The matrix of `agent/replica/src/folder` has the same for full disks, errors from a step on and kills. The short form
-//! takes some of the changes, `LANDFALL_LONG=1` takes all.
+//! The matrix in `agent/replica/src/folder` does the same for full disks, persistent errors and kills. The short form
+//! tries a sample of the disk changes, and `LANDFALL_LONG=1` tries all.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -13,8 +13,8 @@ use landfall_kit::power::{PowerDisk, Workload};
 
 use crate::replica::{Acked, Holder};
 
-/// A commit that has something to do: the point that it lists. Every third stays and two older ones are kept, so that the
-/// points before say what is left for it: see the names.
+/// The commits under test, by point number. Every third point is retained and two older ones are kept, so the number
+/// determines the work that the commit does, which each name describes.
 const CASES: [(&str, u64); 5] = [
     ("first content", 1),
     ("a point on a head", 3),
@@ -23,7 +23,7 @@ const CASES: [(&str, u64); 5] = [
     ("a head, the oldest merged with all between", 10),
 ];
 
-/// One of so many changes is tried in the short form, and of the syncs, which are fewer.
+/// The short form tries every nth disk change. Syncs are fewer, and have their own step.
 const CHANGES_SHORT: u64 = 11;
 const SYNCS_SHORT: u64 = 3;
 
@@ -48,7 +48,7 @@ pub fn put(template: &Path, disk: &Path) {
     File::open(disk).unwrap().sync_all().unwrap();
 }
 
-/// What is done to the disk during a commit.
+/// The fault injected during a commit.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
     Power(u64),
@@ -73,7 +73,7 @@ struct Matrix {
 }
 
 impl Matrix {
-    /// The commit of point `last` with a fault in it, and everything that must hold afterwards.
+    /// Commits point `last` with a fault, and checks all invariants afterwards.
     fn one(&mut self, name: &str, last: u64, fault: Fault) {
         let shown = format!("{name}, {fault:?}");
         put(&self.template.path().join("replica"), self.disk.path());
@@ -111,7 +111,7 @@ impl Matrix {
         println!("{name}: {changes} changes of the disk, {syncs} syncs among them");
         assert!(syncs > 5 && changes > syncs, "{name}");
         (self.counts.changes, self.counts.syncs) = (self.counts.changes + changes, self.counts.syncs + syncs);
-        // Each part has the steps of a commit.
+        // Each part of a transfer goes through the same steps as a commit.
         let commits = 1 + self.holder.parts;
         (1..=changes).step_by(every(CHANGES_SHORT * commits)).for_each(|at| self.one(name, last, Fault::Power(at)));
         (1..=syncs).step_by(every(SYNCS_SHORT)).for_each(|nth| self.one(name, last, Fault::Sync(nth)));

@@ -1,4 +1,5 @@
-//! Power cuts while a restore or a failback writes a VM's own image: from a whole log, in parts, with a late log, and into a new image.
+//! Power cuts while a restore or a failback writes a VM's own image: from a whole log, in parts, with a late log, and
+//! into a new image.
 
 use std::fs;
 use std::path::Path;
@@ -32,7 +33,7 @@ fn open(folder: &Path) -> Result<HomeDisks, Refusal> {
     HomeDisks::open(&folder.join("record"), indexes_in(folder)?)
 }
 
-/// A state of the disk and its index, on storage that keeps its power.
+/// A state of the disk and its index, on storage that is not affected by the cuts.
 struct Indexed {
     data: Vec<u8>,
     root: Root,
@@ -97,7 +98,7 @@ struct States {
 }
 
 impl States {
-    /// Does what is left, as the agent does after each start.
+    /// Completes the remaining work, as the agent does after each start.
     fn write(&self, folder: &Path, way: Way, attempt: u32) -> Result<(), Refusal> {
         let (mut disks, mut holder, point) = (open(folder)?, &self.target, self.target.point());
         let log = folder.join("log");

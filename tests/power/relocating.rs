@@ -18,7 +18,7 @@ use crate::replica::{Acked, Holder, vm};
 const NEWEST: u64 = 4;
 const BRANCH_BASE: u64 = 3;
 
-/// The short form tries one of so many changes, and of so many syncs.
+/// The short form tries every nth disk change, and every nth sync.
 const CHANGES_SHORT: u64 = 7;
 const SYNCS_SHORT: u64 = 2;
 

@@ -1,5 +1,5 @@
-//! Power cuts under a replica's folder: each listed point exports byte for byte, a committed one is listed, and one that
-//! was said to be staged is not lost.
+//! Power cuts under a replica's folder: each listed point exports byte for byte, each committed point is listed, and no
+//! point that was reported as staged is lost.
 
 use std::path::Path;
 
@@ -16,10 +16,10 @@ use crate::content;
 /// Older points kept: small, so that retention merges at nearly every commit.
 pub const KEEP: u8 = 2;
 
-/// Changes of the disk until the power goes, at most: a few cycles of staging, commit and retention.
+/// The most disk changes before a cut: a few cycles of staging, commit and retention.
 const OPERATIONS_MAX: u64 = 1200;
 
-/// Every third change set stays as a point; what is between two is folded.
+/// Every third change set is retained as a point. Those in between are merged.
 pub fn stays(sequence: u64) -> bool {
     sequence.is_multiple_of(3)
 }
@@ -41,7 +41,7 @@ pub struct Acked {
     pub listed: u64,
 }
 
-/// A holder that takes point after point.
+/// A replica host that receives successive points.
 pub struct Holder {
     scratch: tempfile::TempDir,
     /// Points committed over all disks.
@@ -50,7 +50,7 @@ pub struct Holder {
     pub compared: u64,
     /// Older points kept. With none, each change set overwrites the bases.
     keep: u8,
-    /// How many parts come ahead of each point.
+    /// The number of parts sent before each point.
     pub parts: u64,
 }
 
@@ -66,7 +66,7 @@ impl Holder {
         Ok(())
     }
 
-    /// Takes points until the newest is `last`, or something fails.
+    /// Receives points up to `last`, or until an error occurs.
     pub fn receive(&mut self, folder: &Path, last: u64, said: &mut Acked) -> Result<(), Refusal> {
         self.receive_into(&mut ReplicaStore::open(&folder.join("replica"), vm())?, last, said)
     }
@@ -113,7 +113,7 @@ impl Workload for Holder {
             return Err(format!("a commit is not completed: {fault}"));
         }
         let points: Vec<u64> = store.manifest().points.iter().map(|point| point.sequence).collect();
-        // A commit that a cut interrupted is completed by opening: its point may have taken the place of the head.
+        // Opening completes an interrupted commit, so its point may have replaced the previous newest one.
         let newest = points.last().copied().unwrap_or(0);
         let is_kept = self.keep > 0 && stays(said.listed) && said.listed > 0;
         if said.listed > newest || (is_kept && !points.contains(&said.listed)) {
@@ -149,7 +149,7 @@ impl Workload for Holder {
     }
 }
 
-/// An export does without the leaf hashes, but a failback or a restore needs them.
+/// An export does not need the leaf hashes, but a failback or a restore does.
 fn check_leaf_hashes(store: &ReplicaStore, point: u64, content: &[Vec<u8>]) -> Result<(), String> {
     let offer = Offer::new(store.pin(Some(point)).unwrap());
     for (disk, data) in content::disks().iter().zip(content) {

@@ -1,4 +1,4 @@
-//! Power cuts under `DurableSled`: what a commit has acknowledged is there, whole, and the store opens.
+//! Power cuts under `DurableSled`: the store reopens, and every acknowledged commit is complete.
 
 use std::fs::File;
 use std::io;
@@ -23,7 +23,7 @@ fn alone() -> MutexGuard<'static, ()> {
     ONE_STORE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Batches committed at once: the store writes together what waits together.
+/// The number of concurrent commits, which the store writes as a group.
 const TOGETHER: u64 = 4;
 
 /// Keys of one batch.
@@ -34,16 +34,16 @@ const KEYS: u8 = 5;
 struct Progress {
     /// Batches that were acknowledged.
     durable: Vec<u64>,
-    /// Batches that were ever given to the store: after a cut one of the last may be there or not, but whole.
+    /// The number of batches submitted. After a cut, each of the last ones is either complete or absent.
     asked: u64,
 }
 
 struct Store {
     synced: bool,
-    /// Whether sled's log is damaged before each life, so that the cut falls into its restoration, too.
+    /// Whether sled's log is corrupted before each start, so that cuts also interrupt its recovery.
     damaged: bool,
     runtime: Runtime,
-    /// Acknowledged over all disks: a workload that got nowhere has shown nothing.
+    /// The batches acknowledged over all disks. A workload that made no progress proves nothing.
     acknowledged: u64,
 }
 
@@ -69,12 +69,12 @@ fn value(batch: u64, number: u8, length: usize) -> Vec<u8> {
     value
 }
 
-/// Its length follows from its number, so that a check needs nothing else: from a few bytes to more than a page.
+/// Derives a length from the number, so that a check can recompute it: from a few bytes to more than a page.
 fn length(batch: u64) -> usize {
     [40, 300, 900, 5000][batch as usize % 4]
 }
 
-/// Five keys, and a mark that takes the place of the batch's before it.
+/// Five keys, and a marker that replaces the previous batch's marker.
 fn batch(number: u64) -> Batch {
     let mut batch = Batch::new();
     (0..KEYS).for_each(|at| batch.put(key(number, at), value(number, at, length(number))));
@@ -213,7 +213,7 @@ fn without_the_extra_sync_acknowledged_batches_are_lost_on_ext4() {
     }
 }
 
-/// How long a commit on a full disk may take to fail: sled does not always say by itself that a write has failed.
+/// The time limit for a commit to fail on a full disk, because sled does not always report a failed write.
 const FAILURE_DEADLINE: Duration = Duration::from_secs(10);
 
 #[test]

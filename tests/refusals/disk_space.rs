@@ -36,7 +36,7 @@ fn protect<const N: usize>(p: &Cluster, r: &Cluster, vms: [&str; N]) -> [PathBuf
         site.first().cli(["settings", "set", "replication_enabled=true"]);
     }
     vms.map(|vm| {
-        // A command that names a raw image gets one after a failover too, which the test can write.
+        // If the VM's command names a raw image, the failed-over VM gets a raw image too, which the test can write.
         let guest = VmFolder::new(vm).command(["/bin/sh", "-c", "exec sleep 3600 3<>\"$0\"", "vda.raw"]);
         let disk = guest.disk("vda", MIB, 1).create_in(&p.first().vm_path()).unwrap().join("vda.raw");
         File::options().write(true).open(&disk).unwrap().set_len(16 * MIB).unwrap();
@@ -121,7 +121,7 @@ fn work_dir_lets_replication_and_restore_run_with_a_nearly_full_data_dir() {
     let restart_with = |line: String| {
         fs::write(p1.config_file(), format!("{line}\n{file}")).unwrap();
         p1.restart_agent();
-        // Its socket is there before the folders have moved.
+        // The agent's socket appears before the folders have moved.
         eventually(LONG, "the agent to answer", || p1.try_cli(["vm", "list"]));
     };
     restart_with(format!("work_dir = {work_dir:?}"));
@@ -178,7 +178,8 @@ fn low_disk_space_does_not_prune_the_recovery_point_kept_from_before_a_mass_over
     let p = cluster("P", &["p1"]).create();
     let r = cluster("R", &["r1"]).with_testing("interval_ms = 300\npoint_interval_ms = 0\nday_ms = 10000");
     let r = r.each(|spec| {
-        // Data that follows a gap is divided by the gap's hours, so the floor is far below the 12 MiB of `write`.
+        // The detector divides data that follows a gap by the gap's length in hours, so the floor is far below the 12
+        // MiB of `write`.
         spec.environment.push(("LANDFALL_CHANGE_FLOOR".to_owned(), "12288".to_owned()));
     });
     let r = r.create();
@@ -235,7 +236,7 @@ fn failback_without_enough_space_is_warned_of_early_and_refused_without_changes(
     assert!(doctor.stdout.contains("could not fail back") && doctor.stdout.contains(&*storage_name), "{doctor}");
 
     let contents = ["db", "web"].map(|vm| write(&fail_over(r1, vm), 2));
-    // Each has room for one VM.
+    // Each has disk space for one VM.
     pool.leave(18 * MIB);
     storage.leave(32 * MIB);
     let message = no_room(r1, &["failback"]);
@@ -246,7 +247,7 @@ fn failback_without_enough_space_is_warned_of_early_and_refused_without_changes(
         assert_eq!(r1.cli(["site", "failback", "--dry-run", option])["blockers"], serde_json::json!([]));
     }
 
-    // What the plan asks for is enough.
+    // The space that the plan asks for is sufficient.
     pool.leave(26 * MIB);
     storage.leave(44 * MIB);
     let done = r1.call_within(3 * LONG, ["site", "failback", "--yes"]);

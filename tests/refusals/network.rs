@@ -27,7 +27,7 @@ fn invalid_failover_addresses_and_subnet_rules_are_rejected() {
     refused(r1, map("10.1.0.0/16", "10.9.0.0/16"), (2, "no_peer", "peer"));
     pair_and_enable(&p, &r);
 
-    // Before replication is enabled: at the one side the VM is known, at the other it is not.
+    // Before replication is enabled, only one site knows the VM.
     refused(p1, set(&["--ipv4", "10.9.0.5/24"]), (3, "not_replicated", "vm"));
     refused(p1, ["network", "show", "web"], (3, "not_replicated", "vm"));
     refused(r1, set(&["--ipv4", "10.9.0.5/24"]), (4, "not_found", "vm"));

@@ -34,7 +34,7 @@ fn invalid_settings_bad_patterns_and_writes_by_removed_hosts_are_rejected() {
         assert!(failure.message.contains(named), "{failure}");
         assert!(failure.remedy.unwrap().contains(right), "{value}");
     }
-    // One bad value refuses the good one beside it.
+    // One invalid value rejects the whole request, including its valid value.
     refused(
         node,
         ["settings", "set", "apply_vm_limit=9", "apply_disk_limit=-1"],

@@ -13,7 +13,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 
 use crate::{LONG, SOON, cluster};
 
-/// More than the disk has beside what is kept for the agent's state.
+/// More than the free space outside the reserve for the agent's state.
 const CHANGES: usize = 48 << 20;
 
 /// A file system of 160 MiB, mounted until dropped.
@@ -25,7 +25,7 @@ impl<'a> Small<'a> {
         mount("landfall-test", at, "tmpfs", MountFlags::empty(), c"size=160m").ok().map(|()| Self(at))
     }
 
-    /// Makes it so small that only `bytes` are free.
+    /// Shrinks the file system so that only `bytes` are free.
     pub fn leave(&self, bytes: u64) {
         let room = rustix::fs::statvfs(self.0).unwrap();
         let size = (room.f_blocks - room.f_bfree) * room.f_frsize + bytes;
@@ -210,7 +210,7 @@ fn recovery_points_leave_space_reserved_for_failover_free_and_can_be_removed_to_
     });
     eventually(LONG, "replication to continue", || fault().is_null() && has_arrived());
 
-    // Something else takes the reserve.
+    // Another program uses up the reserve.
     p1.cli(["vm", "pause", "work"]);
     eventually(LONG, "the ballast", || fs::write(storage.join("ballast"), vec![7; free() as usize - (2 << 20)]));
     let found = |code: &str| r1.call(["doctor"]).stdout.contains(code);

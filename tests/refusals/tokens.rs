@@ -81,7 +81,7 @@ fn malformed_expired_revoked_used_and_foreign_cluster_join_tokens_are_rejected()
     assert_eq!(name["cluster"], "A");
 }
 
-/// A standalone server has no CAP: it is known by the name that its file gives it.
+/// A standalone server has no CAP, so it uses the name in its configuration file.
 #[test]
 fn cluster_init_without_a_cluster_address_uses_the_host_fqdn_or_is_refused_if_there_is_none() {
     let mut named = NodeSpec::new("s2");

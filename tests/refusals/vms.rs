@@ -192,7 +192,7 @@ fn disk_grown_while_replication_is_disabled_is_replicated_at_its_new_size_once_r
     eventually(SOON, "the new size to be known", || node.cli(["vm", "show", "good"])["disks"][0]["bytes"] == 3 << 20);
     node.cli(["vm", "enable", "good", "--to", r.cap(), "--frequency", "30", "--timeout", "60s"]);
     assert_eq!(r.first().cli(["vm", "show", "good"])["disks"][0]["bytes"], 3 << 20);
-    // The wait was for a point of this relationship, not for one that the last one had.
+    // The command waited for a point of this replication, not for one left by the previous replication.
     let to = r.folder().join("after-it-grew");
     r.first().cli(["point", "export", "good", &to.to_string_lossy()]);
     assert!(fs::read(to.join("vda.raw")).unwrap() == fs::read(&image).unwrap());
@@ -271,7 +271,7 @@ fn full_replica_storage_keeps_recovery_points_restorable_and_replication_resumes
         "60s",
     ]);
 
-    // Something else takes the room.
+    // Another program fills the disk.
     let ballast = outside.path().join("ballast");
     let mut file = fs::File::create(&ballast).unwrap();
     while std::io::Write::write_all(&mut file, &[7; 1 << 14]).is_ok() {}

@@ -1,4 +1,4 @@
-//! Content for tests: reproducible bytes, a clock that steps, and QEMU's own reader beside ours.
+//! Test data: reproducible bytes, a stepping clock, and `qemu-img` as an independent image reader.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,15 +1,14 @@
 //! The harness of Landfall's tests.
 //!
-//! - [`sim`]: real code in virtual time, over a network that a seed decides.
+//! - [`sim`]: real code in virtual time, over a seeded, deterministic network.
 //! - [`power`]: a disk that forgets what was not synced when its power is cut.
 //! - [`process`]: real agents, their VM services and guests, started, stopped, killed and cleaned up.
 //! - [`wgl`]: whether a history of calls is linearizable.
-//! - [`content`]: bytes for disks, and QEMU's own reader beside ours.
+//! - [`content`]: test data for disks, and `qemu-img` as an independent image reader.
 //! - [`nbd`]: disk images behind a real `qemu-nbd`.
-//! - [`table`]: figures beside their floors.
+//! - [`table`]: measurements next to their baselines.
 //!
-//! A harness reports a broken run by failing the test that uses it, so its functions panic with what they saw; nothing
-//! of this is part of the product.
+//! Harness functions panic with diagnostics to fail the calling test. This crate is not part of the product.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -24,7 +24,7 @@ pub fn has_qemu_nbd(what: &str) -> bool {
     all
 }
 
-/// Runs one of QEMU's programs to its end.
+/// Runs a QEMU tool and waits for it to exit.
 pub fn qemu(program: &str, arguments: &[&str]) {
     let output = Command::new(program).args(arguments).output().unwrap();
     assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -36,7 +36,7 @@ impl QemuNbd {
         let (shown, pid) = (|path: &Path| path.to_str().unwrap().to_owned(), socket.with_extension("pid"));
         let (at, noted, image) = (shown(socket), shown(&pid), shown(image));
         let bitmap = bitmap.map(|bitmap| format!("--bitmap={bitmap}"));
-        // It goes into the background once it listens, so that nobody waits for a socket.
+        // It daemonizes only once it listens, so there is no need to wait for the socket.
         let mut arguments = vec![
             "--fork",
             "--persistent",
@@ -59,7 +59,7 @@ impl QemuNbd {
 
 impl Drop for QemuNbd {
     fn drop(&mut self) {
-        // It may have been ended by its test.
+        // The test may already have killed it.
         let _ = kill_process(self.pid, Signal::KILL);
         drop(std::fs::remove_file(&self.socket));
     }

@@ -2,12 +2,13 @@
 
 use std::time::UNIX_EPOCH;
 
-/// `short` rounds, or `long` in the long form: `LANDFALL_LONG=1`, or a share of it such as 0.01, which is one round at least.
+/// Returns `short`, or `long` with `LANDFALL_LONG=1`. A fraction such as 0.01 scales `long`, to at least one round.
 pub fn rounds(short: u64, long: u64) -> u64 {
     std::env::var("LANDFALL_LONG").map_or(short, |share| part(long, &share))
 }
 
-/// The seed of a test, which it prints: `LANDFALL_SEED`, or else 1, and in the long form another one each time.
+/// Prints and returns the test's seed: `LANDFALL_SEED` if set, otherwise 1, or a new seed for each run of the long
+/// form.
 pub fn seed() -> u64 {
     let given = std::env::var("LANDFALL_SEED").ok().map(|seed| seed.parse().expect("a number in LANDFALL_SEED"));
     let fresh = std::env::var_os("LANDFALL_LONG").and_then(|_| UNIX_EPOCH.elapsed().ok());

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// What a figure counts.
+/// The unit of a measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
     /// A time, in microseconds: less is better.
@@ -17,7 +17,7 @@ pub enum Unit {
     Megabytes,
     /// A share of one core: less is better.
     Percent,
-    /// A number of what should not be: less is better.
+    /// A count of unwanted events: less is better.
     Count,
 }
 
@@ -52,7 +52,7 @@ pub enum Aim {
     Value(f64),
 }
 
-/// One line: a figure of the product, the floor under it, or both.
+/// One row: a measurement of the product, its baseline, or both.
 #[derive(Clone, Debug)]
 pub struct Row {
     name: String,
@@ -63,31 +63,31 @@ pub struct Row {
 }
 
 impl Row {
-    /// A figure of the product.
+    /// A measurement of the product.
     pub fn figure(name: &str, unit: Unit, value: f64) -> Self {
         Self { name: name.to_owned(), unit, figure: Some(value), floor: None, aim: None }
     }
 
-    /// A floor by itself.
+    /// A baseline alone.
     pub fn floor(name: &str, unit: Unit, value: f64) -> Self {
         Self { name: name.to_owned(), unit, figure: None, floor: Some(value), aim: None }
     }
 
-    /// The same line with a floor, in the same unit.
+    /// Adds a baseline in the same unit.
     #[must_use]
     pub fn over(mut self, floor: f64) -> Self {
         self.floor = Some(floor);
         self
     }
 
-    /// The same line with an aim.
+    /// Adds a target.
     #[must_use]
     pub fn aim(mut self, aim: Aim) -> Self {
         self.aim = Some(aim);
         self
     }
 
-    /// How many times the floor's cost the figure is: 1 is as good as the floor, more is worse, whatever the unit.
+    /// Returns the cost relative to the baseline: 1 is equal and more is worse, whatever the unit.
     pub fn ratio(&self) -> Option<f64> {
         let (figure, floor) = (self.figure?, self.floor?);
         Some(if self.unit.more_is_better() { floor / figure } else { figure / floor })
@@ -120,22 +120,22 @@ impl Row {
     }
 }
 
-/// Lines in the order they were added; shown in columns.
+/// Rows in insertion order, displayed in columns.
 #[derive(Clone, Debug, Default)]
 pub struct Table(Vec<Row>);
 
 impl Table {
-    /// Adds a line.
+    /// Adds a row.
     pub fn add(&mut self, row: Row) {
         self.0.push(row);
     }
 
-    /// The lines.
+    /// The rows.
     pub fn rows(&self) -> &[Row] {
         &self.0
     }
 
-    /// How many aims are not met.
+    /// The number of missed targets.
     pub fn missed(&self) -> usize {
         self.0.iter().filter(|row| row.is_met() == Some(false)).count()
     }

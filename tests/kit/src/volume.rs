@@ -1,4 +1,4 @@
-//! A block device, as a logical volume is one.
+//! A block device that stands in for a logical volume.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, chown};
@@ -40,8 +40,8 @@ impl Drop for Volume {
     }
 }
 
-/// Undoes libvirt's change of owner. The device node outlives a test, whose libvirtd is killed before it can restore the
-/// owner, and libvirt's reference count in the node's attributes would then affect the next test.
+/// Undoes libvirt's change of owner. The device node outlives a test, whose libvirtd is killed before it can restore
+/// the owner, and libvirt's reference count in the node's attributes would then affect the next test.
 fn reset_owner(device: &str) {
     for name in ["dac", "ref_dac", "timestamp_dac"] {
         _ = rustix::fs::removexattr(device, format!("trusted.libvirt.security.{name}").as_str());

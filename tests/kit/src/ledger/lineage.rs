@@ -1,4 +1,5 @@
-//! Which past a VM may get: all that is left of its lineage after a loss, and what it held at the time of a restore.
+//! Lineage checks: a start after a loss must use all surviving data, and a restore the VM's state at the requested
+//! time.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ fn writes_of(disks: &Disks) -> Content {
 }
 
 impl Vm {
-    /// Judges what a restore has made of the disks that the VM `had`.
+    /// Checks the disks after a restore against those that the VM `had` before it.
     pub(super) fn judge_restore(
         &mut self,
         had: &Disks,
@@ -33,7 +34,7 @@ impl Vm {
         }
         self.replaced.push(Replaced { writes: writes_of(had), until: start.at });
         let Some(before) = before else { return Ok(()) };
-        // The first restore after that time has replaced what the VM held then.
+        // The VM's state at that time is the one that the next restore replaced.
         let first_after = |time| self.replaced.partition_point(|one| one.until < time).min(self.replaced.len() - 1);
         let held = &self.replaced[first_after(before.saturating_sub(tolerance))..=first_after(before + tolerance)];
         let changed =
@@ -45,7 +46,7 @@ impl Vm {
         }
     }
 
-    /// The writes of `point` that `version` has; none if the point is of another lineage.
+    /// Returns the writes of `point` that `version` contains; none if the point belongs to another lineage.
     fn shared_with(&self, version: &Version, point: &Disks) -> Content {
         let head = &self.moments[version.head].disks;
         let precedes =
@@ -55,13 +56,15 @@ impl Vm {
 }
 
 impl Ledger {
-    /// A person has read the `plan` of a restore. The VM must keep each disk whose target it does not name.
+    /// Records the `plan` of a restore as shown to the operator. The VM must keep each disk that the plan does not
+    /// name.
     pub fn restore_planned(&mut self, vm: usize, plan: &str) {
         let is_named = |name: &&String| name.rsplit('@').next().is_some_and(|target| plan.contains(target));
         self.vms[vm].promised = self.disks(vm).keys().filter(|name| !is_named(name)).cloned().collect();
     }
 
-    /// The writes that `point` has of the VM's present lineage. Once a person has taken a failover back, that may be any version.
+    /// Returns the writes of `point` that belong to the VM's current lineage. After the operator has cancelled a
+    /// failover, any version may be the current one.
     pub fn of_lineage(&self, vm: usize, point: &Disks) -> Content {
         let vm = &self.vms[vm];
         let present = if vm.permits.contains(&Permit::Return) { vm.versions.len() } else { 1 };
@@ -69,7 +72,7 @@ impl Ledger {
         shared.reduce(|one, other| &one & &other).unwrap_or_default()
     }
 
-    /// Those of them that the VM has made since it came to its site.
+    /// Like [`Self::of_lineage`], but only the writes made since the VM arrived at its current site.
     pub fn of_outage(&self, vm: usize, point: &Disks) -> Content {
         let (site, _) = self.counts_at(vm);
         let own = &self.vms[vm];
@@ -79,7 +82,8 @@ impl Ledger {
         &self.of_lineage(vm, point) - &elsewhere
     }
 
-    /// The VM is about to start with `disks`. Nobody has chosen an older point, and a reachable host has `point`.
+    /// Checks that the `disks` of a starting VM lack no write of `point`, which a reachable host has. Applies only if
+    /// the operator has not chosen an older point.
     pub fn check_newest(&self, vm: usize, disks: &Disks, point: &Disks) -> Result<(), String> {
         let lost = &self.of_lineage(vm, point) - &writes_of(disks);
         if lost.is_empty() {
@@ -88,7 +92,7 @@ impl Ledger {
         Err(format!("{} starts without the writes {lost:?}, which a reachable host has in a point", self.vms[vm].name))
     }
 
-    /// Whether Landfall has stopped the VM, and no command lets it start in another way than with all that it wrote.
+    /// Returns true if Landfall has stopped the VM, and no command permits it to restart with data loss.
     pub fn is_moving(&self, vm: usize) -> bool {
         let vm = &self.vms[vm];
         vm.permits.is_empty() && vm.versions.last().is_some_and(|version| version.is_owed_a_start)

@@ -3,15 +3,18 @@
 //!
 //! The test reports what it observes and what its commands permit. The ledger does not use Landfall's own records.
 //!
-//! - A VM or a point holds a state that the VM has had, never a mixture of two.
-//! - A VM starts with all that it wrote. Only a command that says so sets it back, and no further than it announces.
-//! - Unless a person chose an older point, a start loses nothing that a reachable host has in a point of its lineage.
-//! - A restore gives each disk only its own past, by a time only what the VM held then, and drops no disk unannounced.
-//! - A VM runs twice only after an unplanned failover, or on a host that could not know better.
-//! - Each write stays in a disk, a point or a branch, until that very branch is discarded.
+//! - A VM or a point contains one past state of the VM, never a mixture of two.
+//! - A VM starts with all its writes, unless a command rolls it back, and then loses no more than was announced.
+//! - Unless the operator chose an older point, a start loses no write of its lineage that a reachable host has in a
+//!   point.
+//! - A restore returns each disk to an earlier state of that same disk, and drops no disk unannounced. A restore to a
+//!   time uses only data that the VM had at that time.
+//! - Split brain (two running instances) occurs only after an unplanned failover, or on a host that could not learn of
+//!   the move.
+//! - Each write remains in a disk, a point or a branch, until that branch is discarded.
 //! - Landfall must restart each VM that it has stopped.
 //!
-//! Times count from the beginning of the history.
+//! Times are relative to the start of the history.
 
 mod lineage;
 mod starts;
@@ -29,7 +32,7 @@ pub type Content = BTreeSet<usize>;
 /// The disks of a VM, by their targets. A history in which targets change names each disk `SERIAL@TARGET`.
 pub type Disks = BTreeMap<String, Content>;
 
-/// What `disks` have on the disk `name`, by whatever target.
+/// Returns the content of the disk `name`, even if its target has changed.
 fn content_of<'a>(disks: &'a Disks, name: &str) -> Option<&'a Content> {
     let is_it = |other: &str| other.split('@').next() == name.split('@').next();
     disks.iter().find(|(other, _)| is_it(other)).map(|(_, content)| content)
@@ -40,7 +43,7 @@ fn content_of<'a>(disks: &'a Disks, name: &str) -> Option<&'a Content> {
 pub struct Place {
     /// The site's number.
     pub site: usize,
-    /// The host's number, counted through all sites.
+    /// The host's number, unique across all sites.
     pub host: usize,
 }
 
@@ -49,7 +52,7 @@ pub struct Place {
 pub enum Stopper {
     /// Landfall, for a move, a failback or a restore.
     Landfall,
-    /// A person, or a power cut.
+    /// An operator, or a power cut.
     Other,
 }
 
@@ -57,11 +60,11 @@ pub enum Stopper {
 #[derive(Clone, Debug)]
 struct Moment {
     disks: Disks,
-    /// When the VM came to have it.
+    /// When the VM entered this state.
     since: Duration,
 }
 
-/// One line of a VM's history. A VM has several after an unplanned failover.
+/// One branch of a VM's history. A VM has several after an unplanned failover.
 #[derive(Clone, Debug)]
 struct Version {
     site: usize,
@@ -71,7 +74,7 @@ struct Version {
     is_owed_a_start: bool,
 }
 
-/// What a VM held at a site when it moved on without that version.
+/// The state that a VM left behind at a site when it moved away.
 #[derive(Clone, Copy, Debug)]
 struct Left {
     site: usize,
@@ -88,18 +91,19 @@ struct Vm {
     arrived_at: Duration,
     left: Vec<Left>,
     permits: Vec<Permit>,
-    /// Whether a person has decided against the version that counts, since a failover or a restore started it.
+    /// Whether the operator has rejected the authoritative version since a failover or a restore started it.
     is_given_up: bool,
-    /// What each restore has replaced. Unlike what a failover has left behind, that is the VM's own past.
+    /// The states that restores have replaced. Unlike a state left behind by a failover, they are part of the VM's
+    /// lineage.
     replaced: Vec<lineage::Replaced>,
-    /// The disks that the plan of its restore has not named.
+    /// The disks that a restore must keep, because its plan did not name them.
     promised: Vec<String>,
 }
 
 #[derive(Debug)]
 struct Write {
     at: Duration,
-    /// When a restore last gave it back to its VM. A point from before that rightly lacks it.
+    /// When a restore last brought this write back. An earlier point may lack it.
     back_at: Duration,
     may_be_gone: bool,
 }
@@ -109,7 +113,7 @@ struct Write {
 pub struct Ledger {
     vms: Vec<Vm>,
     writes: Vec<Write>,
-    /// By how much two times may differ that mean the same moment: how late a point is dated, and how wrong a clock was.
+    /// The tolerance for comparing times. It covers the delay in dating a point, and clock errors.
     pub tolerance: Duration,
 }
 
@@ -164,7 +168,7 @@ impl Ledger {
         self.writes.len() + 1
     }
 
-    /// The VM that runs on `host` has made the next write, on its disk `target`.
+    /// Records the next write, made to the disk `target` by the VM on `host`.
     pub fn wrote(&mut self, vm: usize, host: usize, target: &str, at: Duration) {
         let mut disks = self.disks_on(vm, host).clone();
         disks.entry(target.to_owned()).or_default().insert(self.next_write());
@@ -172,26 +176,26 @@ impl Ledger {
         self.changed_disks(vm, host, disks, at);
     }
 
-    /// What the VM that runs on `host` must read.
+    /// Returns the expected disk content of the VM on `host`.
     pub fn disks_on(&mut self, vm: usize, host: usize) -> &Disks {
         let vm = &mut self.vms[vm];
         let head = vm.running_on(host).head;
         &vm.moments[head].disks
     }
 
-    /// A person has attached, detached or renamed a disk of the VM that runs on `host`.
+    /// Records that the operator attached, detached or renamed a disk of the VM on `host`.
     pub fn changed_disks(&mut self, vm: usize, host: usize, disks: Disks, at: Duration) {
         let vm = &mut self.vms[vm];
         let head = vm.add_moment(disks, at);
         vm.running_on(host).head = head;
     }
 
-    /// A running VM has gone to another host of its site.
+    /// Records a live migration within a site.
     pub fn migrated(&mut self, vm: usize, from: usize, to: usize) {
         self.vms[vm].running_on(from).runs_on = Some(to);
     }
 
-    /// The VM on `host` is off.
+    /// Records that the VM on `host` has stopped.
     pub fn stopped(&mut self, vm: usize, host: usize, by: Stopper) {
         let version = self.vms[vm].running_on(host);
         version.runs_on = None;
@@ -204,14 +208,16 @@ impl Ledger {
         (vm.versions.last().map_or(0, |version| version.site), vm.arrived_at)
     }
 
-    /// When the VM came to have the `disks` of a point or a test; an error if it never had them.
+    /// Returns when the VM entered the state `disks` of a point or a test failover; an error if it never had that
+    /// state.
     pub fn time_of(&self, vm: usize, disks: &Disks) -> Result<Duration, String> {
         let vm = &self.vms[vm];
         let moment = vm.moment_of(disks).ok_or_else(|| format!("{} has never held {}", vm.name, shown(disks)))?;
         Ok(moment.since)
     }
 
-    /// Whether `disks` are all that a version of the VM has, with all that it wrote before `time`.
+    /// Returns true if some version of the VM has the same set of disks, and `disks` contain all its writes before
+    /// `time`.
     pub fn is_as_new_as(&self, vm: usize, disks: &Disks, time: Duration) -> bool {
         let vm = &self.vms[vm];
         vm.versions
@@ -220,18 +226,19 @@ impl Ledger {
             .any(|head| head.keys().eq(disks.keys()) && self.first_missing(head, disks).is_none_or(|at| at >= time))
     }
 
-    /// When the first write was made that `wrote` has and `disks` lack. A disk that is missing as a whole does not count.
+    /// Returns the time of the first write in `wrote` that `disks` lack. Entirely missing disks are ignored.
     fn first_missing(&self, wrote: &Disks, disks: &Disks) -> Option<Duration> {
         let lacking = disks.iter().filter_map(|(target, content)| Some(content_of(wrote, target)?.difference(content)));
         lacking.flatten().map(|number| &self.writes[number - 1]).map(|write| write.at.max(write.back_at)).min()
     }
 
-    /// Failed storage has destroyed these `writes`, or a person has declined to save them.
+    /// Allows the loss of `writes`: failed storage destroyed them, or the operator declined to save them.
     pub fn forfeit(&mut self, writes: &Content) {
         writes.iter().for_each(|number| self.writes[number - 1].may_be_gone = true);
     }
 
-    /// A person has discarded these `disks`, such as those of a branch. What a version of the VM has must still be found.
+    /// Records that the operator discarded `disks`, such as a branch. The authoritative version's writes must still be
+    /// kept.
     pub fn discard(&mut self, vm: usize, disks: &Disks) {
         let vm = &self.vms[vm];
         let counting = vm.versions.last().map(|version| &vm.moments[version.head].disks);
@@ -246,8 +253,8 @@ impl Ledger {
         self.writes.iter().zip(1..).filter(|(write, _)| !write.may_be_gone).map(|(_, number)| number).collect()
     }
 
-    /// The VMs that Landfall has stopped, and that run nowhere. If a person has stopped another version, that may be the
-    /// one that was chosen.
+    /// Returns the VMs that Landfall has stopped and must still restart. A VM is exempt if the operator stopped one of
+    /// its versions, because that may be the chosen one.
     pub fn owed_a_start(&self) -> Vec<&str> {
         let is_owed = |vm: &&Vm| vm.versions.iter().all(|version| version.is_owed_a_start);
         self.vms.iter().filter(is_owed).map(|vm| vm.name.as_str()).collect()

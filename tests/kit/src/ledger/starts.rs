@@ -1,4 +1,4 @@
-//! Judges each start of a VM: with which content, at which site, and by whose permission.
+//! Checks each start of a VM: its disk content, its site, and the command that permitted it.
 
 use std::time::Duration;
 
@@ -9,33 +9,34 @@ use super::{Disks, Ledger, Left, Place, Stopper, Version, Vm, content_of, shown}
 pub enum Permit {
     /// An unplanned failover: the VM may start at `site` from a point, also while it runs elsewhere.
     Failover {
-        /// The site at which the command was typed.
+        /// The site at which the command was run.
         site: usize,
         /// The time that the point must precede.
         before: Option<Duration>,
     },
-    /// A restore: the VM may start from a point in place of what it has.
+    /// A restore: the VM may start from a point instead of its current disks.
     Restore {
         /// The time that the point must precede.
         before: Option<Duration>,
     },
-    /// The host of a failed-over VM is lost: the VM may start at `site` with an earlier state of what it was there.
+    /// The host of a failed-over VM is lost: the VM may restart at `site` from an earlier state that it had there.
     Restart {
-        /// The site at which the command was typed.
+        /// The site at which the command was run.
         site: usize,
     },
-    /// A person has chosen an old copy, or has ended the replication: the VM may start as it was at a site before.
+    /// The operator has chosen an old copy or disabled replication: the VM may start from a state that it left at a
+    /// site.
     Return,
 }
 
-/// A VM that is seen to have started.
+/// An observed start of a VM.
 #[derive(Clone, Debug)]
 pub struct Start {
-    /// Where.
+    /// The host on which it started.
     pub place: Place,
-    /// What its disks hold.
+    /// The content of its disks.
     pub disks: Disks,
-    /// When.
+    /// The time of the start.
     pub at: Duration,
     /// Whether its host has had the time and the connectivity to learn that the VM moved to another site.
     pub could_know: bool,
@@ -43,30 +44,30 @@ pub struct Start {
     pub may_be_failed_over: bool,
 }
 
-/// How a VM has come to run.
+/// The kind of a valid start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// It continues at its site.
+    /// It restarted at the same site.
     Resumed,
-    /// It has come from another site with all that it wrote.
+    /// It moved from another site without data loss.
     Moved,
     /// A failover or a restore has started it from a point.
     SetBack {
-        /// What allowed that.
+        /// The permit that allowed it.
         by: Permit,
-        /// When the first write was made that it lacks.
+        /// The time of the first lost write.
         lost_since: Option<Duration>,
-        /// What it had before, if that has ended with this start.
+        /// Its previous disks, if this start replaced them.
         replaced: Option<Disks>,
     },
-    /// It continues from an old copy that a person has chosen.
+    /// It started from an old copy that the operator chose.
     Returned,
-    /// It runs from an old copy, on a host that could not know better.
+    /// It started from an old copy, on a host that could not learn of the move.
     Uninformed,
 }
 
 impl Vm {
-    /// Makes `version` authoritative, and ends the stopped versions at its site.
+    /// Makes `version` authoritative, and drops the stopped versions at its site.
     fn pass_to(&mut self, version: Version, at: Duration) {
         let ended = self.versions.extract_if(.., |other| other.site == version.site && other.runs_on.is_none());
         self.left.extend(ended.map(|other| Left { site: other.site, head: other.head }));
@@ -98,7 +99,7 @@ impl Ledger {
         }
     }
 
-    /// Ends the permits whose commands have nothing left to do.
+    /// Keeps only the permits whose commands are still in progress.
     pub fn retain_permits(&mut self, vm: usize, is_open: impl Fn(&Permit) -> bool) {
         self.vms[vm].permits.retain(is_open);
     }
@@ -126,7 +127,7 @@ impl Ledger {
         Err(format!("{} {how}: it has {}, but its versions are {versions:?}", vm.name, shown(disks)))
     }
 
-    /// Judges a restore that has left the VM off, as if it had started and stopped.
+    /// Checks a restore that left the VM stopped, by treating it as a start and a stop.
     pub fn restored_while_off(&mut self, number: usize, start: &Start) -> Result<(), String> {
         let vm = &self.vms[number];
         let is_changed = |version: &Version| {
@@ -140,7 +141,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// The start of a version that is off, with all that it wrote.
+    /// Handles the start of a stopped version with all its writes. Returns `None` for any other start.
     fn go_on(&mut self, number: usize, start: &Start) -> Result<Option<Arrival>, String> {
         let (vm, place) = (&mut self.vms[number], start.place);
         let is_it = |version: &Version| version.runs_on.is_none() && vm.moments[version.head].disks == start.disks;
@@ -153,7 +154,7 @@ impl Ledger {
         let is_old_copy = index + 1 < vm.versions.len();
         if (before.site != place.site || is_old_copy) && start.may_be_failed_over && vm.permits.iter().any(is_failover)
         {
-            // It starts from a point that happens to have all of that version.
+            // This is a failover from a point that happens to equal that version.
             return Ok(None);
         }
         let replaces_production =
@@ -178,7 +179,7 @@ impl Ledger {
             return Self::start_old_copy(vm, version, start).map(Some);
         }
         if vm.permits.contains(&Permit::Restart { site: place.site }) {
-            // Its point happens to have all that it wrote, and the lost host has an old copy all the same.
+            // The point happens to contain all writes, but the lost host still has an old copy.
             vm.left.push(Left { site: place.site, head });
         }
         vm.versions.push(version);
@@ -244,7 +245,7 @@ impl Ledger {
         Ok(Some(Arrival::SetBack { by, lost_since, replaced }))
     }
 
-    /// Landfall has announced that a VM starts from its state at `instant`, and the VM lacks a write of `lost_since`.
+    /// Checks the loss of a write made at `lost_since` against the announcement that the VM starts as of `instant`.
     pub fn check_loss(&self, vm: usize, lost_since: Duration, instant: Duration) -> Result<(), String> {
         if lost_since + self.tolerance >= instant {
             return Ok(());

@@ -11,7 +11,7 @@ impl Ledger {
         &vm.moments[vm.versions.last().map_or(0, |version| version.head)].disks
     }
 
-    /// A person has chosen what the VM was at `site`, so that counts from now on. It may have run all the time.
+    /// Records that the operator made the version at `site` authoritative. That version may never have stopped.
     pub fn chosen(&mut self, vm: usize, site: usize, at: Duration) -> Result<(), String> {
         let vm = &mut self.vms[vm];
         let version = match vm.versions.iter().rposition(|version| version.site == site) {
@@ -27,7 +27,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// `site` has made its own of a VM that is off and holds `disks`. If the version that counts has them, it has moved.
+    /// Records that `site` adopted a stopped VM with `disks`. This is a move if they equal the authoritative version.
     pub fn arrived_off(&mut self, vm: usize, site: usize, disks: &Disks, at: Duration) {
         let vm = &mut self.vms[vm];
         let Some(version) = vm.versions.last_mut().filter(|version| version.runs_on.is_none()) else { return };
@@ -38,8 +38,8 @@ impl Ledger {
         }
     }
 
-    /// A person has put `disks` from a backup in place of those of the VM, which is off. Its later writes must still be
-    /// found somewhere.
+    /// Records that the operator replaced the stopped VM's disks with `disks` from a backup. Its later writes must
+    /// still be kept somewhere.
     pub fn put_back(&mut self, vm: usize, disks: Disks, at: Duration) {
         let had: Content = self.disks(vm).values().flatten().copied().collect();
         disks
@@ -52,7 +52,8 @@ impl Ledger {
         vm.versions.last_mut().into_iter().for_each(|version| version.head = head);
     }
 
-    /// A disk is left out of the replication from now on, or no longer. `change` gets what the VM holds at each site.
+    /// Records that a disk was excluded from replication, or included again. `change` edits the VM's disks at each
+    /// site.
     pub fn changed_everywhere(&mut self, vm: usize, at: Duration, change: impl Fn(usize, &mut Disks)) {
         let vm = &mut self.vms[vm];
         for index in 0..vm.left.len() {
@@ -67,12 +68,12 @@ impl Ledger {
         }
     }
 
-    /// The next write has gone to a disk that is left out. It belongs to no state, and must be kept like any.
+    /// Records a write to an excluded disk. It is part of no VM state, but must be kept like any other write.
     pub fn wrote_unreplicated(&mut self, at: Duration) {
         self.writes.push(Write { at, back_at: Duration::ZERO, may_be_gone: false });
     }
 
-    /// The only storage that had these `writes` is destroyed.
+    /// Records that the only storage with these `writes` was destroyed.
     pub fn destroyed(&mut self, writes: &Content) {
         writes.iter().for_each(|number| self.writes[number - 1].may_be_gone = true);
     }

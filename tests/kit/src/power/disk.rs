@@ -14,7 +14,7 @@ use super::pages::{Contents, PAGE};
 
 /// The number that FUSE gives the root folder.
 pub(super) const ROOT: u64 = 1;
-/// What a disk without a limit says it has: 64 GiB.
+/// The reported size of a disk without a limit: 64 GiB.
 const NOMINAL_BYTES: u64 = 64 << 30;
 
 #[derive(Debug)]
@@ -23,15 +23,15 @@ pub(super) struct Disk {
     released: Condvar,
 }
 
-/// Syncs that a disk answers with success and does not carry out: as if the code under test had left them out.
+/// Syncs that the disk acknowledges without performing them, as if the code under test had omitted them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Unsynced {
-    /// All are carried out.
+    /// All syncs are performed.
     #[default]
     Nothing,
-    /// Those of files in whose name this occurs.
+    /// Syncs of files whose name contains this string are skipped.
     Files(String),
-    /// Those of folders.
+    /// Syncs of folders are skipped.
     Folders,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct State {
     pub nodes: BTreeMap<u64, Node>,
     pub names: Names,
     next: u64,
-    /// Counts mounts: one from before a cut sees nothing but errors.
+    /// The mount generation. Requests through a mount from before a cut fail.
     life: u64,
     dark: bool,
     operations: u64,
@@ -109,13 +109,13 @@ impl Disk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Something that changes nothing, asked through mount `life`.
+    /// Runs a read-only operation for the mount generation `life`.
     pub fn look<T>(&self, life: u64, ask: impl FnOnce(&mut State) -> Result<T, Errno>) -> Result<T, Errno> {
         let mut state = self.ready(life)?;
         ask(&mut state)
     }
 
-    /// Something that changes the disk, asked through mount `life`. The power may go right before or right after it.
+    /// Runs a modifying operation for the mount generation `life`. The power may be cut just before or after it.
     pub fn change<T>(&self, life: u64, change: impl FnOnce(&mut State) -> Result<T, Errno>) -> Result<T, Errno> {
         let mut state = self.ready(life)?;
         state.operations += 1;
@@ -154,7 +154,7 @@ impl Disk {
         self.lock().dark
     }
 
-    /// Power is back: a new mount's number.
+    /// Restores the power, and returns the new mount generation.
     pub fn revive(&self) -> u64 {
         let mut state = self.lock();
         state.life += 1;
@@ -229,8 +229,8 @@ impl State {
         self.nodes.get_mut(&number).ok_or(Errno::ENOENT)
     }
 
-    /// The attributes of a file for the kernel, which counts its links from then on, and never links a file that has
-    /// none.
+    /// Returns a file's attributes. The kernel tracks the link count from then on, and refuses to link a file with a
+    /// count of 0.
     pub fn attributes(&mut self, number: u64) -> Result<FileAttr, Errno> {
         let names = self.names.count_of(number);
         Ok(self.node(number)?.attributes(number, names))
@@ -296,7 +296,7 @@ impl State {
         }
     }
 
-    /// Makes a file's data, or a folder's names, durable; or fails as asked.
+    /// Makes a file's data or a folder's entries durable, unless a failure was injected.
     pub fn sync(&mut self, number: u64) -> Result<(), Errno> {
         self.syncs += 1;
         if self.leaves_out(number) {
@@ -327,9 +327,9 @@ impl State {
         }
     }
 
-    /// The power goes.
+    /// Cuts the power.
     fn cut(&mut self) {
-        // One chance for the whole cut, so that some lose all that was not synced, some nothing, and most a part.
+        // Use one probability for the whole cut, so that some cuts lose all unsynced data, some none, and most a part.
         let keep = [0.0, 0.3, 0.7, 1.0][self.random.random_range(0..4)];
         for node in self.nodes.values_mut() {
             let loss = node.contents.cut(keep, &mut self.random);
@@ -356,7 +356,7 @@ impl State {
         self.nodes.values().map(|node| node.contents.pages()).sum()
     }
 
-    /// (all, free) pages.
+    /// Returns the total and the free number of pages.
     pub fn room(&self) -> (u64, u64) {
         (self.limit.unwrap_or(NOMINAL_BYTES) / PAGE as u64, self.free_pages())
     }

@@ -1,5 +1,5 @@
-//! ext4 on a loop device on a file of a [`super::PowerDisk`]: a cut takes a volatile cache away beneath a real journal, which
-//! the next mount replays.
+//! ext4 on a loop device backed by a file of a [`super::PowerDisk`]. A cut loses the volatile cache below a real
+//! journal, which the next mount replays.
 
 use std::fs::File;
 use std::io;
@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 
-/// What a workload may fill.
+/// The size of the file system image.
 const IMAGE_BYTES: u64 = 256 << 20;
 /// The file system's journal in MiB: the least that mke2fs makes, so that it wraps around often.
 const JOURNAL: &str = "size=4";
 const IMAGE: &str = "ext4.img";
-/// How long what is under test may hold files after it was dropped, and how often that is looked at.
+/// How long the code under test may keep files open after it is dropped, and the polling interval.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(10);
 const RELEASE_LOOK: Duration = Duration::from_millis(2);
-/// How mount folders begin; what follows is the process.
+/// The prefix of mount points. The process ID follows it.
 const PREFIX: &str = "landfall-ext4-";
 
 /// A mounted ext4.
@@ -49,13 +49,13 @@ impl Ext4 {
         self.folder.path()
     }
 
-    /// Mounts what is there now; the journal is replayed.
+    /// Mounts the existing image, which replays the journal.
     pub fn attach(&self, disk: &Path) -> io::Result<()> {
         run(Command::new("mount").args(["-t", "ext4", "-o", "loop,noatime"]).arg(disk.join(IMAGE)).arg(self.path()))
     }
 
-    /// Unmounts, and with it lets go of the loop device, once nobody holds a file: a store that was dropped still has threads
-    /// for a moment. What was not written is lost where the disk is dark.
+    /// Unmounts and releases the loop device once no file is open: a dropped store's threads live on for a moment. If
+    /// the power is off, unwritten data is lost.
     pub fn detach(&self) -> io::Result<()> {
         let begun = Instant::now();
         loop {
@@ -69,7 +69,7 @@ impl Ext4 {
 
 impl Drop for Ext4 {
     fn drop(&mut self) {
-        // Lazily where something still holds a file: the folder must go.
+        // Unmount lazily if a file is still open, because the mount point must be removed.
         if self.detach().is_err() {
             unmount(self.path(), UnmountFlags::DETACH).ok();
         }

@@ -13,7 +13,7 @@ use fuser::{
 use super::disk::{Disk, Node, State};
 use super::pages::PAGE;
 
-/// How long the kernel may remember names and attributes: only the kernel changes them.
+/// How long the kernel may cache names and attributes. All changes go through the kernel.
 const REMEMBER: Duration = Duration::from_secs(60);
 // The modes of fallocate(2) that are understood.
 const KEEP_SIZE: i32 = 1;
@@ -220,7 +220,7 @@ impl Filesystem for Mounted {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        // A file of an older mount is none of the disk's business any more.
+        // Ignore files that were opened through an older mount.
         let closed = |state: &mut State| {
             state.closed(ino.0);
             Ok(())

@@ -1,23 +1,21 @@
 //! A disk that forgets what was not synced when its power is cut.
 //!
-//! [`PowerDisk`] is a file system of its own (FUSE, in memory) mounted on a temporary folder. It keeps two versions of
-//! everything: what programs see, and what would be there after the power went. `fsync` and `fdatasync` of a file make its
-//! data and size durable; `fsync` of a folder makes the names in it durable: created, renamed, removed. This is what POSIX
-//! promises and no more: a synced file whose folder was not synced is gone. `sync_file_range`, `flush` and closing
-//! promise nothing and do nothing.
+//! [`PowerDisk`] is an in-memory FUSE file system, mounted on a temporary folder. It keeps two versions of everything:
+//! the visible one and the durable one. `fsync` and `fdatasync` of a file make its data and size durable; `fsync` of a
+//! folder makes its created, renamed and removed entries durable. It guarantees no more than POSIX does: a synced file
+//! is lost if its folder was not synced. `sync_file_range`, `flush` and `close` have no effect.
 //!
-//! At a cut, chance decides (by a seed) about everything that was not synced: each page of 4 KiB is kept, dropped or torn
-//! at 512 bytes, a new size is kept or not, and names are kept in the order in which they were made, up to some point in
-//! each folder. After a failed sync the pages that it was to write are clean and lost, as on Linux: a second sync succeeds
-//! and saves nothing.
+//! At a cut, a seeded random generator decides what happens to unsynced changes: each page of 4 KiB is kept, dropped or
+//! torn at a 512-byte boundary, a new size is kept or dropped, and each folder keeps a prefix of its changes. As on
+//! Linux, a failed sync marks its pages clean without writing them, so a second sync succeeds and saves nothing.
 //!
 //! Not modelled: `O_DIRECT` beyond what the kernel does with it by itself, writes through shared memory maps, extended
 //! attributes, symbolic links.
 //!
-//! With [`Medium::Ext4`] programs see an ext4 instead, on a loop device on one file of that disk: what survives a cut goes
-//! through its journal first.
+//! With [`Medium::Ext4`] programs see an ext4 instead, on a loop device on one file of that disk: what survives a cut
+//! goes through its journal first.
 //!
-//! [`PowerCuts`] runs a [`Workload`] under many cuts and checks what it was promised.
+//! [`PowerCuts`] runs a [`Workload`] under many cuts and checks that acknowledged data survives.
 
 mod child;
 mod disk;

@@ -1,4 +1,4 @@
-//! A disk that a test holds: mounting it, cutting its power, its faults.
+//! The test's handle to a disk: mounting, power cuts and fault injection.
 
 use std::io;
 use std::path::Path;
@@ -16,10 +16,10 @@ use crate::say_skipped;
 /// The name under which mounts show in `/proc/mounts`, with the process that made them.
 const SOURCE: &str = "landfall-power-";
 
-/// What programs see of a disk.
+/// The file system that programs see.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Medium {
-    /// The disk's own files: each is kept as it was synced.
+    /// The FUSE file system itself.
     #[default]
     Files,
     /// ext4 on a loop device on a file of it. Needs root and mke2fs.
@@ -46,7 +46,7 @@ impl PowerDisk {
         Ok(disk)
     }
 
-    /// Mounts an empty disk of which programs see `medium`.
+    /// Mounts an empty disk with the file system `medium`.
     pub fn mount_as(medium: Medium) -> io::Result<Self> {
         let mut disk = Self::mount()?;
         if medium == Medium::Ext4 {
@@ -62,7 +62,7 @@ impl PowerDisk {
         Self::mount_as_or_skip(Medium::Files, test)
     }
 
-    /// As [`PowerDisk::mount_or_skip`], of which programs see `medium`.
+    /// Like [`PowerDisk::mount_or_skip`], with the file system `medium`.
     pub fn mount_as_or_skip(medium: Medium, test: &str) -> Option<Self> {
         match Self::mount_as(medium) {
             Ok(disk) => Some(disk),
@@ -79,7 +79,8 @@ impl PowerDisk {
         self.ext4.as_ref().map_or(self.folder.path(), Ext4::path)
     }
 
-    /// Cuts the power now; what was not synced is decided by `seed`. Until [`PowerDisk::restore`] every call is an error.
+    /// Cuts the power now; `seed` decides which unsynced changes survive. Every call fails until
+    /// [`PowerDisk::restore`].
     pub fn cut(&self, seed: u64) {
         self.disk.cut_now(seed);
     }
@@ -94,7 +95,7 @@ impl PowerDisk {
         self.disk.is_dark()
     }
 
-    /// Brings the power back: what survived is mounted again. Processes that still hold files of before get errors.
+    /// Restores the power and remounts the surviving data. Files that were opened before the cut return errors.
     ///
     /// Without a cut before, this is a clean unmount: everything is still there.
     pub fn restore(&mut self) -> io::Result<()> {
@@ -116,7 +117,7 @@ impl PowerDisk {
         self.disk.leave_out(unsynced);
     }
 
-    /// Lets the disk hold `bytes` and no more; `None` lifts the limit.
+    /// Limits the disk's capacity to `bytes`; `None` removes the limit.
     pub fn limit(&self, bytes: Option<u64>) {
         self.disk.limit(bytes);
     }
@@ -126,17 +127,17 @@ impl PowerDisk {
         self.disk.lock().sync_delay = delay;
     }
 
-    /// Makes the disk answer nothing at all until released.
+    /// Blocks all requests until the disk is released.
     pub fn hang(&self, hung: bool) {
         self.disk.hang(hung);
     }
 
-    /// How many changes were asked for so far.
+    /// The number of modifying requests so far.
     pub fn operations(&self) -> u64 {
         self.disk.operations()
     }
 
-    /// How many syncs were asked for so far.
+    /// The number of sync requests so far.
     pub fn syncs(&self) -> u64 {
         self.disk.syncs()
     }
@@ -159,7 +160,7 @@ impl PowerDisk {
     }
 
     fn detach(&mut self) {
-        // Lazily, so that a process which still holds a file cannot keep the folder.
+        // Unmount lazily, so that an open file does not block the removal of the mount point.
         if let Some(session) = self.session.take() {
             unmount(self.folder.path(), UnmountFlags::DETACH).ok();
             drop(session);

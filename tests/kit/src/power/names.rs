@@ -1,4 +1,4 @@
-//! The names in folders, twice: what programs see, and what a power cut would leave.
+//! Directory entries in two versions: the visible one, and the one that survives a power cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -27,7 +27,7 @@ enum Change {
         new: OsString,
         file: u64,
     },
-    /// Two names that change places, with the files that they lead to afterwards.
+    /// An exchange of two names, with the files that they refer to afterwards.
     Swap {
         from: u64,
         old: OsString,
@@ -38,7 +38,7 @@ enum Change {
 }
 
 impl Change {
-    /// The folders it touches; both sides of a move or swap, which is all or nothing.
+    /// The affected folders. A move or swap is atomic across both.
     fn folders(&self) -> [u64; 2] {
         match *self {
             Self::Put { folder, .. } | Self::Take { folder, .. } => [folder, folder],
@@ -84,13 +84,13 @@ impl Names {
         self.live.get(&folder)?.get(name).copied()
     }
 
-    /// What programs call a file now; `None` where it has no name any more.
+    /// Returns a file's current name, or `None` if it was unlinked.
     pub fn name_of(&self, file: u64) -> Option<&OsStr> {
         let mut names = self.live.values().flatten();
         names.find(|(_, number)| **number == file).map(|(name, _)| name.as_os_str())
     }
 
-    /// By how many names programs find a file now.
+    /// Returns a file's current link count.
     pub fn count_of(&self, file: u64) -> u32 {
         self.live.values().flat_map(BTreeMap::values).filter(|number| **number == file).count() as u32
     }
@@ -99,7 +99,7 @@ impl Names {
         self.live.get(&folder)
     }
 
-    /// Makes `folder` one that can hold names.
+    /// Registers `folder` as a directory.
     pub fn add_folder(&mut self, folder: u64) {
         self.live.entry(folder).or_default();
         self.durable.entry(folder).or_default();
@@ -117,7 +117,7 @@ impl Names {
         self.change(Change::Move { from, old: old.to_owned(), to, new: new.to_owned(), file });
     }
 
-    /// Lets two names change places; `files` are what they lead to now.
+    /// Exchanges two names; `files` are the files that they now refer to.
     pub fn swap(&mut self, (from, old): (u64, &OsStr), (to, new): (u64, &OsStr), files: (u64, u64)) {
         let files = (files.1, files.0);
         self.change(Change::Swap { from, old: old.to_owned(), to, new: new.to_owned(), files });
@@ -149,12 +149,12 @@ impl Names {
         });
     }
 
-    /// A sync that failed: nothing becomes durable, and a later one does not know of it.
+    /// Simulates a failed sync: nothing becomes durable, and a later sync does not retry the changes.
     pub fn fail_sync(&mut self, folder: u64) {
         self.pending.retain(|change| !change.folders().contains(&folder));
     }
 
-    /// The power goes. Each folder keeps its changes up to some point, in order; returns (kept, dropped).
+    /// Cuts the power. Each folder keeps a prefix of its changes. Returns the numbers kept and dropped.
     pub fn cut(&mut self, keep: f64, random: &mut ChaCha12Rng) -> (u64, u64) {
         let mut stopped = BTreeSet::new();
         let (mut kept, mut dropped) = (0, 0);
@@ -172,7 +172,7 @@ impl Names {
         (kept, dropped)
     }
 
-    /// Every file and folder that a name leads to: now, after a cut, or by what is still open between the two.
+    /// Returns every file and folder that a visible entry, a durable entry or an unsynced change refers to.
     pub fn referenced(&self) -> BTreeSet<u64> {
         let named = |folders: &Folders| folders.values().flat_map(BTreeMap::values).copied().collect::<Vec<_>>();
         let pending = self.pending.iter().flat_map(|change| match change {

@@ -1,4 +1,4 @@
-//! The contents of a file, twice: what programs see, and what a power cut would leave.
+//! A file's contents in two versions: the visible one, and the one that survives a power cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -106,12 +106,12 @@ impl Contents {
         self.durable.bytes = self.live.bytes;
     }
 
-    /// A sync that failed: the pages count as clean from here on, and are not on the disk.
+    /// Simulates a failed sync: the pages are marked clean without being written.
     pub fn fail_sync(&mut self) {
         self.dirty.clear();
     }
 
-    /// The power goes: from here on there is only what the disk has.
+    /// Cuts the power: only the data that reached the disk remains.
     pub fn cut(&mut self, keep: f64, random: &mut ChaCha12Rng) -> Loss {
         let mut loss = Loss::default();
         let mut left = self.durable.clone();

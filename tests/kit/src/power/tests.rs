@@ -24,7 +24,7 @@ impl Log {
     fn append(&self, folder: &Path, next: &mut u64) -> std::io::Result<()> {
         let mut log = OpenOptions::new().create(true).append(true).open(folder.join("log"))?;
         sync_folder(folder)?;
-        // The part of a record that a cut left behind is cut off, as a store does when it opens.
+        // Truncate a torn record, as a store does when it opens.
         let whole = log.metadata()?.len() / 300 * 300;
         log.set_len(whole)?;
         log.sync_all()?;
@@ -76,8 +76,8 @@ fn synced_log_survives_power_cuts_and_an_unsynced_log_is_detected() {
     assert!(fault.contains("is gone") || fault.contains("is damaged"), "{fault}");
 }
 
-/// Seals files under their final name: written and synced under another one, renamed, folder synced, acknowledged. The
-/// shape of a replica folder, whose listed points must be whole.
+/// Publishes files atomically: write and sync under a temporary name, rename, sync the folder, acknowledge. This models
+/// a replica folder, whose listed points must be complete.
 struct Sealed {
     sync_data: bool,
     sync_names: bool,

@@ -16,11 +16,10 @@ pub trait Workload {
 
     /// Writes, adding to `acknowledged` only what the code under test has said is durable.
     ///
-    /// Returns as soon as anything fails (the power is off: every call is an error), or when it has done enough. It lets
-    /// go of everything before it returns.
+    /// Returns when it is finished or at the first error, which means that the power is off. Closes all files first.
     fn write(&mut self, folder: &Path, random: &mut ChaCha12Rng, acknowledged: &mut Self::Acknowledged);
 
-    /// Opens what is there and says what is missing, damaged or there only in part.
+    /// Reopens the data, and reports anything that is missing, damaged or incomplete.
     fn check(&mut self, folder: &Path, acknowledged: &Self::Acknowledged) -> Result<(), String>;
 }
 
@@ -29,13 +28,13 @@ pub trait Workload {
 pub struct PowerCuts {
     /// What the workload sees.
     pub on: Medium,
-    /// Decides where each cut falls and what it spares.
+    /// Decides when each cut happens and what survives it.
     pub seed: u64,
     /// How many cuts.
     pub cuts: u64,
-    /// After how many changes of the disk the power goes, at least and at most.
+    /// The minimum and maximum number of disk changes before a cut.
     pub operations: RangeInclusive<u64>,
-    /// After how many cuts an empty disk takes over, so that creating is cut too.
+    /// The number of cuts after which an empty disk is used, so that initialization is interrupted too.
     pub fresh_every: u64,
     /// Syncs that the disks only pretend to carry out.
     pub unsynced: Unsynced,
@@ -51,7 +50,7 @@ pub struct Survived {
 }
 
 impl PowerCuts {
-    /// Thirty cuts from the seed (a thousand in the long form), each after 1-400 changes, an empty disk after every ten.
+    /// Thirty cuts (a thousand in the long form), each after 1-400 changes, with an empty disk after every ten.
     pub fn thirty(seed: u64) -> Self {
         let cuts = crate::rounds(30, 1_000);
         Self { on: Medium::Files, seed, cuts, operations: 1..=400, fresh_every: 10, unsynced: Unsynced::Nothing }

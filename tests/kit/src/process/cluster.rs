@@ -39,7 +39,7 @@ impl ClusterBuilder {
         self.spec(NodeSpec::witness(name))
     }
 
-    /// A node with a file or an environment of its own.
+    /// Adds a node with its own configuration or environment.
     #[must_use]
     pub fn spec(mut self, spec: NodeSpec) -> Self {
         self.nodes.push(spec);
@@ -112,7 +112,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster called `name` with the client access point `cap`, of agents from `binary`: in a test of the product
+    /// Describes the cluster `name` with the client access point `cap`. `binary` is the agent's program, usually
     /// `env!("CARGO_BIN_EXE_landfall")`.
     pub fn of(binary: impl AsRef<Path>, name: &str, cap: &str) -> ClusterBuilder {
         ClusterBuilder {
@@ -139,7 +139,7 @@ impl Cluster {
         &self.cap
     }
 
-    /// The folder of every node's folder.
+    /// The parent of the nodes' folders.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
@@ -203,8 +203,8 @@ impl Cluster {
                 let listed: Vec<&str> = members(&status).collect();
                 let missing: Vec<&str> =
                     self.nodes.iter().map(Node::name).filter(|name| !listed.contains(name)).collect();
-                // A member votes once it has been up for a while: until then the loss of another may be one too many. A
-                // witness is called one before.
+                // A member becomes a voter only after it has been up for a while, and until then a failure may cost the
+                // quorum. A witness is listed as a witness even before it votes.
                 let voting = roles(&status).filter(|role| ["voter", "witness"].contains(role)).count();
                 let survives = status["tolerates_losses"].as_u64().unwrap_or_default();
                 let voters = self.nodes.len().min(VOTERS);
@@ -219,7 +219,7 @@ impl Cluster {
         }
     }
 
-    /// The owner that a node's `broker status` names; `None` if there is none, or the node does not answer.
+    /// Returns the leader according to a node's `broker status`; `None` if there is none, or the node does not answer.
     pub fn owner_seen_by(&self, node: &str) -> Option<String> {
         let status = self.node(node).try_cli(["broker", "status"]).ok()?;
         status["owner"].as_str().map(str::to_owned)

@@ -40,7 +40,7 @@ pub struct Failure {
     pub code: String,
     /// The error message.
     pub message: String,
-    /// The field at fault.
+    /// The invalid field.
     pub field: Option<String>,
     /// What to do instead.
     pub remedy: Option<String>,
@@ -53,12 +53,12 @@ impl fmt::Display for Failure {
 }
 
 impl Answer {
-    /// Runs `command` to its end, or kills it after `limit`.
+    /// Runs `command` until it exits, or kills it after `limit`.
     pub(super) fn of(mut command: Command, limit: Duration) -> Self {
         let call = command.get_args().map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ");
         dawdle();
         let begun = Instant::now();
-        // Into files, not pipes: a process that the call leaves behind would keep a pipe open.
+        // Use files, not pipes: a background process that outlives the command would keep a pipe open.
         let file = || tempfile::tempfile().expect("a temporary file");
         let (mut out, mut err) = (file(), file());
         let share = |file: &File| file.try_clone().expect("a file can be shared");
@@ -68,7 +68,7 @@ impl Answer {
         Self { call, code, stdout: read_text(&mut out), stderr: read_text(&mut err), took: begun.elapsed() }
     }
 
-    /// What it printed, as JSON; an error where it failed as documented.
+    /// Returns the output as JSON, or the error that the command reported.
     ///
     /// # Panics
     ///
@@ -76,7 +76,7 @@ impl Answer {
     pub fn json(&self) -> Result<Value, Failure> {
         if self.code == Some(0) {
             let text = self.stdout.trim();
-            // Commands that have nothing to say print nothing.
+            // Commands without a result print nothing.
             let value = if text.is_empty() { Ok(Value::Null) } else { serde_json::from_str(text) };
             return Ok(value.unwrap_or_else(|fault| panic!("stdout is no JSON ({fault}):\n{self}")));
         }
@@ -123,7 +123,7 @@ fn wait(child: &mut Child, limit: Duration) -> Option<i32> {
             return status.code();
         }
         if begun.elapsed() > limit {
-            // With whatever it has started in its group.
+            // Kill its whole process group.
             if let Some(group) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
                 kill_process_group(group, Signal::KILL).ok();
             }

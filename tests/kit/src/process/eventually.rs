@@ -12,8 +12,8 @@ thread_local! {
     static IS_WAITING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// With `LANDFALL_DAWDLE=SECONDS`, each command and each wait begins so much later, as on a busy machine. A test that
-/// passes only while it is quicker than an agent then fails every time.
+/// `LANDFALL_DAWDLE=SECONDS` delays each command and each wait, as a busy machine would. A test that depends on winning
+/// a race against an agent then fails every time.
 pub(super) fn dawdle() {
     if let Ok(seconds) = std::env::var("LANDFALL_DAWDLE")
         && !IS_WAITING.get()
@@ -24,7 +24,7 @@ pub(super) fn dawdle() {
 
 /// The result of checking a condition: done, or the reason why not yet.
 pub trait Outcome {
-    /// What is there once it is done.
+    /// The result once the condition holds.
     type Value;
     /// The value, or why not yet.
     fn outcome(self) -> Result<Self::Value, String>;

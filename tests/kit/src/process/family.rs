@@ -1,4 +1,4 @@
-//! Every process that a run has started, whoever its parent is by now.
+//! Tracks every process that a test run has started, even after it is reparented.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -8,12 +8,12 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// The environment variable that marks processes; children inherit it.
 pub(super) const MARK: &str = "LANDFALL_KIT";
-/// How long killed processes may take to be gone.
+/// How long killed processes may take to exit.
 const GONE_WITHIN: Duration = Duration::from_secs(10);
 
 /// The processes that carry a mark in their environment, or that run in a folder of the run.
 ///
-/// A VM service outlives its agent, and a guest its VM service: neither has a parent left that leads to it.
+/// A VM service outlives its agent, and a guest its VM service, so they cannot be found through their parents.
 #[derive(Clone, Debug)]
 pub struct Family {
     mark: String,
@@ -32,7 +32,7 @@ impl Family {
         (MARK, &self.mark)
     }
 
-    /// The members that live now, this process never among them.
+    /// Returns the live members, excluding this process.
     pub fn members(&self) -> Vec<u32> {
         let all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(|&id| self.has(id)).collect()
@@ -56,7 +56,7 @@ impl Family {
     pub fn signal_one(&self, id: u32, signal: Signal) -> bool {
         let Some(pid) = i32::try_from(id).ok().and_then(Pid::from_raw) else { return false };
         let Ok(process) = pidfd_open(pid, PidfdFlags::empty()) else { return false };
-        // The number may have gone to another process since; the descriptor cannot.
+        // The PID may have been reused since; a pidfd always refers to the same process.
         self.has(id) && pidfd_send_signal(&process, signal).is_ok()
     }
 
@@ -79,7 +79,7 @@ impl Family {
         let process = Path::new("/proc").join(id.to_string());
         let read = |name: &str| std::fs::read(process.join(name)).unwrap_or_default();
         let arguments = read("cmdline");
-        // A process that is dead and waits to be collected has no arguments, and neither have the kernel's threads.
+        // Zombies and kernel threads have no arguments.
         if arguments.is_empty() {
             return false;
         }

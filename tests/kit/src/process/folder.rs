@@ -10,10 +10,10 @@ use rand_chacha::ChaCha12Rng;
 use toml::Table;
 use uuid::Uuid;
 
-/// How much of an image is made at a time.
+/// The chunk size in which an image is written.
 const PIECE: usize = 1 << 20;
 
-/// A VM to be made, or made: `vm.toml`, its images, what it runs.
+/// A builder for a VM's folder: `vm.toml`, its images and its command.
 #[derive(Clone, Debug)]
 pub struct VmFolder {
     uuid: Uuid,
@@ -60,7 +60,7 @@ impl VmFolder {
         self
     }
 
-    /// A list of the last adapter: `addresses`, `gateways` or `dns`.
+    /// Sets a list on the last adapter: `addresses`, `gateways` or `dns`.
     ///
     /// # Panics
     ///
@@ -94,7 +94,8 @@ impl VmFolder {
              of=\"$1\" bs=512 seek=$((number * 7919 % 8192)) conv=notrunc 2>/dev/null\n  sleep {pause}\ndone\n"
         );
         self.scripts.push(("guest".to_owned(), script));
-        // Through the shell: a file that was just written cannot be executed while a process forked meanwhile holds it.
+        // Run it through the shell: executing a new file fails (ETXTBSY) while a concurrently forked process has it
+        // open.
         self.command(["/bin/sh", "./guest", &image])
     }
 
@@ -108,8 +109,8 @@ impl VmFolder {
         &self.name
     }
 
-    /// Makes the folder below a node's VM path (`Node::vm_path`), `vm.toml` last, so that a VM service that looks
-    /// meanwhile sees nothing half done. Returns the folder.
+    /// Creates the folder below a node's VM path (`Node::vm_path`), and returns it. Writes `vm.toml` last, so that the
+    /// VM service never sees an incomplete VM.
     pub fn create_in(&self, vm_path: &Path) -> io::Result<PathBuf> {
         let folder = vm_path.join(&self.name);
         fs::create_dir_all(&folder)?;

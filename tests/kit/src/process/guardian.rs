@@ -5,8 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use super::family::MARK;
 
-/// Waits for its standard input to end, which happens when the test's process does, however it ends; then kills every
-/// process that carries the mark.
+/// Waits for EOF on stdin, which comes however the test process exits. Then kills every process that has the mark.
 const SCRIPT: &str = r#"cat >/dev/null
 for round in 1 2 3; do
   marked=$(grep -lsz "^$1=$2\(/\|\$\)" /proc/[0-9]*/environ)
@@ -22,7 +21,7 @@ impl Guardian {
     pub fn watch(mark: &str) -> std::io::Result<Self> {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", SCRIPT, "guardian", MARK, mark]).env_remove(MARK);
-        // A group of its own, so that an interrupt at the terminal does not end it before its work begins.
+        // Use a separate process group, so that Ctrl-C does not kill it before it has cleaned up.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
         Ok(Self(command.spawn()?))
     }

@@ -13,7 +13,7 @@ const DIVIDED: &str = "/sys/fs/cgroup/cpu";
 /// The kernel's default quota period.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// Keeps processes at a part of a core for as long as it exists.
+/// Throttles processes to a fraction of a core until it is dropped.
 #[derive(Debug)]
 pub struct Limp {
     folder: PathBuf,

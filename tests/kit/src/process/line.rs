@@ -13,7 +13,7 @@ const QUEUE: Duration = Duration::from_millis(50);
 /// The properties of a link, which are the same in both directions.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Line {
-    /// Bits a second.
+    /// The bandwidth in bits per second.
     pub rate: f64,
     /// The round-trip time.
     pub round_trip: Duration,

@@ -1,11 +1,11 @@
 //! Real agents on this machine: their files, ports, processes and faults.
 //!
-//! A [`Cluster`] starts agents from the binary that a test names, each a [`Node`] with a folder, a configuration file, two
-//! UDP ports and a log of its own. Everything that an agent starts (VM service, guests) carries the run's mark in its
-//! environment and is killed when the cluster is dropped, or by a guardian process when the test itself is killed.
+//! A [`Cluster`] starts agents from the binary that a test names, each a [`Node`] with a folder, a configuration file,
+//! two UDP ports and a log of its own. Everything that an agent starts (VM service, guests) carries the run's mark in
+//! its environment and is killed when the cluster is dropped, or by a guardian process when the test itself is killed.
 //!
-//! Calls block; a test with a runtime of its own makes them on a blocking thread. What goes wrong fails the test with
-//! the command, its output and the end of every node's log.
+//! Calls block, so an async test makes them on a blocking thread. An error fails the test with the command, its output
+//! and the end of every node's log.
 
 mod cluster;
 mod command;

@@ -42,7 +42,7 @@ struct Running {
 }
 
 impl Node {
-    /// Makes the folder and file of a node below `folder`; starts nothing.
+    /// Creates a node's folder and configuration file below `folder`, without starting it.
     ///
     /// Its data folder, VM folder, storage location and socket are all inside; socket paths hold 107 bytes, so `folder`
     /// must be short.
@@ -99,7 +99,7 @@ impl Node {
         if let Some(own) = further.get("testing").and_then(toml::Value::as_table) {
             testing.extend(own.clone());
         }
-        // A test that leads control through a relay, or nowhere, leaves the data port where it is.
+        // If a test redirects the control port to a relay or to a closed port, the data port stays unchanged.
         if further.contains_key("advertise") && !further.contains_key("listen") {
             config.insert("data_advertise".into(), self.ports().1.to_string().into());
         }
@@ -118,7 +118,7 @@ impl Node {
         self.spec.witness
     }
 
-    /// The folder of everything that is this node's.
+    /// The folder that contains all files of this node.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
@@ -133,7 +133,7 @@ impl Node {
         self.folder.join("data")
     }
 
-    /// The folder in which VMs are folders.
+    /// The folder that contains one folder per VM.
     pub fn vm_path(&self) -> PathBuf {
         self.folder.join("vms")
     }
@@ -148,7 +148,7 @@ impl Node {
         self.folder.join("s")
     }
 
-    /// The address of the control port, as in the node's file.
+    /// The address of the control port, as in the node's configuration file.
     pub fn address(&self) -> String {
         self.lock().ports.control().to_string()
     }
@@ -233,7 +233,7 @@ impl Node {
         }
     }
 
-    /// Asks the agent to end (SIGTERM) and waits until it has.
+    /// Stops the agent (SIGTERM) and waits until it exits.
     pub fn end_agent(&self) -> ExitStatus {
         self.signal_agent(Signal::TERM);
         eventually(START_MAX, &format!("{} to end", self.name()), || self.exit_status())
@@ -255,7 +255,7 @@ impl Node {
         self.signal_agent(Signal::CONT);
     }
 
-    /// The node dies: agent, VM service and guests are killed at once. Its files stay.
+    /// Simulates a host crash: kills the agent, the VM service and the guests at once. Files remain.
     pub fn lose(&self) {
         self.kill_agent();
         self.family.kill();
@@ -292,7 +292,8 @@ impl Node {
         assert!(self.family.signal_one(id, signal), "the VM service of {} is gone", self.name());
     }
 
-    /// Kills (SIGKILL) the processes of this node one of whose arguments is `argument`, and returns how many there were.
+    /// Kills (SIGKILL) the processes of this node one of whose arguments is `argument`, and returns how many there
+    /// were.
     pub fn kill_with_argument(&self, argument: &str) -> usize {
         let found = self.family.with_argument(argument);
         found.into_iter().filter(|&id| self.family.signal_one(id, Signal::KILL)).count()
@@ -304,7 +305,7 @@ impl Node {
         answer.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
 
-    /// Calls the command line at this node's socket, for JSON, and returns what it printed (`null` where nothing).
+    /// Runs a CLI command against this node, and returns its JSON output (`null` if there is none).
     ///
     /// # Panics
     ///
@@ -324,25 +325,25 @@ impl Node {
         eventually(Duration::from_secs(120), "the sender to see the pause", is_paused);
     }
 
-    /// Calls the command line at this node's socket, for JSON or the documented failure.
+    /// Runs a CLI command against this node, and returns its JSON output or its error.
     #[track_caller]
     pub fn try_cli<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Result<Value, Failure> {
         self.call(with_json(arguments)).json()
     }
 
-    /// Calls the command line at this node's socket with exactly these arguments.
+    /// Runs the CLI against this node with exactly these arguments.
     pub fn call<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Answer {
         self.call_within(CALL_MAX, arguments)
     }
 
-    /// Calls the command line as [`Node::call`] does, and kills it after `limit`.
+    /// Like [`Node::call`], but kills the command after `limit`.
     pub fn call_within<'a>(&self, limit: Duration, arguments: impl IntoIterator<Item = &'a str>) -> Answer {
         let mut command = self.command();
         command.args(arguments);
         Answer::of(command, limit)
     }
 
-    /// The agent's log so far, all starts of it.
+    /// Returns the agent's log, across all its restarts.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_file()).unwrap_or_default()
     }
@@ -370,7 +371,7 @@ impl Node {
     fn command_of(&self, program: &OsStr) -> Command {
         let (name, value) = self.family.variable();
         let mut command = Command::new(program);
-        // A log that is searched and shown has no colours.
+        // Disable colours, because tests search and print the log.
         command.env(name, value).env("LANDFALL_SOCKET", self.socket()).env("NO_COLOR", "1").current_dir(&self.folder);
         command
     }
@@ -378,7 +379,7 @@ impl Node {
     fn signal_agent(&self, signal: Signal) {
         let agent = self.agent_id().unwrap_or_else(|| panic!("the agent of {} does not run", self.name()));
         let pid = i32::try_from(agent).ok().and_then(Pid::from_raw).expect("a process has a number");
-        // Not yet collected, so the number is still this process's.
+        // The child is not reaped yet, so its PID cannot have been reused.
         kill_process(pid, signal).unwrap_or_else(|fault| panic!("the agent of {}: {fault}", self.name()));
     }
 

@@ -3,8 +3,8 @@
 use super::cluster::Cluster;
 use super::node::Node;
 
-/// Pairs the cluster of primaries `p` with the cluster of replicas `r`, as the quick start does by hand: an invitation at
-/// `r`, accepted at `p`, and at `r` an authorization of `p`'s broker for the storage location `default`.
+/// Pairs the cluster of primaries `p` with the cluster of replicas `r`, as the quick start does by hand: an invitation
+/// at `r`, accepted at `p`, and at `r` an authorization of `p`'s broker for the storage location `default`.
 ///
 /// # Panics
 ///
@@ -45,7 +45,8 @@ impl Node {
         invited["code"].as_str().unwrap_or_else(|| panic!("no code in {invited}")).to_owned()
     }
 
-    /// Enables replication at this node's site, and authorizes the paired site `cap` for the storage location `default`.
+    /// Enables replication at this node's site, and authorizes the paired site `cap` for the storage location
+    /// `default`.
     #[track_caller]
     pub fn accept_replicas_from(&self, cap: &str) {
         self.cli(["settings", "set", "replication_enabled=true"]);

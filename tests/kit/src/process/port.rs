@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::eventually::eventually;
 
-/// Where ports are taken from: below those that Linux gives to programs that ask for any (32768 and up).
+/// The range of ports, which is below the ephemeral range of Linux (32768 and up).
 const FIRST: u16 = 20_000;
 const LAST: u16 = 32_000;
 
@@ -18,8 +18,8 @@ const CLOSE_MAX: Duration = Duration::from_secs(30);
 
 /// Two neighbouring ports on 127.0.0.1, for control and data.
 ///
-/// A lock file in the machine's temporary folder keeps other test processes away for as long as this lives, through every
-/// restart of the agent; the sockets are held until [`PortPair::release`], so that no other program takes them either.
+/// A lock file in the temporary folder reserves the pair against other tests until it is dropped, also across agent
+/// restarts. The sockets stay bound until [`PortPair::release`], so that no other program takes the ports either.
 #[derive(Debug)]
 pub struct PortPair {
     first: u16,
@@ -30,7 +30,7 @@ pub struct PortPair {
 impl PortPair {
     /// Takes a free pair.
     pub fn take() -> io::Result<Self> {
-        // Each process begins elsewhere, so that two that start together seldom try the same.
+        // Each process starts at a different port, so that concurrent tests rarely collide.
         static NEXT: AtomicU16 = AtomicU16::new(0);
         let pairs = (LAST - FIRST) / 2;
         let begin = (std::process::id() as u16).wrapping_mul(97) % pairs;
@@ -68,10 +68,10 @@ impl PortPair {
         (Ipv4Addr::LOCALHOST, self.first + 1).into()
     }
 
-    /// Closes the sockets, so that an agent can bind them. The pair stays this process's own.
+    /// Closes the sockets, so that an agent can bind them. The pair stays reserved.
     ///
-    /// What another thread starts at this moment has copies of them until its program runs, so that closing them here may
-    /// not be enough.
+    /// A child that another thread is spawning has copies of the sockets until it calls exec, so the ports may stay
+    /// bound briefly.
     pub fn release(&mut self) {
         self.held.clear();
         eventually(CLOSE_MAX, "the sockets of a pair of ports to be closed", || {
@@ -80,16 +80,16 @@ impl PortPair {
     }
 }
 
-/// Whether anybody has a UDP socket at this port of 127.0.0.1. Asked of the kernel's table: a socket that tries it would be
-/// in the way itself.
+/// Returns true if a UDP socket is bound to this port of 127.0.0.1. Reads the kernel's table, because a test bind would
+/// itself occupy the port.
 fn bound(port: u16) -> bool {
     let address = format!("{:08X}:{port:04X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets()));
     let table = std::fs::read_to_string("/proc/net/udp").expect("Linux has this table");
-    // The third column has whom a socket is connected to.
+    // The third column is the remote address.
     table.lines().any(|line| line.split_whitespace().nth(1) == Some(address.as_str()))
 }
 
-/// The lock files are never removed: a removed file's lock would not exclude one on its successor.
+/// Lock files are never removed: a lock on a deleted file would not exclude a lock on a new file of the same name.
 fn lock_folder() -> PathBuf {
     std::env::temp_dir().join("landfall-kit-ports")
 }

@@ -11,15 +11,15 @@ use super::line::{Line, Way};
 use super::node::Node;
 use super::spec::NodeSpec;
 
-/// The longest datagram there is.
+/// The maximum size of a datagram.
 const DATAGRAM_MAX: usize = 65_535;
-/// What the kernel keeps for a socket at the end of a [`Line`].
+/// The socket buffer size at the end of a [`Line`].
 const SOCKET_BUFFER: usize = 8 << 20;
 /// How often an idle thread checks whether it should exit.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The longest datagram that says nothing but what has arrived: a short header (10 or 11 bytes), an ACK frame of one range (5 to
-/// 9) and a tag (16). The answer of a commit is longer.
+/// The maximum size of an ACK-only datagram: a short header (10 or 11 bytes), an ACK frame of one range (5 to 9) and a
+/// tag (16). The reply to a commit is longer.
 const ACKNOWLEDGEMENT_MAX: usize = 36;
 
 /// One of the two ports of an agent.
@@ -69,7 +69,7 @@ impl Inner {
 }
 
 impl Relay {
-    /// One for a port of the node of `spec`, which from now on advertises it.
+    /// Creates a relay for a port of the node `spec`, and makes the node advertise the relay's address.
     pub fn before(port: Port, spec: &mut NodeSpec) -> Self {
         let front = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free UDP port");
         let address = front.local_addr().expect("a bound socket has an address");
@@ -87,12 +87,12 @@ impl Relay {
         Self { line: Some(line), ..self }
     }
 
-    /// Leads to `node` from now on, until the last clone is dropped. To be called before its agent starts.
+    /// Forwards to `node` until the last clone is dropped. Call this before its agent starts.
     pub fn lead_to(&self, node: &Node) {
         self.lock().node = Some(self.address(node));
         self.front.set_read_timeout(Some(LOOK)).expect("a socket accepts a read timeout");
         self.carry(Arc::clone(&self.front), |way, from, datagram| {
-            // As the network does it: what cannot be delivered is lost.
+            // Drop undeliverable datagrams, as a network does.
             drop(way.behind(from).map(|behind| behind.map(|behind| behind.send(datagram))));
         });
     }
@@ -111,7 +111,7 @@ impl Relay {
             thread::spawn(move || receive(&socket, is_wanted, deliver));
             return;
         };
-        // What the line can carry is not lost before it.
+        // Enlarge the buffer, so that the socket does not drop traffic that the link could carry.
         rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER).ok();
         let (late, arriving) = mpsc::channel::<(Instant, SocketAddr, Vec<u8>)>();
         thread::spawn(move || {
@@ -150,7 +150,7 @@ impl Relay {
         self.lock().left.insert(self.address(node), bytes);
     }
 
-    /// Whether `node` has had the bytes that it may have.
+    /// Returns true once `node` has reached the limit of [`Relay::stop_to_after`].
     pub fn has_stopped_to(&self, node: &Node) -> bool {
         self.lock().left.get(&self.address(node)) == Some(&0)
     }
@@ -196,7 +196,7 @@ impl Relay {
     }
 }
 
-/// Gives `take` each datagram that arrives at `socket`, for as long as that is wanted.
+/// Calls `take` with each datagram that arrives at `socket`, while `is_wanted` returns true.
 fn receive(socket: &UdpSocket, is_wanted: impl Fn() -> bool, mut take: impl FnMut(SocketAddr, &[u8])) {
     let mut datagram = vec![0; DATAGRAM_MAX];
     while is_wanted() {

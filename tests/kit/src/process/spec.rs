@@ -12,8 +12,8 @@ pub struct NodeSpec {
     pub name: String,
     /// Whether it only votes and stores the log.
     pub witness: bool,
-    /// Further keys of its file, which replace those that the harness writes; a `[testing]` table goes here, over the
-    /// harness's own, in which every change set is a point (`point_interval_ms = 0`).
+    /// Configuration keys that override those of the harness, including its `[testing]` table, in which every change
+    /// set is a point (`point_interval_ms = 0`).
     pub config: Table,
     /// Further environment of its agent.
     pub environment: Vec<(String, String)>,

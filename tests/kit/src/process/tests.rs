@@ -12,8 +12,8 @@ use crate::power::{rerun, role};
 
 const SOON: Duration = Duration::from_secs(10);
 
-/// Answers as documented and writes every call, with the node it was made at, to `calls` beside itself. As an agent it
-/// leaves a "VM service" behind that has no parent, no group and no terminal in common with it.
+/// Imitates the CLI, and logs every call and its node to the file `calls` next to the script. As an agent, it spawns a
+/// fake VM service that is detached from its parent, process group and terminal.
 const STAND_IN: &str = r#"#!/bin/sh
 here=$(dirname "$0")
 node=$(basename "$(dirname "$LANDFALL_SOCKET")")
@@ -41,8 +41,8 @@ impl Binary {
         let folder = tempfile::tempdir().unwrap();
         let test = std::env::current_exe().unwrap();
         let file = folder.path().join("landfall");
-        // Written by another process: a program that this one has open for writing while a test beside it forks could
-        // not be executed.
+        // Write it from another process: executing it would fail if a concurrent test forked while we had it open for
+        // writing.
         let mut write = Command::new("/bin/sh");
         write.args(["-c", "printf %s \"$1\" >\"$0\" && chmod 755 \"$0\""]).arg(&file);
         assert!(write.arg(STAND_IN.replace("@TEST@", &test.display().to_string())).status().unwrap().success());
@@ -65,7 +65,7 @@ impl Binary {
     }
 }
 
-/// Not a test: what the stand-in's agent does, which a shell cannot. It listens until it is terminated.
+/// Not a test: it listens on the fake agent's socket until it is terminated, which a shell script cannot do.
 #[test]
 fn agent_stand_in() {
     let Some(socket) = role() else { return };
@@ -75,7 +75,7 @@ fn agent_stand_in() {
 }
 
 fn lives(id: u32) -> bool {
-    // A dead process that waits to be collected has no arguments left.
+    // A zombie has no arguments.
     fs::read(format!("/proc/{id}/cmdline")).is_ok_and(|arguments| !arguments.is_empty())
 }
 

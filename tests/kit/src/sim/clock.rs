@@ -1,4 +1,4 @@
-//! Clocks in virtual time, each with its own rate and its own idea of the date.
+//! Clocks in virtual time, each with its own rate and wall-clock offset.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,14 +12,14 @@ pub const WALL_START: UnixMillis = UnixMillis(1_780_272_000_000);
 
 /// One node's clocks.
 ///
-/// The monotonic clock runs at a rate of its own; timers of the runtime do not follow it, as the timers of a machine with
-/// a bad oscillator would. Use it to see what a decision makes of a wrong clock.
+/// The monotonic clock can drift. Unlike on a machine with a bad oscillator, the runtime's timers do not drift with it.
+/// Use it to test how a decision handles a wrong clock.
 #[derive(Debug)]
 pub struct SimClock {
     start: Instant,
     rate_ppm: i64,
     wall_offset_ms: AtomicI64,
-    /// Time that has passed while the machine stood still.
+    /// The time for which the machine was suspended.
     stood_still_ms: AtomicU64,
 }
 
@@ -41,7 +41,7 @@ impl SimClock {
         self.stood_still_ms.fetch_add(time.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Sets the wall clock off by `millis` from the simulation's date; the monotonic clock does not notice.
+    /// Offsets the wall clock by `millis` from the simulation's date. The monotonic clock is unaffected.
     pub fn set_wall_offset(&self, millis: i64) {
         self.wall_offset_ms.store(millis, Ordering::Relaxed);
     }

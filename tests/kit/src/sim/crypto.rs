@@ -12,10 +12,10 @@ use x25519_dalek::{X25519_BASEPOINT_BYTES, x25519};
 
 use super::SeededRandom;
 
-/// ring's provider with its randomness and its key exchange drawn from `seed`; never secure, always the same.
+/// Returns ring's provider with its randomness and key exchange derived from `seed`: deterministic, and insecure.
 ///
-/// Give each node a seed of its own. rustls wants the parts of a provider for ever, so each call leaks a few hundred
-/// bytes: make one per node, not one per connection.
+/// Give each node its own seed. rustls needs `'static` provider parts, so each call leaks a few hundred bytes: create
+/// one per node, not one per connection.
 pub fn seeded_crypto(seed: u64) -> Arc<CryptoProvider> {
     let random: &'static TlsRandom = Box::leak(Box::new(TlsRandom(SeededRandom::named(seed, "tls"))));
     let group: &'static X25519 = Box::leak(Box::new(X25519(random)));

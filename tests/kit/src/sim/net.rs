@@ -1,4 +1,4 @@
-//! A network between nodes, whose delays, losses and cuts a seed decides.
+//! A simulated network with seeded delays, packet loss and partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,9 +27,9 @@ const FIRST_FREE_PORT: u16 = 49_152;
 /// How a link between two nodes treats datagrams. Probabilities are between 0 and 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Weather {
-    /// The least time on the way.
+    /// The minimum latency.
     pub delay: Duration,
-    /// The most that chance adds to it; more than the time between two datagrams reorders them.
+    /// The maximum random extra latency. Datagrams are reordered if it exceeds the time between them.
     pub jitter: Duration,
     /// The chance that a datagram is lost.
     pub loss: f64,
@@ -42,7 +42,7 @@ pub struct Weather {
 }
 
 impl Weather {
-    /// A local network on a good day: 200 us, nothing lost.
+    /// A healthy LAN: 200 us, no loss.
     pub const CALM: Self = Self {
         delay: Duration::from_micros(200),
         jitter: Duration::from_micros(50),
@@ -87,12 +87,12 @@ struct Wire {
 #[derive(Debug)]
 struct Narrow {
     bytes_a_second: u32,
-    /// When the datagrams that wait for it have passed.
+    /// When its queue will be empty.
     free_at: Instant,
 }
 
 impl Narrow {
-    /// The longest wait: a router drops what it has no buffer for.
+    /// The maximum queueing delay, beyond which a router drops datagrams.
     const QUEUE: Duration = Duration::from_millis(1500);
 
     /// How long a datagram of `bytes` waits; `None` if it is dropped.
@@ -105,7 +105,8 @@ impl Narrow {
 }
 
 impl SimNet {
-    /// A network on which every chance is decided by `seed`. Make it inside [`super::run`]: its time starts now.
+    /// Creates a network whose random events derive from `seed`. Call this inside [`super::run`], because its clock
+    /// starts now.
     pub fn new(seed: u64, weather: Weather) -> Self {
         Self(Arc::new(Mutex::new(Wire {
             start: Instant::now(),
@@ -123,7 +124,7 @@ impl SimNet {
         })))
     }
 
-    /// The end of the network that the node with `address` sees.
+    /// Returns the network interface of the node with `address`.
     pub fn node(&self, address: IpAddr) -> Arc<SimNode> {
         Arc::new(SimNode { net: self.clone(), address })
     }
@@ -138,17 +139,17 @@ impl SimNet {
         self.lock().ways.insert((from, to), weather);
     }
 
-    /// Limits what one node can send to a port of another.
+    /// Limits the bandwidth from one node to a port of another.
     pub fn narrow(&self, from: IpAddr, to: SocketAddr, bytes_a_second: u32) {
         self.lock().narrows.insert((from, to), Narrow { bytes_a_second, free_at: Instant::now() });
     }
 
-    /// Ends all such limits.
+    /// Removes all bandwidth limits.
     pub fn widen_all(&self) {
         self.lock().narrows.clear();
     }
 
-    /// Cuts one direction: `to` no longer hears `from`. What is on its way still arrives.
+    /// Drops all traffic from `from` to `to`. Datagrams in flight still arrive.
     pub fn cut_one_way(&self, from: IpAddr, to: IpAddr) {
         self.lock().cuts.insert((from, to));
     }
@@ -158,7 +159,7 @@ impl SimNet {
         self.lock().cuts.extend([(a, b), (b, a)]);
     }
 
-    /// Cuts every way between the nodes of one side and those of the other.
+    /// Cuts every link between the two groups of nodes.
     pub fn partition(&self, one: &[IpAddr], other: &[IpAddr]) {
         let mut wire = self.lock();
         for &a in one {
@@ -166,14 +167,14 @@ impl SimNet {
         }
     }
 
-    /// Joins both directions between two nodes again.
+    /// Restores both directions between two nodes.
     pub fn heal(&self, a: IpAddr, b: IpAddr) {
         let mut wire = self.lock();
         wire.cuts.remove(&(a, b));
         wire.cuts.remove(&(b, a));
     }
 
-    /// Joins everything again.
+    /// Restores all links.
     pub fn heal_all(&self) {
         self.lock().cuts.clear();
     }
@@ -222,7 +223,7 @@ impl SimNet {
 impl Wire {
     fn send(&mut self, from: SocketAddr, to: SocketAddr, ecn: Option<EcnCodepoint>, contents: &[u8]) -> Option<Waker> {
         let node = self.floating.get(&to.ip()).copied().unwrap_or(to.ip());
-        // A floating address as the sender's (a reply from a CAP) stands for the node that sends.
+        // Resolve a floating source address (a reply from a CAP) to the sending node.
         let sender = self.floating.get(&from.ip()).copied().unwrap_or(from.ip());
         let inbox = self.sockets.get(&SocketAddr::new(node, to.port())).and_then(Weak::upgrade);
         let weather = self.ways.get(&(sender, node)).copied().unwrap_or(self.weather);
@@ -271,7 +272,8 @@ impl Wire {
         inbox.waker.take()
     }
 
-    /// How long a datagram is on its way that `from` sends now: it leaves, and is taken in, when its ends get to run.
+    /// Returns the latency of a datagram that `from` sends now, including the time until throttled endpoints are
+    /// scheduled.
     fn delay(&mut self, from: IpAddr, to: IpAddr, weather: Weather) -> Duration {
         let now = self.start.elapsed();
         let turn = |node, at| self.shares.get(&node).map_or(at, |share| share.next(at));

@@ -1,4 +1,4 @@
-//! Randomness that a seed decides.
+//! Seeded, reproducible randomness.
 
 use std::fmt;
 use std::sync::{Mutex, PoisonError};

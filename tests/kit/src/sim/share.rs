@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// A share of a processor as a cgroup's quota deals it out: a node runs at the beginning of every period and stands
-/// still for the rest of it. Work itself takes no time in a simulation, so what is late is what comes in and goes out.
+/// A CPU share as a cgroup quota enforces it: a node runs at the start of every period and is suspended for the rest.
+/// Work takes no time in a simulation, so only sending and receiving are delayed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Share {
     /// How often the node gets to run.
@@ -13,10 +13,10 @@ pub struct Share {
 }
 
 impl Share {
-    /// One part in twenty, in the kernel's own period of 100 ms.
+    /// 5 % of a core, with the kernel's default period of 100 ms.
     pub const FIVE_PERCENT: Self = Self { period: Duration::from_millis(100), runs: Duration::from_millis(5) };
 
-    /// The first time from `at` on (both since the network's beginning) at which the node runs.
+    /// Returns the first time from `at` on at which the node runs. Both are relative to the network's creation.
     pub fn next(self, at: Duration) -> Duration {
         let into = Duration::from_nanos((at.as_nanos() % self.period.as_nanos()) as u64);
         if into < self.runs { at } else { at + self.period - into }

@@ -1,4 +1,4 @@
-//! A simulated UDP socket: datagrams wait in it until their time has come.
+//! A simulated UDP socket, which queues datagrams until their arrival time.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
@@ -27,7 +27,7 @@ pub(super) struct Packet {
     pub contents: Vec<u8>,
 }
 
-/// Datagrams on their way to a socket, by arrival; the second number keeps equal times in the order of sending.
+/// Datagrams in flight to a socket, by arrival time. The second number breaks ties in the order of sending.
 #[derive(Debug)]
 pub(super) struct Inbox {
     queue: BTreeMap<(Instant, u64), Packet>,
@@ -42,7 +42,7 @@ impl Inbox {
         Self { queue: BTreeMap::new(), bytes: 0, timer, waker: None }
     }
 
-    /// Whether there was room.
+    /// Returns false if the buffer is full.
     pub fn put(&mut self, at: Instant, number: u64, packet: Packet) -> bool {
         if self.bytes + packet.contents.len() > INBOX_BYTES_MAX {
             return false;
@@ -112,7 +112,7 @@ impl AsyncUdpSocket for SimSocket {
             while filled < bufs.len().min(meta.len()) {
                 let Some(packet) = inbox.take_due() else { break };
                 let len = packet.contents.len();
-                // A real socket cuts a datagram that its reader left no room for, and quinn drops it.
+                // A real socket truncates a datagram that exceeds the read buffer, and quinn then drops it.
                 let Some(place) = bufs[filled].get_mut(..len) else { continue };
                 place.copy_from_slice(&packet.contents);
                 meta[filled] = RecvMeta::default();

@@ -30,7 +30,7 @@ impl TimeProvider for VirtualDate {
     }
 }
 
-/// A test CA and certificates whose every byte the key decides.
+/// A test CA and certificates that depend only on the key.
 struct Pki {
     ca: CertificateDer<'static>,
     chain: Vec<CertificateDer<'static>>,
@@ -131,7 +131,7 @@ fn client(seed: u64, net: &SimNet) -> Endpoint {
     endpoint
 }
 
-/// Answers every stream of every connection with what came in.
+/// Echoes every stream of every connection.
 async fn echo(endpoint: Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         tokio::spawn(async move {
@@ -154,7 +154,7 @@ async fn ask(connection: &Connection, request: &[u8]) -> Option<Vec<u8>> {
 }
 
 async fn connect(client: &Endpoint) -> Connection {
-    // A rough network may lose a whole handshake; each try is bounded by the idle time.
+    // A lossy network may lose a whole handshake. The idle timeout bounds each attempt.
     for _ in 0..20 {
         if let Ok(connection) = client.connect(SocketAddr::new(SERVER, 7443), "server.test").unwrap().await {
             return connection;
@@ -240,7 +240,7 @@ fn cpu_throttled_node_answers_only_in_its_time_slices() {
             if let Some(share) = share {
                 net.throttle(SERVER, share);
             }
-            // After the turn with which the network began.
+            // Wait until the first time slice is over.
             tokio::time::sleep(Duration::from_millis(20)).await;
             let begun = tokio::time::Instant::now();
             ask(&connection, b"x").await.unwrap();

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// The most datagrams a trace keeps one by one (about 100 MiB of them); the digest covers those beyond it too.
+/// The most datagrams that a trace stores (about 100 MiB). The digest also covers later ones.
 const KEPT_MAX: usize = 1 << 20;
 
 /// What happened to a datagram.
@@ -19,7 +19,7 @@ pub enum Fate {
     Damaged(Duration),
     /// It was lost by chance.
     Lost,
-    /// The way was cut.
+    /// The link was cut.
     Cut,
     /// No socket listens there.
     Nobody,
@@ -72,7 +72,7 @@ impl Trace {
         }
     }
 
-    /// A hash of every byte sent, with its time, its way and its fate. Only one build's digests are comparable.
+    /// A hash of every datagram's bytes, time, addresses and fate. Digests are comparable only within one build.
     pub fn digest(&self) -> u64 {
         self.hasher.finish()
     }
@@ -92,12 +92,12 @@ impl Trace {
         &self.kept
     }
 
-    /// How many of the kept datagrams had a fate that `wanted` says yes to: whether a run met the faults it is for.
+    /// Counts the stored datagrams whose fate satisfies `wanted`, to check that a run encountered the intended faults.
     pub fn fates(&self, wanted: impl Fn(Fate) -> bool) -> usize {
         self.kept.iter().filter(|datagram| wanted(datagram.fate)).count()
     }
 
-    /// The first place where two traces differ, for a person to read.
+    /// Describes the first difference between two traces.
     pub fn first_difference(&self, other: &Self) -> Option<String> {
         let longer = self.kept.len().max(other.kept.len());
         let place = (0..longer).find(|&index| self.kept.get(index) != other.kept.get(index));

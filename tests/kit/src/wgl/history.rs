@@ -34,14 +34,14 @@ impl<K, C, A> Default for History<K, C, A> {
 }
 
 impl<K: Clone, C: Clone, A: Clone> History<K, C, A> {
-    /// Notes that a call begins: right before it is made.
+    /// Records the start of a call. Call this just before making it.
     pub fn begin(&self, key: K, call: C) -> Ticket<K, C, A> {
         let mut lines = self.lock();
         lines.push(Line::Call(key, call));
         Ticket { history: self.clone(), line: lines.len() - 1 }
     }
 
-    /// The history so far, each call with its key: [`super::check`] takes those of one.
+    /// Returns the calls so far with their keys. [`super::check`] takes the calls of one key.
     pub fn entries(&self) -> Vec<(K, Entry<C, A>)> {
         let lines = self.lock();
         let mut entries: Vec<Option<(K, Entry<C, A>)>> = Vec::with_capacity(lines.len());
@@ -68,7 +68,7 @@ impl<K: Clone, C: Clone, A: Clone> History<K, C, A> {
 }
 
 impl<K: Clone, C: Clone, A: Clone> Ticket<K, C, A> {
-    /// Notes the answer: right after it came. An error that leaves open whether the call took effect is no answer.
+    /// Records the answer, just after it arrives. Do not call this for an error that leaves the outcome unknown.
     pub fn answered(self, answer: A) {
         self.history.lock().push(Line::Answer(self.line, answer));
     }

@@ -1,5 +1,5 @@
-//! Whether a history of calls is linearizable: whether one order of them, in which no call comes before one that had
-//! ended when it began, explains every answer.
+//! A linearizability checker: it searches for a sequential order of the calls that respects real-time order and
+//! explains every answer.
 //!
 //! The method is Wing and Gong's search with Lowe's memory of configurations already seen ("Testing for
 //! linearizability", 2017). Its cost grows with the calls that overlap, so check one key at a time with at

@@ -1,4 +1,4 @@
-//! A register: one value that is read, written, and replaced where it is as expected.
+//! A register with read, write and compare-and-swap.
 
 use super::search::Model;
 
@@ -6,14 +6,14 @@ use super::search::Model;
 #[derive(Clone, Copy, Debug)]
 pub struct Register;
 
-/// What a register is asked.
+/// An operation on a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegisterCall {
-    /// The value.
+    /// Reads the value.
     Read,
-    /// A new value.
+    /// Writes a value.
     Write(u64),
-    /// A new value in place of an expected one.
+    /// Compare-and-swap.
     Replace(u64, u64),
 }
 

@@ -6,16 +6,16 @@ use std::hash::Hash;
 /// The number of configurations after which a search is aborted: about a gigabyte of memory.
 const CONFIGURATIONS_MAX: usize = 5_000_000;
 
-/// What the object under test is meant to do.
+/// The sequential specification of the object under test.
 pub trait Model {
     /// Its state.
     type State: Clone + Eq + Hash + Default;
-    /// What it is asked.
+    /// An operation.
     type Call: Clone;
-    /// What it answers.
+    /// An operation's result.
     type Answer: Clone;
-    /// The state after `call`, or `None` where it could not have answered so in `state`. A call without a known answer
-    /// can have had any.
+    /// Returns the state after `call`, or `None` if its answer is impossible in `state`. An unknown answer matches
+    /// anything.
     fn step(state: &Self::State, call: &Self::Call, answer: Option<&Self::Answer>) -> Option<Self::State>;
 }
 
@@ -30,7 +30,7 @@ pub struct Entry<C, A> {
     pub answer: Option<(A, u64)>,
 }
 
-/// What a check came to.
+/// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// There is an order that explains every answer.
@@ -44,7 +44,7 @@ pub enum Verdict {
     Undecided,
 }
 
-/// How far an explanation has come: which calls it has placed, and the state after them.
+/// A search state: the calls linearized ("placed") so far, and the model's state after them.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Configuration<S> {
     /// Every answered call before this one is placed.
@@ -84,7 +84,7 @@ pub fn check<M: Model>(history: &[Entry<M::Call, M::Answer>]) -> Verdict {
         if seen.len() > CONFIGURATIONS_MAX {
             return Verdict::Undecided;
         }
-        // Whatever began after one of the unplaced calls had ended cannot be next.
+        // A call that began after an unplaced call had ended cannot be next.
         let mut ended = u64::MAX;
         let mut next = Vec::new();
         for (index, entry) in answered.iter().enumerate().skip(here.first) {
@@ -107,7 +107,7 @@ pub fn check<M: Model>(history: &[Entry<M::Call, M::Answer>]) -> Verdict {
             if here.unanswered.contains(&index) {
                 continue;
             }
-            // Where it changes nothing, it need not have happened.
+            // Skip an unanswered call that would not change the state.
             if let Some(state) = M::step(&here.state, &entry.call, None).filter(|state| *state != here.state) {
                 let mut there = Configuration { state, ..here.clone() };
                 there.unanswered.push(index);
@@ -115,7 +115,7 @@ pub fn check<M: Model>(history: &[Entry<M::Call, M::Answer>]) -> Verdict {
                 next.push((entry.began, there));
             }
         }
-        // The last one in is tried first: the answered calls by their beginning, then those that need not be placed.
+        // The stack is LIFO: answered calls are tried first, by start time, and then the unanswered ones.
         open.extend(next.into_iter().rev().map(|(_, there)| there).filter(|there| seen.insert(there.clone())));
     }
     Verdict::Not { explained }

@@ -25,7 +25,7 @@ fn is_linearizable(history: &[Line]) -> bool {
     }
 }
 
-/// A history of `clients` that overlap, true to a register: each call takes effect at one instant between its two ends.
+/// Generates a valid register history of concurrent `clients`: each call takes effect between its start and its end.
 fn true_history(seed: u64, clients: u64, calls: usize, lost: f64) -> Vec<Line> {
     let mut random = ChaCha12Rng::seed_from_u64(seed);
     let mut free_at = vec![0; clients as usize];
@@ -83,7 +83,7 @@ fn read_of_a_value_never_written_is_not_linearizable() {
 fn stale_read_is_not_linearizable() {
     let history = [line(Write(1), 0, Done, 1), line(Write(2), 2, Done, 3), line(Read, 4, Value(1), 5)];
     assert_eq!(check::<Register>(&history), Verdict::Not { explained: 2 });
-    // While the second write was under way both values were right, but not the newer one first.
+    // Both values may be read during the second write, but not the old one after the new one.
     let history = [line(Write(1), 0, Done, 1), line(Write(2), 2, Done, 9), line(Read, 3, Value(1), 4)];
     assert!(is_linearizable(&history));
     let history = [
