@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use landfall_kit::process::{Cluster, Node, eventually};
 use serde_json::Value;
 
-use crate::stage::{LONG, P_CAP, R_CAP, WORK, goes_on, one_to_one, replicas, text};
+use crate::stage::{LONG, P_CAP, R_CAP, WORK, one_to_one, replicas, text, wait_for_new_points};
 
 /// The initial address of every host.
 const OLD: &str = "127.0.0.1:";
@@ -45,10 +45,10 @@ fn lists(node: &Node, member: &Node, address: &str) {
 fn primary_finds_a_replica_host_whose_address_changed() {
     let (p, r) = one_to_one();
     let (p1, r1) = (p.first(), r.first());
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     move_to(r1, "127.0.0.7");
     lists(r1, r1, &at(r1, "127.0.0.7"));
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     eventually(LONG, "the primary to list the new address", || {
         p1.cli(["peer", "list"])[0]["members"][0]["address"] == at(r1, "127.0.0.7").as_str()
     });
@@ -66,12 +66,12 @@ fn primary_finds_a_replica_host_whose_address_changed() {
     lists(p1, p1, &at(p1, "127.0.0.8"));
     lists(r1, r1, &at(r1, "127.0.0.9"));
     let connect = |cap: &str, address: &str| p1.try_cli(["peer", "connect", cap, address]);
-    assert_eq!(connect(P_CAP, &at(r1, "127.0.0.9")).unwrap_err().exit, 4, "it is no peer of itself");
+    assert_eq!(connect(P_CAP, &at(r1, "127.0.0.9")).unwrap_err().exit, 4, "a site is not its own peer");
     let own = connect(R_CAP, &at(p1, "127.0.0.8")).unwrap_err();
     assert_eq!((own.exit, own.field.as_deref()), (3, Some("address")), "{own}");
     let peer = connect(R_CAP, &at(r1, "127.0.0.9")).unwrap();
     assert_eq!(peer["members"][0]["address"], at(r1, "127.0.0.9").as_str(), "{peer}");
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn peer_connect_command_resumes_replication_over_a_new_tcp_port_when_udp_is_bloc
     };
     let (p, r) = one_to_one();
     let [p1, r1] = [&p, &r].map(Cluster::first);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     // Use an address on which no other test binds ports.
     let tcp = TcpListener::bind("127.0.0.44:0").unwrap().local_addr().unwrap().to_string();
     for node in [p1, r1] {
@@ -101,7 +101,7 @@ fn peer_connect_command_resumes_replication_over_a_new_tcp_port_when_udp_is_bloc
     lists(r1, r1, &at(r1, "127.0.0.44"));
     assert_eq!(p1.cli(["peer", "list"])[0]["members"][0]["address"], r1.address());
     p1.cli(["peer", "connect", R_CAP, &tcp]);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     assert_eq!(p1.cli(["vm", "show", WORK])["route"], "tcp");
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landfall_kit::process::{Node, VmFolder, eventually, pair_with_one_copy};
 use serde_json::Value;
 
-use crate::stage::{LONG, R_CAP, SOON, found, goes_on, number, primaries, replicas};
+use crate::stage::{LONG, R_CAP, SOON, found, number, primaries, replicas, wait_for_new_points};
 use crate::traffic::{noise, write};
 
 const MIB: u64 = 1 << 20;
@@ -61,7 +61,7 @@ fn bandwidth_limit_is_enforced_and_can_change_during_initial_replication() {
     p1.cli(["vm", "set", "slow", "--limit", "0.1"]);
     put(p1, "next", 2);
     p1.cli(["vm", "enable", "next", "--to", R_CAP, "--frequency", "30"]);
-    eventually(SOON, "the second copy to wait", || {
+    eventually(SOON, "the second initial replication to be queued", || {
         let shown = shown(p1, "next")?;
         if shown["activity"] == "queued" { Ok(()) } else { Err(shown.to_string()) }
     });
@@ -69,17 +69,17 @@ fn bandwidth_limit_is_enforced_and_can_change_during_initial_replication() {
     assert!(before < DISK, "the first one has not finished");
     p1.cli(["vm", "set", "slow", "--limit", "unlimited"]);
     for vm in ["slow", "next"] {
-        goes_on(r1, vm);
+        wait_for_new_points(r1, vm);
         assert_eq!(number(&shown(p1, vm).unwrap()["sent_bytes"]), DISK, "{vm}: no byte was sent twice");
     }
 
     // The cluster's limit is divided by the nodes that send.
     put(p2, "other", 3);
     p2.cli(["vm", "enable", "other", "--to", R_CAP, "--frequency", "30"]);
-    goes_on(r1, "other");
+    wait_for_new_points(r1, "other");
     p1.cli(["settings", "set", "bandwidth_limit=00:00-24:00=80", "--wait"]);
     for (node, vm) in [(p1, "slow"), (p1, "next"), (p2, "other")] {
-        eventually(SOON, &format!("{vm} to have its part"), || {
+        eventually(SOON, &format!("{vm} to get its share of the bandwidth"), || {
             let shown = shown(node, vm)?;
             if shown["limited_to_kbit"] == 40_000 { Ok(()) } else { Err(shown.to_string()) }
         });
@@ -96,7 +96,7 @@ fn slow_change_set_does_not_block_replication_of_other_vms() {
     p1.cli(["settings", "set", "maximum_active_transfers=1", "--wait"]);
     put(p1, "slow", 1);
     p1.cli(["vm", "enable", "slow", "--to", R_CAP, "--frequency", "30", "--timeout", "120s"]);
-    goes_on(r1, "slow");
+    wait_for_new_points(r1, "slow");
     // At 0.1 Mbit/s this takes more than four minutes.
     p1.cli(["vm", "set", "slow", "--limit", "0.1"]);
     // Pause, so that the write is not split over two change sets.
@@ -114,13 +114,13 @@ fn slow_change_set_does_not_block_replication_of_other_vms() {
     put(p1, "quick", 2);
     p1.cli(["vm", "enable", "quick", "--to", R_CAP, "--frequency", "30", "--timeout", "120s"]);
     for _ in 0..3 {
-        goes_on(r1, "quick");
+        wait_for_new_points(r1, "quick");
     }
     let after = sending("still under way");
     assert_eq!(before["sent_point"], after["sent_point"], "one change set, all the time: {before}, {after}");
     assert!(number(&after["wire_bytes"]) > number(&before["wire_bytes"]), "it continues when its turn comes");
     p1.cli(["vm", "set", "slow", "--limit", "unlimited"]);
-    goes_on(r1, "slow");
+    wait_for_new_points(r1, "slow");
 }
 
 fn changed_in_place(p1: &Node, r1: &Node) {
@@ -139,7 +139,7 @@ fn changed_in_place(p1: &Node, r1: &Node) {
         assert!(refused.stderr.contains(word), "{arguments:?}: {refused}");
     }
     let refused = r1.call(["vm", "set", "slow", "--limit", "5"]);
-    assert_eq!(refused.code, Some(3), "it is changed at the primary's side: {refused}");
+    assert_eq!(refused.code, Some(3), "it can be changed only at the primary site: {refused}");
     let set = p1.cli(["vm", "set", "slow", "--frequency", "900", "--recovery-points", "2"]);
     assert_eq!((number(&set["frequency_seconds"]), number(&set["recovery_points"])), (900, 2), "{set}");
     let there = shown(r1, "slow").unwrap();
@@ -147,5 +147,5 @@ fn changed_in_place(p1: &Node, r1: &Node) {
     r1.wait_for(LONG, "two older points beside the newest", ["point", "list", "slow"], |points| {
         points.as_array().map(Vec::len) == Some(3)
     });
-    goes_on(r1, "slow");
+    wait_for_new_points(r1, "slow");
 }

@@ -2,7 +2,7 @@
 
 use landfall_kit::process::{VmFolder, pair_with_one_copy};
 
-use crate::stage::{R_CAP, found, goes_on, primaries, replicas};
+use crate::stage::{R_CAP, found, primaries, replicas, wait_for_new_points};
 use crate::traffic::{noise, write};
 
 /// Random data, so that every byte is sent. This saturates two cores and a disk for several seconds.
@@ -34,12 +34,12 @@ fn full_speed_initial_replication_blocks_no_settings_change_and_causes_no_leader
             assert!(nodes.as_array().unwrap().iter().all(|node| node["state"] != "down"), "{nodes}");
             decisions += 1;
         }
-        goes_on(r1, name);
+        wait_for_new_points(r1, name);
         if decisions >= DECISIONS {
             break;
         }
     }
-    assert!(decisions >= DECISIONS, "{decisions} in all: the copies were too quick to show anything");
-    println!("{decisions} settings at each site while a copy went on");
-    assert_eq!(owners(), before, "an owner was changed");
+    assert!(decisions >= DECISIONS, "only {decisions} commits: the transfers ended too soon");
+    println!("{decisions} settings at each site during a transfer");
+    assert_eq!(owners(), before, "a leader changed");
 }

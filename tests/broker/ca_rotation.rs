@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use crate::protocol_client::Intruder;
 use crate::stage::{
-    LANDFALL, LONG, R_CAP, SOON, WORK, check, enable, export, findings, goes_on, named_primaries, owner, primaries,
-    put, replicas, text, workload,
+    LANDFALL, LONG, R_CAP, SOON, WORK, check, enable, export, findings, named_primaries, owner, primaries, put,
+    replicas, text, wait_for_new_points, workload,
 };
 
 const Q_CAP: &str = "q-broker-cap.contoso.test";
@@ -42,24 +42,24 @@ fn ca_rotation_survives_agent_kills_and_replication_continues() {
     let vm = workload(WORK);
     put(&vm, p1);
     enable(p1, WORK);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     let before = ca(r1).unwrap();
     let old = before["present"].clone();
     assert_eq!((pinned(p1, R_CAP), &before["rotation"]), (Ok(old.clone()), &Value::Null));
     // Created before the rotation, and used after it.
     let token = r1.create_token(&[]);
     let double = Intruder::as_node(r.node("r2"), r1);
-    double.probes(r1).expect("a certificate of the old CA counts");
+    double.probes(r1).expect("a certificate of the old CA is accepted");
     // One member and one peer are down.
     rw.lose();
     q1.lose();
 
     let next = begin(&r, &old);
     kill_agents_during_rotation(&r, &p, &next);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     follows(p1, R_CAP, &next);
     check_rotation_waits_for_absent_hosts(&r, &next);
-    double.probes(r1).expect("both count until the end");
+    double.probes(r1).expect("both CAs are valid until the rotation ends");
 
     let done = r.node("r3").cli(["cluster", "rotate-ca", "--finish", "--wait"]);
     assert_eq!((&done["ca"]["present"], &done["ca"]["rotation"]), (&next, &Value::Null), "{done}");
@@ -70,19 +70,19 @@ fn ca_rotation_survives_agent_kills_and_replication_continues() {
     });
     let again = double.probes_anew(r1);
     assert!(again.is_err(), "refused first ({refused}), then answered");
-    let before = goes_on(r1, WORK);
+    let before = wait_for_new_points(r1, WORK);
     follows(p1, R_CAP, &next);
     follows(p.node("p2"), R_CAP, &next);
 
     the_peer_comes_back(q1, &next);
     the_witness_comes_back(&r);
     an_old_token_still_joins(&r, &token);
-    assert!(goes_on(r1, WORK) > before);
+    assert!(wait_for_new_points(r1, WORK) > before);
     let folder = r.folder().join("after-the-rotation");
     export(r1, WORK, None, &folder).unwrap();
     check(r1, &folder);
     check_rotation_finishes_automatically(&r, &p, &q, &next);
-    assert!(goes_on(r1, WORK) > before);
+    assert!(wait_for_new_points(r1, WORK) > before);
 }
 
 /// Starts the rotation at a host that is not the leader, and returns the new CA.
@@ -122,7 +122,7 @@ fn kill_agents_during_rotation(r: &Cluster, p: &Cluster, next: &Value) {
 
 fn check_rotation_waits_for_absent_hosts(r: &Cluster, next: &Value) {
     let r1 = r.first();
-    let status = eventually(LONG, "all reachable members and peers to have followed", || {
+    let status = eventually(LONG, "all reachable members and peers to use the new CA", || {
         let ca = ca(r1)?;
         let rotation = &ca["rotation"];
         let waits = (&rotation["waits_for_nodes"], &rotation["waits_for_peers"]);
@@ -179,7 +179,7 @@ fn an_old_token_still_joins(r: &Cluster, token: &str) {
 
 /// With all hosts and peers up, a rotation takes one command.
 fn check_rotation_finishes_automatically(r: &Cluster, p: &Cluster, q: &Cluster, before: &Value) {
-    let done = eventually(LONG, "a rotation that ends by itself", || {
+    let done = eventually(LONG, "the rotation to finish automatically", || {
         let answer = r.first().try_cli(["cluster", "rotate-ca", "--timeout", "120s"]);
         answer.map_err(|failure| failure.to_string())
     });

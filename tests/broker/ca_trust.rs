@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 
 use crate::ca_rotation::{ca, follows, pinned};
 use crate::protocol_client::{Intruder, cluster_of};
-use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, SOON, WORK, goes_on, one_to_one, primaries, replicas, text};
+use crate::stage::{
+    LANDFALL, LONG, P_CAP, R_CAP, SOON, WORK, one_to_one, primaries, replicas, text, wait_for_new_points,
+};
 
 /// Starts a host that has not joined a site yet.
 fn newcomer(name: &str, witness: bool) -> Cluster {
@@ -45,7 +47,7 @@ fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
     let (r1, r2, q1) = (r.node("r1"), r.node("r2"), q.first());
     let old_token = r1.create_token(&[]);
     let double = Intruder::as_node(r2, r1);
-    double.probes(r1).expect("a certificate of the old CA counts");
+    double.probes(r1).expect("a certificate of the old CA is accepted");
     // The rotation cannot finish while this peer is down.
     q1.lose();
     let begun = r1.cli(["cluster", "rotate-ca"]);
@@ -59,7 +61,7 @@ fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
     rw.cli(["cluster", "join", &new_token]);
     for node in [r3, rw] {
         has_certificate_of(node, &next);
-        eventually(LONG, &format!("{} to be one of those who have followed", node.name()), || {
+        eventually(LONG, &format!("{} to be listed as using the new CA", node.name()), || {
             let ca = ca(node)?;
             let followed = ca["rotation"]["renewed"].as_array().is_some_and(|all| all.contains(&json!(node.name())));
             if followed && ca["present"] == old && ca["rotation"]["next"] == next {
@@ -72,7 +74,7 @@ fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
             cluster_of(node).2.cas.iter().map(|one| json!(ca_fingerprint(one).to_string())).collect::<Vec<_>>()
         };
         assert_eq!(trusted(node), [old.clone(), next.clone()], "{}", node.name());
-        double.probes(node).expect("a member with a certificate of the old CA counts there, too");
+        double.probes(node).expect("a member with a certificate of the old CA is accepted there too");
     }
     // Every data host has the CA's key, so the site does not depend on the hosts that created it.
     let (papers, enrolment, _) = cluster_of(r3);
@@ -94,7 +96,7 @@ fn host_joining_during_ca_rotation_gets_new_certificate_and_trusts_both_cas() {
         });
     }
     r1.lose();
-    eventually(LONG, "the others to decide without it", || {
+    eventually(LONG, "the other hosts to commit without it", || {
         r3.try_cli(["settings", "set", "copies=1"]).map_err(|failure| failure.to_string())
     });
 }
@@ -156,12 +158,12 @@ fn new_peer_ca_not_signed_by_the_pinned_ca_is_rejected_with_a_warning() {
         );
         assert_eq!(pinned(r1, P_CAP).as_ref(), Ok(&before), "the pinned CA stays");
     }
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
 
     // A correctly signed CA is accepted despite the earlier attempts.
     let done = p1.cli(["cluster", "rotate-ca", "--timeout", "120s"]);
     let present = done["ca"]["present"].clone();
     assert!(present != before && done["ca"]["rotation"].is_null(), "{done}");
     follows(r1, P_CAP, &present);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
 }

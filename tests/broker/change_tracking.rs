@@ -8,7 +8,7 @@ use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair_with_one_c
 use serde_json::Value;
 
 use crate::stage::{
-    LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, export, found, goes_on, newest, number, primaries, replicas,
+    LANDFALL, LONG, P_CAP, R_CAP, WORK, enable, export, found, newest, number, primaries, replicas, wait_for_new_points,
 };
 use crate::traffic::{noise, traffic, write};
 
@@ -29,7 +29,7 @@ fn replicated(nodes: &[&str]) -> (Cluster, Cluster, PathBuf) {
     pair_with_one_copy(&p, &r);
     let disk = put(p.first());
     enable(p.first(), WORK);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     (r, p, disk)
 }
 
@@ -37,7 +37,10 @@ fn replicated(nodes: &[&str]) -> (Cluster, Cluster, PathBuf) {
 fn assert_point_equals_disk(r: &Cluster, disk: &Path, name: &str) {
     let to = r.folder().join(name);
     export(r.first(), WORK, None, &to).unwrap();
-    assert!(fs::read(to.join("vda.raw")).unwrap() == fs::read(disk).unwrap(), "{name}: the point is not the disk");
+    assert!(
+        fs::read(to.join("vda.raw")).unwrap() == fs::read(disk).unwrap(),
+        "{name}: the point differs from the disk"
+    );
 }
 
 fn shown(node: &Node) -> Result<Value, String> {
@@ -51,13 +54,13 @@ fn restored_or_replaced_image_sends_only_the_differing_blocks() {
     let older = disk.with_extension("older");
     fs::copy(&disk, &older).unwrap();
     write(&disk, &noise(MIB, 5), 2 * MIB);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
 
     // Restore the older copy with its timestamps: a different file under the same name.
     let before = traffic(p1).0;
     fs::rename(&older, &disk).unwrap();
-    goes_on(r1, WORK);
-    assert_eq!(traffic(p1).0 - before, MIB, "what the older copy has of its own");
+    wait_for_new_points(r1, WORK);
+    assert_eq!(traffic(p1).0 - before, MIB, "the blocks that differ in the older copy");
     assert_point_equals_disk(&r, &disk, "restored");
 
     // Replace it with a disk that differs in ten blocks, and then with an identical one.
@@ -66,13 +69,13 @@ fn restored_or_replaced_image_sends_only_the_differing_blocks() {
     (0..10).for_each(|at| write(&other, &noise(BLOCK, at), at * MIB));
     let before = traffic(p1).0;
     fs::rename(&other, &disk).unwrap();
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     assert_eq!(traffic(p1).0 - before, 10 * BLOCK);
     assert_point_equals_disk(&r, &disk, "replaced");
     let before = traffic(p1).0;
     fs::copy(&disk, &other).unwrap();
     fs::rename(&other, &disk).unwrap();
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     assert_eq!(traffic(p1).0 - before, 0, "the same content in another file");
     assert_point_equals_disk(&r, &disk, "the same");
 }
@@ -106,13 +109,13 @@ fn reverted_block_is_resent_after_the_vm_returns_to_a_host_with_stale_block_hash
     let disk = put(p1);
     write(&disk, &noise(BLOCK, 1), 7 * BLOCK);
     enable(p1, WORK);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
 
     let there = p2.vm_path().join(WORK);
     fs::rename(p1.vm_path().join(WORK), &there).unwrap();
     wait_for_sender(p2, "new_sender");
     write(&there.join("vda.raw"), &noise(BLOCK, 2), 7 * BLOCK);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     assert_point_equals_disk(&r, &there.join("vda.raw"), "changed");
 
     // Revert the block while no host has the VM. The stale index of p1 then shows no change.
@@ -122,7 +125,7 @@ fn reverted_block_is_resent_after_the_vm_returns_to_a_host_with_stale_block_hash
     let before = newest(r.first(), WORK).unwrap();
     fs::rename(&between, p1.vm_path().join(WORK)).unwrap();
     wait_for_sender(p1, "sent_elsewhere");
-    assert!(goes_on(r.first(), WORK) > before);
+    assert!(wait_for_new_points(r.first(), WORK) > before);
     assert_point_equals_disk(&r, &disk, "changed back");
 }
 
@@ -169,7 +172,7 @@ fn interrupted_change_set_resumes_from_its_durable_offset() {
             Ok(newest) if newest >= point => Ok(()),
             other => Err(format!("{other:?}")),
         });
-        goes_on(r1, WORK);
+        wait_for_new_points(r1, WORK);
         let sent = traffic(counting).0 - before;
         assert!((LARGE..LARGE + AGAIN).contains(&sent), "{sent} bytes for {LARGE}, cut off at the {who}");
         assert_point_equals_disk(&r, &disk, who);

@@ -4,7 +4,8 @@ use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, SOON, WORK, check, enable, export, goes_on, holder, number, owner, primaries, put, replicas, workload,
+    LONG, SOON, WORK, check, enable, export, holder, number, owner, primaries, put, replicas, wait_for_new_points,
+    workload,
 };
 
 fn names(list: &Value) -> Vec<&str> {
@@ -52,7 +53,7 @@ fn survivor_of_two_hosts_recovers_the_site_and_the_lost_host_must_rejoin() {
     assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
     assert_eq!(after["node"], left.name());
     // The primary resumes automatically from the last acknowledged point.
-    goes_on(left, WORK);
+    wait_for_new_points(left, WORK);
     wait_until_both_sites_know_of_recovery(p1, left);
     the_old_node_does_no_harm(&r, left, lost);
     joins_anew(&r, left, lost);
@@ -99,7 +100,7 @@ fn the_old_node_does_no_harm(r: &Cluster, left: &Node, lost: &Node) {
         let says = told.filter(|line| line.contains("cluster leave --force")).count();
         says == 1 && status["quorate"] == false
     });
-    goes_on(left, WORK);
+    wait_for_new_points(left, WORK);
     assert_is_only_member(left);
     assert_eq!(left.cli(["broker", "status"])["term"], term, "the term has not changed");
     assert_eq!(lost.try_cli(["settings", "set", "apply_vm_limit=9"]).unwrap_err().exit, 5);
@@ -111,5 +112,5 @@ fn joins_anew(r: &Cluster, left: &Node, lost: &Node) {
     lost.join_through(left);
     r.wait_formed();
     in_sync(left, 2);
-    goes_on(left, WORK);
+    wait_for_new_points(left, WORK);
 }

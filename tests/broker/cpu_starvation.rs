@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landfall_kit::process::{Cluster, Limp, NodeSpec, VmFolder, eventually, pair_with_one_copy};
 use landfall_kit::say_skipped;
 
-use crate::stage::{LONG, R_CAP, SLACK, enable, found, goes_on, named_primaries, replicas};
+use crate::stage::{LONG, R_CAP, SLACK, enable, found, named_primaries, replicas, wait_for_new_points};
 
 /// The duration of the starvation: longer than the idle timeout of connections and the timeout of requests.
 const STARVED: Duration = Duration::from_secs(10);
@@ -39,11 +39,11 @@ fn recovers(nodes: &[&str]) {
     }
     let took = fed.elapsed();
     println!("{} hosts commit again after {took:?}", nodes.len());
-    assert!(took < RECOVERS + SLACK, "no owner for {took:?}");
+    assert!(took < RECOVERS + SLACK, "no leader for {took:?}");
     let enable = ["vm", "enable", "late", "--to", R_CAP, "--frequency", "30", "--timeout", "120s"];
     eventually(LONG, "a new replica", || last.first().try_cli(enable));
     for (vm, _) in &branches {
-        goes_on(hub.first(), vm);
+        wait_for_new_points(hub.first(), vm);
     }
     println!("every branch is served after {:?}", fed.elapsed());
 }

@@ -3,7 +3,7 @@
 use landfall_kit::process::{Node, VmFolder, eventually, pair_with_one_copy};
 use serde_json::{Value, json};
 
-use crate::stage::{LONG, WORK, enable, findings, found, goes_on, newest, primaries, replicas, text};
+use crate::stage::{LONG, WORK, enable, findings, found, newest, primaries, replicas, text, wait_for_new_points};
 
 /// Returns the VMs for which `doctor` reports that the replica site has not been notified.
 fn vms_with_pending_disable(node: &Node) -> Result<Vec<String>, String> {
@@ -20,11 +20,11 @@ fn disabling_replication_while_the_replica_site_is_down_completes_there_when_it_
     vm.create_in(&p1.vm_path()).unwrap();
     found(p1, WORK);
     enable(p1, WORK);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
 
     r1.lose();
     let answer = p1.call(["vm", "disable", WORK]);
-    assert_eq!(answer.code, Some(0), "it is ended here: {answer}");
+    assert_eq!(answer.code, Some(0), "replication is disabled here: {answer}");
     assert!(
         answer.stdout.contains("ends replication automatically") && answer.stdout.contains("landfall vm disable"),
         "{answer}"
@@ -49,7 +49,7 @@ fn disabling_replication_while_the_replica_site_is_down_completes_there_when_it_
     enable(p1, WORK);
     p1.restart_agent();
     let before = newest(r1, WORK).unwrap();
-    assert!(goes_on(r1, WORK) > before);
+    assert!(wait_for_new_points(r1, WORK) > before);
     let ended = p1.cli(["vm", "disable", WORK]);
     assert_eq!((&ended["replica_left"], &ended["ends_by_itself"]), (&Value::Null, &json!(false)), "{ended}");
     assert_eq!(r1.try_cli(["vm", "show", WORK]).unwrap_err().exit, 4);

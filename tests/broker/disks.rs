@@ -63,7 +63,7 @@ fn grown_added_and_removed_disks_are_replicated_and_old_recovery_points_keep_the
     let shown = p.first().cli(["vm", "show", BRANCH]);
     assert_eq!(shown["disks"][1]["bytes"], (1 << 20) + 70_144, "{shown}");
     assert_eq!(shown["compared"]["code"], "reshaped", "{shown}");
-    assert_eq!(sent(&shown), whole, "what it has grown by is a hole: {shown}");
+    assert_eq!(sent(&shown), whole, "the added range is a hole: {shown}");
 
     std::fs::write(folder.join("vdc.raw"), vec![7; 300_032]).unwrap();
     let file = folder.join("vm.toml");

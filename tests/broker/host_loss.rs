@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use crate::protocol_client::Intruder;
 use crate::stage::{
-    LONG, P_CAP, R_CAP, SOON, WORK, check, enable, export, goes_on, holder, number, owner, primaries, put, replicas,
-    text, workload,
+    LONG, P_CAP, R_CAP, SOON, WORK, check, enable, export, holder, number, owner, primaries, put, replicas, text,
+    wait_for_new_points, workload,
 };
 
 /// The time limit for a placement after the leader's loss, including the election.
@@ -27,7 +27,7 @@ fn lost_replica_host_and_lost_leader_are_both_replaced() {
     let second = VmFolder::new("second").disk("vda", 1 << 20, 2);
     second.create_in(&p.first().vm_path()).unwrap();
     crate::stage::found(p.first(), second.name());
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     holder_dies(&p, &r);
     owner_dies(&p, &r);
 }
@@ -46,7 +46,7 @@ fn replica_host_lost_during_initial_replication_is_replaced_immediately() {
     let lost = holder(r.first(), WORK);
     let left = if lost == "r1" { "r2" } else { "r1" };
     let (lost, left) = (r.node(&lost), r.node(left));
-    eventually(SOON, "the first content to come", || {
+    eventually(SOON, "the initial replication to start", || {
         let events = lost.events();
         let receives = events.iter().any(|event| event["kind"] == "replica_receiving");
         if receives { Ok(()) } else { Err(format!("{events:?}")) }
@@ -60,7 +60,7 @@ fn replica_host_lost_during_initial_replication_is_replaced_immediately() {
     let at =
         left.wait_for(LONG, "the replica to get another host", ["vm", "locate", WORK], |at| at["node"] == left.name());
     assert!(number(&at["epoch"]) > epoch);
-    goes_on(left, WORK);
+    wait_for_new_points(left, WORK);
     let points = left.cli(["point", "list", WORK]);
     let listed = |point: &Value| point["state"] == "listed" && point["copies"] == Value::from(vec![left.name()]);
     assert!(points.as_array().unwrap().iter().all(listed), "nothing was acknowledged by {}: {points}", lost.name());
@@ -125,7 +125,7 @@ fn holder_dies(p: &Cluster, r: &Cluster) {
     let sender = Intruder::as_node(p.first(), lost);
     sender.is_sent_on(lost, &workload(WORK), [epoch, number(&at["epoch"])], left);
     drop(sender);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     assert_eq!(p.first().cli(["vm", "show", WORK])["fault"], Value::Null);
 }
 
@@ -142,7 +142,7 @@ fn owner_dies(p: &Cluster, r: &Cluster) {
         p.first().try_cli(["vm", "enable", "second", "--to", R_CAP, "--frequency", "30"])
     });
     let took = begun.elapsed();
-    println!("placed {took:?} after the owner was killed");
+    println!("placed {took:?} after the leader was killed");
     assert!(took < PLACE_MAX, "{took:?}");
     assert!(text(&placed["replica_host"]).starts_with(left.name()), "{placed}");
     assert_eq!(holder(left, "second"), left.name());
@@ -153,7 +153,7 @@ fn owner_dies(p: &Cluster, r: &Cluster) {
     eventually(LONG, "the second VM's first point", || crate::stage::newest(left, "second"));
 
     lost.start_and_wait();
-    lost.wait_for(SOON, "the old owner to follow the new one", ["broker", "status"], |seen| {
+    lost.wait_for(SOON, "the old leader to follow the new one", ["broker", "status"], |seen| {
         seen["owner"] == left.name()
     });
     assert_eq!(lost.cli(["authorization", "list"])[0]["primary"], P_CAP);

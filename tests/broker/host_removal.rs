@@ -6,7 +6,7 @@ use landfall_proto::message::data::Welcome;
 use serde_json::Value;
 
 use crate::protocol_client::Intruder;
-use crate::stage::{LONG, SOON, WORK, check, enable, export, goes_on, primaries, put, replicas, workload};
+use crate::stage::{LONG, SOON, WORK, check, enable, export, primaries, put, replicas, wait_for_new_points, workload};
 
 #[test]
 fn removed_primary_host_is_rejected_and_another_host_resumes_replication() {
@@ -17,7 +17,7 @@ fn removed_primary_host_is_rejected_and_another_host_resumes_replication() {
     let vm = workload(WORK);
     put(&vm, p2);
     enable(p2, WORK);
-    let before = goes_on(r1, WORK);
+    let before = wait_for_new_points(r1, WORK);
     let table = r1.cli(["authorization", "list"]);
     // A session with an old epoch gets an answer if the caller is authorized, and changes nothing.
     let past = Epoch::from_number(1);
@@ -41,7 +41,7 @@ fn removed_primary_host_is_rejected_and_another_host_resumes_replication() {
         sends && shown["last_point_at"].is_string()
     });
     assert_eq!(shown["rivals"], Value::Array(Vec::new()), "{shown}");
-    assert!(goes_on(r1, WORK) > before);
+    assert!(wait_for_new_points(r1, WORK) > before);
     assert_eq!(r1.cli(["authorization", "list"]), table);
     let folder = r.folder().join("after-the-removal");
     export(r1, WORK, None, &folder).unwrap();

@@ -50,7 +50,7 @@ fn replica_creation_request_during_leader_loss_is_answered_by_the_next_leader() 
         // An agent that failed immediately without a leader would need thousands of attempts.
         assert!(asked < ASKED_MAX && begun.elapsed() < LONG, "not placed in {:?}: {refused:?}", begun.elapsed());
     };
-    println!("placed {:?} after the owner was killed, asked {asked} times", begun.elapsed());
+    println!("placed {:?} after the leader was killed, in {asked} attempts", begun.elapsed());
     assert_eq!(at.node.as_str(), left.name());
     assert_eq!(holder(left, vm.name()), left.name());
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landfall_kit::process::{Cluster, Node, entry, eventually, pair_with_one_copy};
 use serde_json::Value;
 
-use crate::stage::{LONG, SOON, WORK, check, enable, export, goes_on, holder, number, one_to, owner};
+use crate::stage::{LONG, SOON, WORK, check, enable, export, holder, number, one_to, owner, wait_for_new_points};
 use crate::stage::{primaries, put, replicas, text, workload};
 
 /// The number of leadership moves.
@@ -82,7 +82,7 @@ fn two_vms(p: &Cluster, r: &Cluster) -> [&'static str; 2] {
     for name in names {
         put(&workload(name), p.first());
         enable(p.first(), name);
-        goes_on(r.first(), name);
+        wait_for_new_points(r.first(), name);
     }
     names
 }
@@ -108,7 +108,7 @@ fn drained_host_is_emptied_and_accepts_no_replicas_until_restored() {
     for name in names {
         assert_ne!(holder(other, name), drained);
         assert_eq!(entry(&other.cli(["node", "list"]), &drained)["replicas"], 0);
-        goes_on(other, name);
+        wait_for_new_points(other, name);
         let folder = r.folder().join(format!("drained-{name}"));
         export(other, name, None, &folder).unwrap();
         check(other, &folder);
@@ -125,7 +125,7 @@ fn drained_host_is_emptied_and_accepts_no_replicas_until_restored() {
 fn incomplete_drain_names_the_remaining_replica_and_the_reason() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let _primary = one_to(&r);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     let (holder_at, at) = (holder(r.first(), WORK), r.first());
     let other = r.data_nodes().find(|node| node.name() != holder_at).unwrap().name().to_owned();
     at.cli(["node", "drain", &other]);
@@ -135,7 +135,7 @@ fn incomplete_drain_names_the_remaining_replica_and_the_reason() {
     assert!(message.contains(WORK) && message.contains("is drained") && message.contains("witness"), "{message}");
     // The replica moves as soon as a destination is available.
     at.cli(["node", "restore", &other]);
-    eventually(LONG, "the replica to go", || holder(at, WORK) == other);
+    eventually(LONG, "the replica to move away", || holder(at, WORK) == other);
     assert_eq!(text(&at.cli(["node", "drain", &holder_at])["node"]), holder_at);
 }
 
@@ -147,7 +147,7 @@ fn members(at: &Node) -> Vec<String> {
 fn leaving_host_hands_over_replicas_and_leadership_and_can_rejoin() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let p = one_to(&r);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     // The leaving host is both replica host and leader.
     let leaving = r.node(&holder(r.first(), WORK));
     if owner(r.first()) != leaving.name() {
@@ -164,7 +164,7 @@ fn leaving_host_hands_over_replicas_and_leadership_and_can_rejoin() {
     eventually(SOON, "the other hosts to stop listing it", || !members(stays).contains(&leaving.name().to_owned()));
     assert_ne!(owner(stays), leaving.name());
     assert_ne!(holder(stays, WORK), leaving.name());
-    goes_on(stays, WORK);
+    wait_for_new_points(stays, WORK);
     // After a restart the agent still waits for `cluster init` or `cluster join`.
     leaving.restart_agent();
     leaving.join_through(stays);

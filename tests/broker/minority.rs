@@ -4,7 +4,7 @@ use landfall_kit::process::{eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, WORK, check, enable, export, goes_on, newest, number, primaries, put, replicas, text, workload,
+    LONG, WORK, check, enable, export, newest, number, primaries, put, replicas, text, wait_for_new_points, workload,
 };
 
 #[test]
@@ -16,11 +16,11 @@ fn primary_host_in_a_minority_partition_replicates_until_another_host_takes_over
     let away = ["p2", "pw"].map(|name| p.node(name));
     put(&workload(WORK), p1);
     enable(p1, WORK);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
 
     // Without quorum p1 commits nothing, but remains the only sender.
     away.iter().for_each(|node| node.stop_agent());
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     // The request may stay in its log and commit later, so use one that changes nothing.
     let failure = p1.try_cli(["vm", "set", WORK, "--recovery-points", "4"]).unwrap_err();
     assert_eq!(failure.exit, 5, "{failure}");
@@ -42,7 +42,7 @@ fn primary_host_in_a_minority_partition_replicates_until_another_host_takes_over
     };
     let roles = p2.events().iter().filter(told).count();
     assert_eq!(roles, 1, "it keeps retrying, and commits only what its leader accepts");
-    let before = goes_on(r1, WORK);
+    let before = wait_for_new_points(r1, WORK);
 
     // p1 returns with its VM, which is now on two hosts. Its data in flight must be rejected.
     p1.thaw();
@@ -52,7 +52,7 @@ fn primary_host_in_a_minority_partition_replicates_until_another_host_takes_over
     assert!(newest(r1, WORK).unwrap() >= before);
     std::fs::remove_dir_all(p1.vm_path().join(WORK)).unwrap();
     p2.wait_for(LONG, "the conflict to end", ["vm", "show", WORK], |shown| shown["rivals"] == Value::Array(Vec::new()));
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     assert!(text(&p1.cli(["vm", "show", WORK])["primary_host"]).starts_with("p2"));
     let folder = r.folder().join("of-the-new-sender");
     export(r1, WORK, None, &folder).unwrap();

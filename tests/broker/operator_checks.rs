@@ -4,8 +4,8 @@ use landfall_kit::process::{Cluster, NodeSpec, eventually, pair_with_one_copy, q
 use serde_json::Value;
 
 use crate::stage::{
-    DISKS, LANDFALL, LONG, P_CAP, R_CAP, SOON, WORK, enable, goes_on, one_to_one, primaries, put, replicas, text,
-    workload,
+    DISKS, LANDFALL, LONG, P_CAP, R_CAP, SOON, WORK, enable, one_to_one, primaries, put, replicas, text,
+    wait_for_new_points, workload,
 };
 
 #[test]
@@ -31,7 +31,7 @@ fn drained_host_may_be_powered_off_once_the_other_host_has_every_copy() {
     assert!(told.stdout.ends_with("r2 may be switched off: every VM has a copy on r1.\n"), "{told}");
     // Check that the host really is not needed.
     r.node("r2").lose();
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn left_files_are_listed_and_removed(r: &Cluster, ended: &str, replicated: &str)
     assert!(removed["freed_bytes"].as_u64().unwrap() > DISKS[1].1, "{removed}");
     assert!(row(ended).is_err() && !r1.storage_path().join(ended).exists());
     assert_eq!(crate::stage::findings(r1, &["files_left"]).unwrap(), Vec::<Value>::new());
-    goes_on(r1, replicated);
+    wait_for_new_points(r1, replicated);
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn authorization_removal_lists_affected_vms_and_unknown_storage_is_rejected() {
     let r1 = r.first();
     let would_stop = r1.cli(["authorization", "remove", P_CAP, "--dry-run"]);
     assert_eq!(would_stop["stopped"][0]["name"], WORK, "{would_stop}");
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     // Another entry allows the same VM.
     r1.cli(["authorization", "add", "*.contoso.test"]);
     assert_eq!(r1.cli(["authorization", "remove", P_CAP, "--dry-run"])["stopped"], Value::Array(vec![]));
@@ -145,5 +145,5 @@ fn replication_can_be_enabled_right_after_pairing_with_a_site_that_accepts_no_co
     put(&workload(WORK), p1);
     r1.cli(["peer", "accept", p1.invite().as_str()]);
     enable(p1, WORK);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
 }

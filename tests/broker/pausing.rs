@@ -7,8 +7,8 @@ use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, P_CAP, R_CAP, SLACK, SOON, WORK, check, enable, export, goes_on, hashes, holder, newest, number, one_to,
-    one_to_one, primaries, put, replicas, text, workload,
+    LONG, P_CAP, R_CAP, SLACK, SOON, WORK, check, enable, export, hashes, holder, newest, number, one_to, one_to_one,
+    primaries, put, replicas, text, wait_for_new_points, workload,
 };
 
 /// The time limit for a sender to resume. It is notified, and does not wait for its next retry.
@@ -24,7 +24,7 @@ fn pause_at_either_site_survives_restarts_and_moves_and_resume_sends_only_change
     pair_with_one_copy(&p, &r);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     paused_at_the_primary(&p, &r);
     paused_at_the_replica(&p, &r);
     check_manual_resync(&p, &r);
@@ -37,7 +37,7 @@ fn timed_pause_expires_automatically_but_does_not_end_an_indefinite_pause() {
     let shown = p1.cli(["vm", "pause", WORK, "--for", "10s", "--wait"]);
     assert!(shown["notes"].to_string().contains("replication resumes automatically at"), "{shown}");
     p1.restart_agent();
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
 
     p1.cli(["vm", "pause", WORK]);
     let shown = p1.cli(["vm", "pause", WORK, "--for", "1s"]);
@@ -70,7 +70,7 @@ fn pausing_replication_with_the_wait_option_is_refused_at_the_replica_site() {
     let (_p, r) = one_to_one();
     let failure = r.first().try_cli(["vm", "pause", WORK, "--wait"]).unwrap_err();
     assert_eq!(failure.code, "is_replica_here", "{failure}");
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn reinstalled_primary_site_keeps_retention_and_waits_for_unreachable_replica_ho
             if p.first().cli(["vm", "show", WORK])["state"] == "disabled" { Err(answer.to_string()) } else { Ok(()) }
         });
         assert_eq!(p.first().cli(["vm", "show", WORK])["recovery_points"], 4, "{command:?}");
-        goes_on(holder, WORK);
+        wait_for_new_points(holder, WORK);
     }
 }
 
@@ -134,7 +134,7 @@ fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync
     let shown = wait_for_state(p1, "ready_for_initial_replication", "warning");
     assert_eq!((&shown["activity"], number(&shown["sent_bytes"])), (&"scheduled".into(), 0), "{shown}");
     p1.cli(["vm", "resume", WORK]);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
 
     p1.cli(["settings", "set", "auto_resync=never"]);
     lose_indexes(p1);
@@ -144,15 +144,13 @@ fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync
     assert!(text(&reason["command"]).starts_with("landfall vm resync "), "{shown}");
     let last = wait_until_points_stop(&r);
     p1.cli(["vm", "resync", WORK]);
-    assert!(goes_on(r1, WORK) > last);
+    assert!(wait_for_new_points(r1, WORK) > last);
     assert_eq!(p1.cli(["vm", "show", WORK])["compared"]["code"], "asked");
 
     p1.cli(["settings", "set", "auto_resync=always"]);
     lose_indexes(p1);
-    p1.wait_for(LONG, "the automatic comparison", ["vm", "show", WORK], |shown| {
-        shown["compared"]["code"] == "index_lost"
-    });
-    goes_on(r1, WORK);
+    p1.wait_for(LONG, "the automatic resync", ["vm", "show", WORK], |shown| shown["compared"]["code"] == "index_lost");
+    wait_for_new_points(r1, WORK);
     let folder = r.folder().join("after-lost-indexes");
     export(r1, WORK, None, &folder).unwrap();
     check(r1, &folder);
@@ -162,7 +160,7 @@ fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync
 fn lose_indexes(node: &Node) {
     let senders = fs::read_dir(node.data_dir().join("senders")).unwrap();
     let folders: Vec<_> = senders.map(|sender| sender.unwrap().path().join("index")).collect();
-    eventually(SOON, "an index to lose", || {
+    eventually(SOON, "an index file to delete", || {
         // The sender renames its files concurrently, so some may already be gone.
         let files = folders.iter().flat_map(|folder| fs::read_dir(folder).into_iter().flatten().flatten());
         let lost = files.filter(|file| fs::remove_file(file.path()).is_ok()).count();
@@ -226,7 +224,7 @@ fn paused_at_the_primary(p: &Cluster, r: &Cluster) {
 
     // The VM migrates to another host meanwhile, and the sender role follows it.
     fs::rename(p1.vm_path().join(WORK), p2.vm_path().join(WORK)).unwrap();
-    p1.wait_for(LONG, "p2 to have the role", ["vm", "show", WORK], |shown| {
+    p1.wait_for(LONG, "p2 to become the sender", ["vm", "show", WORK], |shown| {
         let host = shown["primary_host"].as_str().unwrap_or_default();
         host.starts_with("p2") && shown["state"] == "suspended"
     });
@@ -241,8 +239,8 @@ fn paused_at_the_primary(p: &Cluster, r: &Cluster) {
 
     let sent_before = number(&p2.cli(["vm", "show", WORK])["sent_bytes"]);
     p1.cli(["vm", "resume", WORK]);
-    assert!(goes_on(r.first(), WORK) > last);
-    let shown = p2.wait_for(SOON, "a figure of the new sender", ["vm", "show", WORK], |shown| {
+    assert!(wait_for_new_points(r.first(), WORK) > last);
+    let shown = p2.wait_for(SOON, "statistics from the new sender", ["vm", "show", WORK], |shown| {
         shown["sent_bytes"].as_u64() > Some(sent_before)
     });
     assert!(number(&shown["sent_bytes"]) - sent_before < 2 << 20, "changes are sent, not copies: {shown}");
@@ -279,7 +277,7 @@ fn paused_at_the_replica(p: &Cluster, r: &Cluster) {
     assert!(took < RESUMED_WITHIN + SLACK, "the sender continued only {took:?} after the replica was resumed");
     let told = |node: &Node| node.log().contains("replica_resumed");
     assert!(p.nodes().iter().any(told), "the sender is notified, and does not merely retry");
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     let folder = r.folder().join("after-the-pause");
     export(r.node(to), WORK, None, &folder).unwrap();
     check(r.node(to), &folder);
@@ -289,11 +287,11 @@ fn check_manual_resync(p: &Cluster, r: &Cluster) {
     let before = number(&p.first().cli(["vm", "show", WORK])["sent_bytes"]);
     p.first().cli(["vm", "resync", WORK]);
     p.first().wait_for(LONG, "the comparison", ["vm", "show", WORK], |shown| shown["compared"]["code"] == "asked");
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     let shown = p.first().cli(["vm", "show", WORK]);
-    assert_eq!(shown["source"], "index", "one comparison, then indexes again: {shown}");
+    assert_eq!(shown["source"], "index", "one resync, then the indexes are used again: {shown}");
     let sent = number(&shown["sent_bytes"]).saturating_sub(before);
-    assert!(sent < 4 << 20, "{sent} bytes were sent to compare");
+    assert!(sent < 4 << 20, "{sent} bytes were sent for the resync");
     let counted = &shown["statistics"];
     assert!(number(&counted["cycles"]) > 0 && number(&counted["sent_bytes_max"]) > 0, "{shown}");
     let skew = shown["clock_skew_ms"].as_i64().expect("the other side's clock was asked for");
@@ -310,12 +308,12 @@ fn check_manual_resync(p: &Cluster, r: &Cluster) {
     p.first().cli(["vm", "pause", WORK]);
     let last = wait_until_points_stop(r);
     p.first().cli(["vm", "resume", WORK]);
-    assert!(goes_on(r.first(), WORK) > last);
+    assert!(wait_for_new_points(r.first(), WORK) > last);
     assert_eq!(p.first().cli(["vm", "show", WORK])["compared"]["at"], at);
 
     // The newest point of a stopped VM equals its disks.
     p.first().cli(["vm", "resync", WORK]);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     let folder = r.folder().join("after-the-comparison");
     let at = holder(r.first(), WORK);
     export(r.node(&at), WORK, None, &folder).unwrap();

@@ -10,8 +10,8 @@ use landfall_vm::service::VmService;
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, P_CAP, R_CAP, SOON, WORK, enable, found, goes_on, holder, newest, number, primaries, put, replicas,
-    service_has, text, workload,
+    LONG, P_CAP, R_CAP, SOON, WORK, enable, found, holder, newest, number, primaries, put, replicas, service_has, text,
+    wait_for_new_points, workload,
 };
 
 /// The number of VMs placed while one VM service is stopped. Random placement would avoid it with probability 2^-20.
@@ -129,7 +129,7 @@ fn wait_names_the_stopped_service(r: &Cluster, stopped: &str) {
 }
 
 fn removing_the_entry_stops_replication(p: &Cluster, r: &Cluster) {
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     let removed = r.first().cli(["authorization", "remove", P_CAP]);
     let mut named: Vec<String> = removed["stopped"].as_array().unwrap().iter().map(|vm| text(&vm["name"])).collect();
     named.sort();

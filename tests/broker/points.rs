@@ -4,7 +4,8 @@ use landfall_kit::process::{Cluster, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, WORK, check, enable, export, goes_on, hashes, newest, number, primaries, put, replicas, text, workload,
+    LONG, WORK, check, enable, export, hashes, newest, number, primaries, put, replicas, text, wait_for_new_points,
+    workload,
 };
 
 /// The number of points that are checked before the VM is stopped.
@@ -19,7 +20,7 @@ fn recovery_points_are_consistent_and_the_newest_equals_the_stopped_vms_disks() 
     enable(p.first(), WORK);
     let mut earlier = 0;
     for look in 0..LOOKS {
-        goes_on(r.first(), WORK);
+        wait_for_new_points(r.first(), WORK);
         earlier = assert_points_are_consistent(&r, look).max(earlier);
     }
 
@@ -80,7 +81,7 @@ fn standalone_host_is_both_primary_and_replica_host() {
 
     enable(s.first(), WORK);
     r.first().cli(["vm", "enable", "Branch_Office", "--to", fqdn, "--frequency", "30", "--timeout", "120s"]);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     assert!(newest(s.first(), "Branch_Office").is_ok());
     for node in [s.first(), r.first()] {
         let listed = node.cli(["vm", "list"]);
@@ -98,7 +99,7 @@ fn standalone_host_is_both_primary_and_replica_host() {
 
     // Both continue after the one agent that they depend on was killed.
     s.first().restart_agent();
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     assert!(newest(s.first(), "Branch_Office").is_ok());
     let to = s.folder().join("branch");
     eventually(LONG, "the point to be exported", || export(s.first(), "Branch_Office", None, &to));

@@ -49,15 +49,15 @@ fn a_stopped_owner_does_not_act_on_its_old_term(r: &Cluster) {
             let taken = status["owner"].as_str().is_some_and(|owner| owner != old.name());
             taken && number(&status["term"]) > term
         });
-        let meanwhile = eventually(LONG, "the new owner to commit", || {
+        let meanwhile = eventually(LONG, "the new leader to commit", || {
             other.try_cli(["settings", "set", "monitoring_interval=48h"])
         });
         old.continue_agent();
-        let late = late.join().unwrap().expect("the late command is committed by the new owner");
+        let late = late.join().unwrap().expect("the late command is committed by the new leader");
         assert!(number(&late["revision"]) > number(&meanwhile["revision"]), "{late} {meanwhile}");
         assert_eq!(late["settings"]["monitoring_interval"], "24h");
     });
-    let status = old.wait_for(LONG, "the old owner to follow", ["broker", "status"], |status| {
+    let status = old.wait_for(LONG, "the old leader to follow", ["broker", "status"], |status| {
         status["owner"].is_string() && status["term"].as_u64().is_some_and(|seen| seen > term)
     });
     eventually(SOON, "both to agree", || {

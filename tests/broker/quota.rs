@@ -6,7 +6,7 @@ use landfall_kit::content::random_bytes;
 use landfall_kit::process::{Node, VmFolder, eventually, pair_with_one_copy};
 use serde_json::json;
 
-use crate::stage::{LONG, R_CAP, WORK, export, found, goes_on, named_primaries, newest, one_to_one};
+use crate::stage::{LONG, R_CAP, WORK, export, found, named_primaries, newest, one_to_one, wait_for_new_points};
 
 const BIG: &str = "big";
 
@@ -47,14 +47,14 @@ fn site_over_its_quota_waits_without_blocking_others_until_the_quota_is_raised()
     q1.cli(["vm", "resume", BIG]);
     says_over_quota(q1, "9.0 MiB");
     says_over_quota(r1, "9.0 MiB");
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     let folder = r1.storage_path().join(VmFolder::new(BIG).uuid().to_string());
     let files = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().metadata().unwrap());
     let taken: u64 = files.map(|file| std::os::unix::fs::MetadataExt::blocks(&file) * 512).sum();
     assert!(taken < 5 << 20, "{taken} bytes: the change set that does not fit is still staged");
 
     assert!(quota("unlimited").unwrap()["quota_bytes"].is_null());
-    goes_on(r1, BIG);
+    wait_for_new_points(r1, BIG);
     let restored = tempfile::tempdir().unwrap();
     export(r1, BIG, None, restored.path()).unwrap();
     assert!(std::fs::read(restored.path().join("vda.raw")).unwrap() == content);

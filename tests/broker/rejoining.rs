@@ -41,7 +41,7 @@ fn running_voter_is_replaced_without_losing_quorum() {
         status["role"] == "voter" && status["quorate"] == true
     });
     let refused = other.try_cli(["settings", "set", "--timeout", "1s", "apply_vm_limit=6"]).unwrap_err();
-    assert_eq!(refused.exit, 5, "the old machine is out: {refused}");
+    assert_eq!(refused.exit, 5, "the old machine is refused: {refused}");
 }
 
 fn missed_two_thousand_commits(r: &Cluster) {
@@ -60,7 +60,7 @@ fn missed_two_thousand_commits(r: &Cluster) {
     println!("{MISSED} settings committed in {:?}", begun.elapsed());
     let now = r1.cli(["settings", "show"]);
     let revision = number(&now["revision"]);
-    assert!(revision >= from + MISSED, "a commit each");
+    assert!(revision >= from + MISSED, "one commit per setting");
     eventually(SOON, "the watcher's own host to have them", || {
         number(&r2.cli(["settings", "show"])["revision"]) == revision
     });

@@ -10,8 +10,8 @@ use serde_json::Value;
 
 use crate::protocol_client::Intruder;
 use crate::stage::{
-    LONG, R_CAP, SOON, WORK, check, enable, export, found, goes_on, holder, newest, number, one_to_one, primaries, put,
-    replicas, text, workload,
+    LONG, R_CAP, SOON, WORK, check, enable, export, found, holder, newest, number, one_to_one, primaries, put,
+    replicas, text, wait_for_new_points, workload,
 };
 
 /// Returns the file names in a folder, except those of the storage probe.
@@ -31,7 +31,7 @@ fn names(folder: &Path) -> Vec<String> {
 fn unmounted_replica_storage_is_reported_and_replication_resumes_after_mount() {
     let (p, r) = one_to_one();
     let (r1, p1) = (r.first(), p.first());
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     let away = r1.folder().join("unmounted");
     r1.lose();
     let before = newest_in(&r1.storage_path());
@@ -57,7 +57,7 @@ fn unmounted_replica_storage_is_reported_and_replication_resumes_after_mount() {
         let now = newest(r1, WORK)?;
         if now >= before { Ok(()) } else { Err(now.to_string()) }
     });
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     let folder = r.folder().join("exported");
     export(r1, WORK, None, &folder).unwrap();
     check(r1, &folder);
@@ -78,7 +78,7 @@ fn replica_with_lost_files_is_reassigned_and_other_replicas_on_the_host_stay() {
     enable(p1, WORK);
     enable(p1, second.name());
     newest_at(&r, second.name());
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     let old = r.node(&holder(r.first(), WORK));
     let other = r.nodes().iter().find(|node| node.name() != old.name()).unwrap();
     if holder(r.first(), second.name()) != old.name() {
@@ -95,7 +95,7 @@ fn replica_with_lost_files_is_reassigned_and_other_replicas_on_the_host_stay() {
         .wait_for(LONG, "the lost replica to get a new host", ["vm", "locate", WORK], |at| at["node"] == other.name());
     assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
     newest_at(&r, WORK);
-    goes_on(other, WORK);
+    wait_for_new_points(other, WORK);
     let still = other.cli(["vm", "locate", second.name()]);
     assert_eq!((&still["node"], &still["epoch"]), (&neighbour["node"], &neighbour["epoch"]), "the neighbour stays");
     assert!(!old.storage_path().join(work.uuid().to_string()).exists(), "nothing was made where files are missing");
@@ -120,7 +120,7 @@ fn replica_host_that_returns_before_the_timeout_keeps_its_replica() {
     r.first().cli(["settings", "set", "node_down_after=2s", "rehome_without_copy_after=10m"]);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     let lost = r.node(&holder(r.first(), WORK));
     let left = r.data_nodes().find(|node| node.name() != lost.name()).unwrap();
     let before = left.cli(["vm", "locate", WORK]);
@@ -134,7 +134,7 @@ fn replica_host_that_returns_before_the_timeout_keeps_its_replica() {
         let now = newest(left, WORK)?;
         if now >= point { Ok(()) } else { Err(now.to_string()) }
     });
-    goes_on(left, WORK);
+    wait_for_new_points(left, WORK);
     let after = left.cli(["vm", "locate", WORK]);
     assert_eq!((&after["node"], &after["epoch"]), (&before["node"], &before["epoch"]), "it was never reassigned");
     let points = left.cli(["point", "list", WORK]);
@@ -172,7 +172,7 @@ fn replica_host_lost_before_the_first_connection_is_replaced_without_waiting() {
     });
     assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
     eventually(LONG, "the first point", || newest(left, vm.name()));
-    p1.wait_for(SOON, "the primary to be content", ["vm", "show", vm.name()], |shown| {
+    p1.wait_for(SOON, "the primary to report no error", ["vm", "show", vm.name()], |shown| {
         shown["fault"].is_null() && text(&shown["replica_host"]).starts_with(left.name())
     });
 }

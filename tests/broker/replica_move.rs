@@ -3,7 +3,8 @@
 use landfall_kit::process::{Cluster, NodeSpec, eventually};
 
 use crate::stage::{
-    DISKS, LONG, R_CAP, WORK, check, export, goes_on, holder, newest, number, one_to, replicas, text, workload,
+    DISKS, LONG, R_CAP, WORK, check, export, holder, newest, number, one_to, replicas, text, wait_for_new_points,
+    workload,
 };
 
 /// The limit for all change sets of a test. The guest rewrites only a small part of the disks.
@@ -29,7 +30,7 @@ fn primary_finds_the_new_host_of_a_moved_replica_without_being_notified() {
 
 fn check_primary_follows_moves(r: &Cluster) {
     let p = one_to(r);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     let mut records = 0;
     for turn in 0..2 {
         let from = holder(r.first(), WORK);
@@ -43,9 +44,9 @@ fn check_primary_follows_moves(r: &Cluster) {
         let after = r.node(at).cli(["vm", "move", WORK, "--to", to, "--timeout", "120s"]);
         assert_eq!(after["node"], to);
         assert!(number(&after["epoch"]) > number(&before["epoch"]), "{before} {after}");
-        let next = goes_on(r.first(), WORK);
+        let next = wait_for_new_points(r.first(), WORK);
         assert!(next > listed);
-        p.first().wait_for(LONG, "the primary to name the new holder", ["vm", "show", WORK], |shown| {
+        p.first().wait_for(LONG, "the primary to name the new replica host", ["vm", "show", WORK], |shown| {
             text(&shown["replica_host"]).starts_with(to) && shown["fault"].is_null()
         });
         assert_eq!(p.first().cli(["vm", "locate", WORK])["epoch"], after["epoch"]);
@@ -60,10 +61,10 @@ fn check_primary_follows_moves(r: &Cluster) {
         let folder = r.folder().join(format!("turn-{turn}"));
         match export(r.first(), WORK, Some(oldest), &folder) {
             Ok(_) => records = check(r.first(), &folder).max(records),
-            Err(failure) => assert_eq!(failure.code, "not_found", "retention went on meanwhile: {failure}"),
+            Err(failure) => assert_eq!(failure.code, "not_found", "retention pruned the point meanwhile: {failure}"),
         }
         let unregistered = r.node(&from).vm_path().join(workload(WORK).uuid().to_string());
-        eventually(LONG, "the old holder to unregister the VM", || !unregistered.join("vm.toml").exists());
+        eventually(LONG, "the old replica host to unregister the VM", || !unregistered.join("vm.toml").exists());
     }
     let folder = r.folder().join("last");
     export(r.first(), WORK, None, &folder).unwrap();
@@ -74,7 +75,7 @@ fn check_primary_follows_moves(r: &Cluster) {
 fn replica_move_completes_when_source_or_destination_agent_is_killed() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let _primary = one_to(&r);
-    let mut listed = goes_on(r.first(), WORK);
+    let mut listed = wait_for_new_points(r.first(), WORK);
     for turn in 0..3 {
         let from = holder(r.first(), WORK);
         let others: Vec<&str> = ["r1", "r2", "r3"].into_iter().filter(|name| *name != from).collect();
@@ -97,11 +98,11 @@ fn replica_move_completes_when_source_or_destination_agent_is_killed() {
         assert_eq!(holder(r.node(third), WORK), to, "turn {turn}");
         // A restarted agent answers from an older state until it has caught up.
         for node in r.nodes() {
-            node.wait_for(LONG, &format!("{} to know the holder", node.name()), ["vm", "locate", WORK], |at| {
+            node.wait_for(LONG, &format!("{} to know the replica host", node.name()), ["vm", "locate", WORK], |at| {
                 at["node"] == to
             });
         }
-        let next = goes_on(r.first(), WORK);
+        let next = wait_for_new_points(r.first(), WORK);
         assert!(next > listed, "turn {turn}: what was acknowledged is listed");
         listed = next;
         let folder = r.folder().join(format!("killed-{turn}"));

@@ -128,7 +128,7 @@ fn assert_rolled_back_host_elects_no_leader(lead: &Node, victim: &Node, third: &
         if status["owner"].is_null() { Ok(()) } else { Err(status.to_string()) }
     };
     for node in [lead, victim] {
-        eventually(SOON, &format!("{} to know no owner", node.name()), || nobody(node));
+        eventually(SOON, &format!("{} to report no leader", node.name()), || nobody(node));
     }
     let since = Instant::now();
     while since.elapsed() < NOBODY_FOR {

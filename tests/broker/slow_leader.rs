@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landfall_kit::process::{Cluster, Limp, Node, VmFolder};
 use landfall_kit::say_skipped;
 
-use crate::stage::{LONG, R_CAP, WORK, found, goes_on, holder, one_to, owner, replicas};
+use crate::stage::{LONG, R_CAP, WORK, found, holder, one_to, owner, replicas, wait_for_new_points};
 
 /// The agent's CPU share in percent. At the last value a debug build cannot keep its lease.
 const PERCENTS: [u32; 2] = [5, 1];
@@ -69,7 +69,7 @@ fn cpu_starved_leader_marks_no_healthy_host_down_and_replication_continues() {
         assert!(owners.len() <= CHANGES_MAX + 1, "{owners:?}");
         assert_no_other_host_marked_down(&r, slow);
         assert_eq!(holder(well, WORK), home, "a replica on a healthy host stays there");
-        goes_on(well, WORK);
+        wait_for_new_points(well, WORK);
     }
     // A primary gets an answer whether or not the slow host stays leader. If the replica is placed on that host, the
     // sender abandons it after two stalls of a minute.
@@ -84,5 +84,5 @@ fn cpu_starved_leader_marks_no_healthy_host_down_and_replication_continues() {
         nodes.as_array().into_iter().flatten().all(|node| node["state"] == "up")
     });
     assert_no_other_host_marked_down(&r, slow);
-    goes_on(well, WORK);
+    wait_for_new_points(well, WORK);
 }

@@ -124,7 +124,7 @@ pub fn newest(node: &Node, vm: &str) -> Result<u64, String> {
 
 /// Waits for two successive new points, because the first may already have been in flight.
 #[track_caller]
-pub fn goes_on(node: &Node, vm: &str) -> u64 {
+pub fn wait_for_new_points(node: &Node, vm: &str) -> u64 {
     node.wait_for_new_points(LONG, vm)
 }
 
@@ -178,7 +178,7 @@ pub fn number(value: &Value) -> u64 {
 
 /// Waits until `node` has a quorum and a leader, and returns the leader.
 pub fn owner(node: &Node) -> String {
-    eventually(LONG, &format!("{} to know an owner", node.name()), || {
+    eventually(LONG, &format!("{} to know a leader", node.name()), || {
         let status = node.try_cli(["cluster", "status"]).map_err(|failure| failure.to_string())?;
         match (status["quorate"].as_bool(), status["owner"].as_str()) {
             (Some(true), Some(owner)) => Ok(owner.to_owned()),
@@ -213,7 +213,7 @@ pub fn flip_at_once(nodes: &[&Node]) {
     export(nodes[0], WORK, None, &to).unwrap();
     let content = fs::read(to.join("vda.raw")).unwrap()[5000..5064].to_vec();
     // A change set in flight may still be merged into the base, which renames the base.
-    eventually(SOON, "the bases to be there", || {
+    eventually(SOON, "the base images to exist", || {
         let places: Vec<Place> =
             nodes.iter().map(|node| Place::of(&folder(node), &content)).collect::<Result<_, _>>()?;
         nodes.iter().for_each(|node| node.stop_agent());

@@ -9,8 +9,8 @@ use landfall_kit::process::{Node, VmFolder, entry, eventually, pair_with_one_cop
 use serde_json::Value;
 
 use crate::stage::{
-    DISKS, LONG, SOON, WORK, check, enable, export, goes_on, holder, newest, number, one_to, one_to_one, primaries,
-    replicas, runs_at, text,
+    DISKS, LONG, SOON, WORK, check, enable, export, holder, newest, number, one_to, one_to_one, primaries, replicas,
+    runs_at, text, wait_for_new_points,
 };
 
 /// The memory that an agent may take for reading or receiving a disk of any size.
@@ -24,7 +24,7 @@ const WRITTEN: u64 = 256 << 20;
 fn images_moved_within_a_host_are_resynced_without_a_full_copy() {
     let (p, r) = one_to_one();
     let (p1, r1) = (p.first(), r.first());
-    let before = goes_on(r1, WORK);
+    let before = wait_for_new_points(r1, WORK);
     let sent = || number(&p1.cli(["vm", "show", WORK])["sent_bytes"]);
     let first_copy = sent();
 
@@ -46,7 +46,7 @@ fn images_moved_within_a_host_are_resynced_without_a_full_copy() {
     fs::write(&file, text).unwrap();
     fs::rename(&aside, &folder).unwrap();
     runs_at(p1, WORK);
-    assert!(goes_on(r1, WORK) > before);
+    assert!(wait_for_new_points(r1, WORK) > before);
     let resent = sent().saturating_sub(first_copy);
     assert!(resent < DISKS[0].1 / 50, "{resent} bytes were sent after the images had moved");
     let exported = r.folder().join("after-the-move");
@@ -82,7 +82,7 @@ fn large_disk_is_replicated_and_resynced_in_bounded_memory() {
         let first = eventually(LONG, "the first copy", || newest(r1, "large"));
         // Both sides read the whole disk again.
         p1.cli(["vm", "resync", "large"]);
-        eventually(LONG, "a point that was made after the comparison", || match newest(r1, "large") {
+        eventually(LONG, "a point after the resync", || match newest(r1, "large") {
             Ok(point) if point > first && p1.log().contains("compared") => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -112,7 +112,7 @@ fn storage_list_shows_replicas_on_other_hosts_and_names_unreachable_hosts() {
     assert_eq!(shown["replica_folder"], Value::Null, "the host that answers has none: {shown}");
 
     r.node(&at).stop_agent();
-    let list = other.wait_for(LONG, "the silent host to be named", ["storage", "list"], |list| {
+    let list = other.wait_for(LONG, "the unreachable host to be named", ["storage", "list"], |list| {
         list["not_asked"] == Value::from(vec![at.clone()])
     });
     assert_eq!(list["silent_nodes"][0]["reason"], "does not answer", "{list}");

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use landfall_kit::process::{Node, eventually};
 use serde_json::Value;
 
-use crate::stage::{LONG, WORK, check, export, goes_on, hashes, newest, number, one_to_one, text};
+use crate::stage::{LONG, WORK, check, export, hashes, newest, number, one_to_one, text, wait_for_new_points};
 
 /// Replaces the storage of `node` with an empty directory, and returns where the old one is now.
 fn unmount(node: &Node) -> PathBuf {
@@ -44,7 +44,7 @@ fn lost_replica_is_rebuilt_and_its_labelled_recovery_point_reappears_when_the_ol
     let labelled = number(&p1.cli(["point", "create", WORK, "--label", "before the loss"])["point"]);
     let before = r.folder().join("before");
     export(r1, WORK, Some(labelled), &before).unwrap();
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     assert_eq!(rebuild(r1, "--yes")["vms"][0]["action"], "unchanged");
 
     let old = unmount(r1);
@@ -56,7 +56,7 @@ fn lost_replica_is_rebuilt_and_its_labelled_recovery_point_reappears_when_the_ol
     assert_eq!(plan["vms"][0]["action"], "resend", "{plan}");
     assert!(text(&plan["warnings"][0]).contains("not mounted"), "{plan}");
     assert_eq!(rebuild(r1, "--yes")["vms"][0]["action"], "resend", "the dry run has changed the replica");
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     assert!(!is_listed(r1, labelled));
     let rebuilt = r.folder().join("rebuilt");
     export(r1, WORK, None, &rebuilt).unwrap();
@@ -69,7 +69,7 @@ fn lost_replica_is_rebuilt_and_its_labelled_recovery_point_reappears_when_the_ol
     eventually(LONG, "the labelled point to reappear", || is_listed(r1, labelled));
     // More points than `--recovery-points` retains.
     for _ in 0..3 {
-        goes_on(r1, WORK);
+        wait_for_new_points(r1, WORK);
     }
     let after = r.folder().join("after");
     export(r1, WORK, Some(labelled), &after).unwrap();
@@ -80,7 +80,7 @@ fn lost_replica_is_rebuilt_and_its_labelled_recovery_point_reappears_when_the_ol
 fn recovery_points_on_remounted_storage_complete_a_replica_that_awaits_its_rebuild() {
     let (p, r) = one_to_one();
     let r1 = r.first();
-    let point = goes_on(r1, WORK);
+    let point = wait_for_new_points(r1, WORK);
     p.first().lose();
     let old = unmount(r1);
     assert_eq!(rebuild(r1, "--yes")["vms"][0]["action"], "resend");

@@ -77,7 +77,7 @@ fn reset(node: &Node) -> Result<Value, Failure> {
 fn start_and_expect_exit(node: &Node, code: &str) -> String {
     let before = node.log().len();
     node.start();
-    let status = eventually(SOON, "the agent to end by itself", || node.exit_status());
+    let status = eventually(SOON, "the agent to exit", || node.exit_status());
     let told = node.log().split_off(before);
     assert_eq!(status.code(), Some(1), "{told}");
     assert!(told.contains(code), "{told}");

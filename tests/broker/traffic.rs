@@ -9,7 +9,7 @@ use landfall_kit::process::{Node, VmFolder, eventually, pair_with_one_copy};
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
-use crate::stage::{LONG, WORK, enable, export, found, goes_on, number, primaries, replicas};
+use crate::stage::{LONG, WORK, enable, export, found, number, primaries, replicas, wait_for_new_points};
 
 const MIB: u64 = 1 << 20;
 /// The size of each of the disk's three parts: text, random data and a hole.
@@ -49,7 +49,7 @@ pub fn traffic(node: &Node) -> (u64, u64) {
 fn cost(p: &Node, r: &Node, change: impl FnOnce()) -> (u64, u64) {
     let before = traffic(p);
     change();
-    goes_on(r, WORK);
+    wait_for_new_points(r, WORK);
     let after = traffic(p);
     (after.0 - before.0, after.1 - before.1)
 }
@@ -67,7 +67,7 @@ fn only_changed_blocks_are_sent_and_compressible_ones_are_compressed() {
     write(&disk, &noise(PART, 2), PART);
     found(p1, WORK);
     enable(p1, WORK);
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
 
     let (sent, wire) = traffic(p1);
     assert_eq!(sent, 2 * PART, "a hole is not sent");
@@ -100,13 +100,13 @@ fn only_changed_blocks_are_sent_and_compressible_ones_are_compressed() {
     p1.kill_agent();
     p.start_agents();
     p1.wait_ready();
-    eventually(LONG, "the counters to be there", || {
+    eventually(LONG, "the counters to be reported", || {
         let shown = p1.try_cli(["vm", "show", WORK]).map_err(|failure| failure.to_string())?;
         let now = (number(&shown["sent_bytes"]), number(&shown["wire_bytes"]));
         if now.0 >= before.0 && now.1 + OPENING >= before.1 { Ok(()) } else { Err(format!("{now:?} {before:?}")) }
     });
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     let to = r.folder().join("lean");
     export(r1, WORK, None, &to).unwrap();
-    assert!(fs::read(to.join("vda.raw")).unwrap() == fs::read(&disk).unwrap(), "the replica is the disk");
+    assert!(fs::read(to.join("vda.raw")).unwrap() == fs::read(&disk).unwrap(), "the replica equals the disk");
 }

@@ -3,7 +3,7 @@
 use landfall_kit::process::{eventually, pair_with_one_copy};
 use serde_json::json;
 
-use crate::stage::{LONG, WORK, enable, goes_on, primaries, put, replicas, workload};
+use crate::stage::{LONG, WORK, enable, primaries, put, replicas, wait_for_new_points, workload};
 
 #[test]
 fn granting_and_revoking_trust_in_a_site_does_not_interrupt_replication() {
@@ -24,7 +24,7 @@ fn granting_and_revoking_trust_in_a_site_does_not_interrupt_replication() {
     r1.restart_agent();
     eventually(LONG, "the trust after a restart", || r1.cli(["authorization", "list"]) == json!([trusted]));
     assert!(r1.call(["authorization", "list", "-o", "table"]).stdout.trim_end().ends_with("yes"));
-    goes_on(r1, WORK);
+    wait_for_new_points(r1, WORK);
     assert_eq!(add("--untrusted").unwrap(), before[0]);
 
     r1.cli(["settings", "set", "allowed_from_any_server=true", "default_storage_location=default"]);

@@ -6,8 +6,8 @@ use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, SOON, WORK, check, enable, export, flip, goes_on, newest, number, one_to_one, primaries, put, replicas,
-    workload,
+    LONG, SOON, WORK, check, enable, export, flip, newest, number, one_to_one, primaries, put, replicas,
+    wait_for_new_points, workload,
 };
 
 /// The interval between points, which spans many change sets.
@@ -16,7 +16,7 @@ const APART: Duration = Duration::from_secs(4);
 /// [`one_to_one`], with further points.
 fn replicated() -> (Cluster, Cluster) {
     let (p, r) = one_to_one();
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     (p, r)
 }
 
@@ -36,7 +36,7 @@ fn older_recovery_points_are_spaced_by_the_interval_and_the_newest_never_regress
         let points = r.first().cli(["point", "list", WORK]).as_array().unwrap().clone();
         let (head, older) = points.split_last().ok_or("no point")?;
         assert!(older.iter().all(|point| point["stays"] == true), "{points:?}");
-        assert!(number(&head["point"]) >= last, "the newest is never older than it was: {points:?}");
+        assert!(number(&head["point"]) >= last, "the newest point never moves backwards: {points:?}");
         last = number(&head["point"]);
         if older.len() >= 3 { Ok(()) } else { Err(format!("{points:?}")) }
     });
@@ -52,12 +52,12 @@ fn older_recovery_points_are_spaced_by_the_interval_and_the_newest_never_regress
         export(r.first(), WORK, Some(*point), &to).unwrap();
         records.push(check(r.first(), &to));
     }
-    assert!(records.windows(2).all(|pair| pair[0] < pair[1]), "each has what came since the one before: {records:?}");
+    assert!(records.windows(2).all(|pair| pair[0] < pair[1]), "each point has new records: {records:?}");
     r.first().cli(["vm", "resume", WORK]);
     // The same holds after both agents restart.
     p.first().restart_agent();
     r.first().restart_agent();
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     assert!(listed(r.first()).len() <= 5);
 }
 
@@ -98,7 +98,7 @@ fn verification_locates_a_flipped_bit_marks_recovery_points_damaged_and_triggers
     });
     let compared = p.first().cli(["vm", "show", WORK])["compared"].clone();
     assert_eq!(compared["code"], "doubted", "{compared}");
-    let proven = eventually(SOON, "a new point to be proven", || {
+    let proven = eventually(SOON, "a new point to be verified", || {
         r1.try_cli(["point", "verify", WORK, "--wait"]).map_err(|failure| failure.to_string())
     });
     assert!(number(&proven["point"]) >= next && proven["verified_at"].is_string(), "{proven}");
@@ -143,7 +143,7 @@ fn scrub_is_due_by_the_age_of_the_replica_files_even_if_all_recovery_points_are_
     assert!(r1.call(["vm", "show", WORK, "-o", "table"]).stdout.contains("oldest byte read"));
 
     r1.cli(["failover", "test", WORK, "--stop", "--timeout", "55s"]);
-    eventually(LONG, "every byte to be read while points come and go", || {
+    eventually(LONG, "the scrub to finish while points are created and pruned", || {
         let shown = shown()?;
         let is_read = shown["read_back_at"].as_str() > young["read_back_at"].as_str();
         if is_read && !is_overdue(&shown) { Ok(()) } else { Err(shown.to_string()) }

@@ -4,8 +4,8 @@ use landfall_kit::process::{Cluster, Node, entry, eventually, pair_with_one_copy
 use serde_json::Value;
 
 use crate::stage::{
-    DISKS, LONG, SOON, WORK, check, enable, export, goes_on, newest, number, primaries, put, replicas, runs_at, text,
-    workload,
+    DISKS, LONG, SOON, WORK, check, enable, export, newest, number, primaries, put, replicas, runs_at, text,
+    wait_for_new_points, workload,
 };
 
 /// What may be sent after a migration: 2 % of the first disk.
@@ -24,7 +24,7 @@ fn migrated_vm_needs_no_full_copy_and_a_vm_on_two_hosts_is_a_conflict() {
     pair_with_one_copy(&p, &r);
     put(&workload(WORK), p1);
     enable(p1, WORK);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     check_migration(&r, p1, p2);
 
     // R does not know this host yet, so the sites must exchange their member lists.
@@ -72,7 +72,7 @@ fn check_migration(r: &Cluster, from: &Node, to: &Node) {
     let told = to.log();
     assert!(told.contains("compared"), "the new sender compares instead of sending:\n{told}");
     runs_at(to, WORK);
-    assert!(goes_on(r.first(), WORK) > listed);
+    assert!(wait_for_new_points(r.first(), WORK) > listed);
     assert_eq!(replica_site_state(r), before);
     let folder = r.folder().join(format!("from-{}", to.name()));
     export(r.first(), WORK, None, &folder).unwrap();
@@ -103,7 +103,7 @@ fn conflict(r: &Cluster, sender: &Node, rival: &Node) {
     sender.wait_for(LONG, "the conflict to end", ["vm", "show", WORK], |shown| {
         shown["rivals"] == Value::Array(Vec::new())
     });
-    assert!(goes_on(r.first(), WORK) > last);
+    assert!(wait_for_new_points(r.first(), WORK) > last);
     let shown = sender.cli(["vm", "show", WORK]);
     assert!(text(&shown["primary_host"]).starts_with(sender.name()), "{shown}");
     let folder = r.folder().join("after-the-conflict");

@@ -41,6 +41,6 @@ fn diagnostics_report_each_panicked_background_task_and_both_sites_keep_working(
 fn panic_in_the_lease_renewal_task_exits_the_agent_process() {
     let p = site("p", NodeSpec::new("p1"), "lease");
     p.first().call(["cluster", "init", "--name", "p", "--cap", p.cap()]);
-    assert_eq!(eventually(LONG, "the agent to end", || p.first().exit_status()).code(), Some(1));
+    assert_eq!(eventually(LONG, "the agent to exit", || p.first().exit_status()).code(), Some(1));
     assert!(p.first().log().contains("its lease failed"), "{}", p.first().log_tail());
 }

@@ -48,7 +48,7 @@ pub async fn lock_leaves_vm_running_and_unlock_restarts_it_only_after_shut_down(
     service.shut_down(vm.id).await.unwrap();
     assert_reported(service, vm.id, VmRole::Primary, VmState::Stopped).await;
     let instant = begin(service, vm).await;
-    assert!(!instant.may_be_outdated, "it has run here until it was barred everywhere");
+    assert!(!instant.may_be_outdated, "the VM ran here until it was locked on all hosts");
     service.thaw(instant.id()).await.unwrap();
     service.lock(vm.id, false).await.unwrap();
     assert_ne!(assert_reported(service, vm.id, VmRole::Primary, VmState::Running).await.run, before.run);

@@ -91,6 +91,6 @@ pub async fn second_instant_waits_until_first_expires(hosts: &dyn Hosts) {
     let vm = defined(hosts, FIRST, "twice").await;
     let first = service.instant(vm.id, Duration::from_secs(1), &Asked::default()).await.unwrap();
     let second = begin(service, &vm).await;
-    assert!(!held(service, &first).await, "its time was up before the second one began");
+    assert!(!held(service, &first).await, "the first instant expired before the second one started");
     assert!(held(service, &second).await);
 }

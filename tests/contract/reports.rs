@@ -34,7 +34,7 @@ pub async fn report_reflects_vm_state_and_missing_image(hosts: &dyn Hosts) {
     assert_ne!(started.run, off.run);
     service.start(vm.id).await.unwrap();
     let again = assert_reported(service, vm.id, VmRole::Primary, VmState::Running).await;
-    assert_eq!(again.run, started.run, "to start a VM that runs changes nothing");
+    assert_eq!(again.run, started.run, "starting a running VM changes nothing");
 
     std::fs::remove_file(&vm.image).unwrap();
     hosts.destroy(FIRST, &vm);
@@ -93,7 +93,7 @@ pub async fn saved_vm_is_reported_as_obstacle_and_crash_consistent(hosts: &dyn H
 
     let instant = begin(service, &vm).await;
     assert_eq!(instant.frozen.method, FreezeMethod::Off);
-    assert_eq!(instant.frozen.consistency, Consistency::Crash, "its memory is not on its disks");
+    assert_eq!(instant.frozen.consistency, Consistency::Crash, "a saved VM has memory state that is not on its disks");
     assert!(held(service, &instant).await);
 
     hosts.start(FIRST, &vm).unwrap();

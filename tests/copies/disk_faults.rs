@@ -8,7 +8,7 @@ use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, other, reasons, replicated};
-use crate::stage::{LONG, WORK, enable, goes_on, holder, primaries, put, replicas, workload};
+use crate::stage::{LONG, WORK, enable, holder, primaries, put, replicas, wait_for_new_points, workload};
 
 /// Starts two hosts with fault-injecting replica disks. Returns `None` if such disks cannot be mounted.
 fn on_disks(test: &str) -> Option<([PowerDisk; 2], Cluster)> {
@@ -29,17 +29,17 @@ fn survives(r: &Cluster, disks: &[PowerDisk; 2], fault: impl Fn(&PowerDisk, bool
     let disk = &disks[usize::from(held.name() == "r2")];
     fault(disk, true);
     held_by(second, second.name());
-    goes_on(second, WORK);
+    wait_for_new_points(second, WORK);
     in_sync_at(second, &[second.name()]);
     fault(disk, false);
     in_sync(second, 2);
-    goes_on(second, WORK);
+    wait_for_new_points(second, WORK);
     assert_eq!(holder(second, WORK), second.name(), "it stays where it is");
 }
 
 #[test]
 fn second_copy_takes_over_when_the_replica_hosts_disk_is_full_or_hung() {
-    let Some((disks, r)) = on_disks("a holder with a full or hung disk") else { return };
+    let Some((disks, r)) = on_disks("a replica host with a full or hung disk") else { return };
     let p = replicated(&r, 2);
     survives(&r, &disks, |disk, full| disk.limit(full.then_some(0)));
     survives(&r, &disks, PowerDisk::hang);
@@ -52,12 +52,12 @@ fn leaves_and_comes_back(r: &Cluster, disks: &[PowerDisk; 2], fault: impl Fn(&Po
     let disk = &disks[usize::from(held.name() == "r1")];
     fault(disk, true);
     in_sync_at(held, &[held.name()]);
-    goes_on(held, WORK);
+    wait_for_new_points(held, WORK);
     let told = reasons(held);
     assert!(told.contains(&"copies_missing".to_owned()), "{told:?}");
     fault(disk, false);
     in_sync(held, 2);
-    goes_on(held, WORK);
+    wait_for_new_points(held, WORK);
     assert_eq!(holder(held, WORK), held.name(), "it stays where it is");
 }
 
@@ -72,7 +72,7 @@ fn second_copy_with_a_full_or_hung_disk_leaves_the_in_sync_set_and_rejoins() {
 
 #[test]
 fn full_disk_error_clears_when_space_is_freed_even_while_replication_is_paused() {
-    let Some(disk) = PowerDisk::mount_or_skip("a full disk that has room again") else { return };
+    let Some(disk) = PowerDisk::mount_or_skip("a full disk that has free space again") else { return };
     let r = replicas().node("r1").create();
     fs::remove_dir(r.first().storage_path()).unwrap();
     symlink(disk.path(), r.first().storage_path()).unwrap();
@@ -82,7 +82,7 @@ fn full_disk_error_clears_when_space_is_freed_even_while_replication_is_paused()
     r.first().cli(["settings", "set", "node_down_after=2s"]);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     let faulty = |wanted: bool| {
         eventually(LONG, &format!("a fault: {wanted}"), || {
             let found = reasons(r.first());
@@ -95,5 +95,5 @@ fn full_disk_error_clears_when_space_is_freed_even_while_replication_is_paused()
     disk.limit(None);
     faulty(false);
     p.first().cli(["vm", "resume", WORK]);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
 }

@@ -4,10 +4,10 @@ use std::fs;
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, quick};
 
-use crate::links::Lines;
+use crate::links::Links;
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, members, noted, other, replicate, replicated};
-use crate::stage::{DISKS, LONG, WORK, goes_on, holder, newest, number, primaries, replicas};
+use crate::stage::{DISKS, LONG, WORK, holder, newest, number, primaries, replicas, wait_for_new_points};
 
 /// Two nodes that keep replicas, and a witness.
 fn two_hosts_and_witness() -> Cluster {
@@ -28,7 +28,7 @@ fn lagging_second_copy_does_not_take_over_when_the_replica_host_dies() {
     second.stop_agent();
     in_sync_at(held, &[held.name()]);
     let alone = acknowledged(&p);
-    eventually(LONG, "a point that only the holder has", || {
+    eventually(LONG, "a point that only the replica host has", || {
         let now = acknowledged(&p);
         if now > alone { Ok(()) } else { Err(now.to_string()) }
     });
@@ -40,8 +40,8 @@ fn lagging_second_copy_does_not_take_over_when_the_replica_host_dies() {
 
     held.start_and_wait();
     in_sync(second, 2);
-    assert!(eventually(LONG, "the holder's points", || newest(second, WORK)) > alone);
-    goes_on(second, WORK);
+    assert!(eventually(LONG, "the replica host's points", || newest(second, WORK)) > alone);
+    wait_for_new_points(second, WORK);
     every_member_has_what_was_acknowledged(&p, &r, second);
 }
 
@@ -75,7 +75,7 @@ fn returning_replica_host_takes_over_from_a_replacement_that_has_no_recovery_poi
     let second = other(&r, held.name());
     second.lose();
     in_sync_at(held, &[held.name()]);
-    let told = goes_on(held, WORK);
+    let told = wait_for_new_points(held, WORK);
     // Suspend the primary, so that the replacement gets no point.
     p.first().stop_agent();
     held.lose();
@@ -84,10 +84,10 @@ fn returning_replica_host_takes_over_from_a_replacement_that_has_no_recovery_poi
     held.start_and_wait();
     let back = held_by(second, held.name());
     assert!(number(&back["epoch"]) > number(&seeding["epoch"]));
-    assert!(eventually(LONG, "the holder's points", || newest(second, WORK)) >= told);
+    assert!(eventually(LONG, "the replica host's points", || newest(second, WORK)) >= told);
     p.first().continue_agent();
     in_sync(second, 2);
-    goes_on(second, WORK);
+    wait_for_new_points(second, WORK);
     every_member_has_what_was_acknowledged(&p, &r, second);
 }
 
@@ -100,13 +100,13 @@ fn second_copy_takes_over_when_the_replica_host_loses_its_storage() {
     let away = held.folder().join("away");
     fs::rename(held.storage_path(), &away).unwrap();
     held_by(second, second.name());
-    goes_on(second, WORK);
+    wait_for_new_points(second, WORK);
     let epoch = number(&second.cli(["vm", "locate", WORK])["epoch"]);
     // The host cannot stage data, so it leaves the in-sync set until its storage returns.
     in_sync_at(second, &[second.name()]);
     fs::rename(&away, held.storage_path()).unwrap();
     in_sync(second, 2);
-    goes_on(second, WORK);
+    wait_for_new_points(second, WORK);
     assert_eq!(number(&second.cli(["vm", "locate", WORK])["epoch"]), epoch, "it stays where it is");
     every_member_has_what_was_acknowledged(&p, &r, second);
 }
@@ -116,10 +116,10 @@ const LEASE_MS: i64 = 6000;
 
 #[test]
 fn replica_host_cut_off_from_its_cluster_acknowledges_nothing_although_the_primary_reaches_it() {
-    let mut lines = Lines::default();
+    let mut links = Links::default();
     let nodes = ["r1", "r2", "r3"].map(|name| NodeSpec::new(name).with_testing(&format!("lease_ms = {LEASE_MS}")));
-    let r = lines.start(replicas(), nodes.into());
-    let p = lines.start(primaries(&[]), vec![quick("p1")]);
+    let r = links.start(replicas(), nodes.into());
+    let p = links.start(primaries(&[]), vec![quick("p1")]);
     replicate(&p, &r, 2);
     let (p1, held) = (p.first(), r.node(&holder(r.first(), WORK)));
     let rest: Vec<&Node> = r.nodes().iter().filter(|node| node.name() != held.name()).collect();
@@ -128,11 +128,11 @@ fn replica_host_cut_off_from_its_cluster_acknowledges_nothing_although_the_prima
     // The leader commits a new replica host while the old one's lease is still valid.
     second.cli(["broker", "move", second.name()]);
     for node in &rest {
-        lines.part(held, node);
-        lines.part(p1, node);
+        links.partition(held, node);
+        links.partition(p1, node);
     }
     held_by(second, second.name());
-    assert_eq!(members(held), Ok(both), "the old one has not heard of it");
+    assert_eq!(members(held), Ok(both), "the old replica host has not learned of its replacement");
     // Points that both copies had staged may still be acknowledged, but none after the first failure.
     let shown = p1.wait_for(LONG, "the primary to be refused", ["vm", "show", WORK], |shown| !shown["fault"].is_null());
     eventually(LONG, "two more attempts to fail", || {
@@ -141,9 +141,9 @@ fn replica_host_cut_off_from_its_cluster_acknowledges_nothing_although_the_prima
         if failed(&now) > failed(&shown) + 1 { Ok(()) } else { Err(now["statistics"].to_string()) }
     });
     assert_eq!(acknowledged(&p), number(&shown["durable_point"]["point"]), "alone it acknowledges nothing");
-    lines.heal();
-    goes_on(second, WORK);
-    assert_eq!(holder(second, WORK), second.name(), "the old one does not take it back");
+    links.heal();
+    wait_for_new_points(second, WORK);
+    assert_eq!(holder(second, WORK), second.name(), "the old replica host does not regain the role");
     in_sync(second, 2);
     every_member_has_what_was_acknowledged(&p, &r, second);
 }
@@ -167,7 +167,7 @@ fn third_host_gets_the_second_copy_when_the_replica_host_stays_down() {
         other => Err(format!("{other:?}")),
     });
     assert!(after.contains(&third.name().to_owned()), "{after:?}");
-    goes_on(second, WORK);
+    wait_for_new_points(second, WORK);
     let sent = sent() - sent_before;
     assert!(sent < DISKS[0].1 / 4, "change sets only, the copy is made here: {sent} bytes");
     every_member_has_what_was_acknowledged(&p, &r, second);
@@ -188,12 +188,12 @@ fn copy_on_a_removed_host_is_recreated_and_copy_count_follows_the_setting() {
         other => Err(format!("{other:?}")),
     });
     assert!(after.contains(&held), "{after:?}");
-    goes_on(asked, WORK);
+    wait_for_new_points(asked, WORK);
     asked.cli(["settings", "set", "copies=1"]);
     in_sync_at(asked, &[&holder(asked, WORK)]);
-    goes_on(asked, WORK);
+    wait_for_new_points(asked, WORK);
     asked.cli(["settings", "set", "copies=2"]);
     in_sync(asked, 2);
-    goes_on(asked, WORK);
+    wait_for_new_points(asked, WORK);
     every_member_has_what_was_acknowledged(&p, &r, asked);
 }

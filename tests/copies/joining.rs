@@ -2,10 +2,10 @@
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually};
 
-use crate::links::Lines;
+use crate::links::Links;
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, members, replicated};
-use crate::stage::{LONG, SOON, WORK, goes_on, holder, newest, number, owner, replicas, workload};
+use crate::stage::{LONG, SOON, WORK, holder, newest, number, owner, replicas, wait_for_new_points, workload};
 
 /// An isolated replica host keeps acknowledging for two leases, which must cover the scenario.
 const LEASE_MS: i64 = 6000;
@@ -22,7 +22,7 @@ const FAILED: &str = "copying a replica here failed";
 /// A leader without replica storage and two hosts with it, connected by links that can drop packets.
 struct Stage {
     r: Cluster,
-    lines: Lines,
+    links: Links,
 }
 
 impl Stage {
@@ -30,9 +30,9 @@ impl Stage {
         let mut specs: Vec<NodeSpec> =
             ["r1", "r2", "r3"].map(|name| NodeSpec::new(name).with_testing(&format!("lease_ms = {LEASE_MS}"))).into();
         specs[0].config.insert("storage".into(), toml::Value::Array(Vec::new()));
-        let mut lines = Lines::default();
-        let r = lines.start(replicas(), specs);
-        Self { r, lines }
+        let mut links = Links::default();
+        let r = links.start(replicas(), specs);
+        Self { r, links }
     }
 
     /// Returns the leader, the replica host and the joining host.
@@ -48,7 +48,7 @@ impl Stage {
         let p = replicated(&self.r, 1);
         assert_eq!(owner(self.r.first()), "r1");
         let (owner, held, joiner) = self.cast();
-        let way = &self.lines.data[held.name()];
+        let way = &self.links.data[held.name()];
         way.stop_to_after(joiner, MOST_BYTES);
         owner.cli(["settings", "set", "copies=2"]);
         eventually(LONG, "most of the copy", || match way.has_stopped_to(joiner) {
@@ -63,7 +63,7 @@ impl Stage {
 fn new_copy_has_all_acknowledged_recovery_points_even_if_replica_host_misses_its_admission() {
     let stage = Stage::set();
     let p = stage.most_is_copied();
-    let Stage { r, lines: Lines { control, data } } = &stage;
+    let Stage { r, links: Links { control, data } } = &stage;
     let (owner, held, joiner) = stage.cast();
     let told = || number(&p.first().cli(["vm", "show", WORK])["durable_point"]["point"]);
     // The leader still receives from the replica host, but its entries and answers are dropped.
@@ -71,7 +71,7 @@ fn new_copy_has_all_acknowledged_recovery_points_even_if_replica_host_misses_its
     control[owner.name()].leave_unanswered(held);
     data[held.name()].heal();
     // Do not ask the leader: it would wait for the replica host for most of that host's lease.
-    eventually(SOON, "the joiner to be in the set", || match members(joiner) {
+    eventually(SOON, "the joining host to be in the in-sync set", || match members(joiner) {
         Ok(members) if members.len() == 2 => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -81,13 +81,13 @@ fn new_copy_has_all_acknowledged_recovery_points_even_if_replica_host_misses_its
         let now = told();
         if now > before { Ok(()) } else { Err(now.to_string()) }
     });
-    assert_eq!(members(held), Ok(vec![held.name().to_owned()]), "the holder has not heard of it");
+    assert_eq!(members(held), Ok(vec![held.name().to_owned()]), "the replica host has not learned of it");
     assert_eq!(members(joiner).map(|members| members.len()), Ok(2), "no host has left the in-sync set");
     held.lose();
     let acknowledged = told();
     // Suspend the primary, so that new points cannot hide a missing one.
     p.first().stop_agent();
-    stage.lines.heal();
+    stage.links.heal();
 
     held_by(owner, joiner.name());
     eventually(LONG, "the last acknowledged point", || match newest(owner, WORK) {
@@ -96,10 +96,10 @@ fn new_copy_has_all_acknowledged_recovery_points_even_if_replica_host_misses_its
     });
     in_sync_at(owner, &[joiner.name()]);
     p.first().continue_agent();
-    goes_on(owner, WORK);
+    wait_for_new_points(owner, WORK);
     held.start_and_wait();
     in_sync(owner, 2);
-    goes_on(owner, WORK);
+    wait_for_new_points(owner, WORK);
     every_member_has_what_was_acknowledged(&p, r, owner);
 }
 
@@ -107,14 +107,14 @@ fn new_copy_has_all_acknowledged_recovery_points_even_if_replica_host_misses_its
 fn finished_replica_copy_is_not_resent_if_its_connection_breaks_before_it_is_marked_in_sync() {
     let stage = Stage::set();
     let p = stage.most_is_copied();
-    let Stage { r, lines: Lines { control, data } } = &stage;
+    let Stage { r, links: Links { control, data } } = &stage;
     let (owner, held, joiner) = stage.cast();
     // Partition the replica host from the leader, so that its commit must wait.
     control[held.name()].lose_from(owner);
     control[owner.name()].lose_from(held);
     data[held.name()].heal();
     let in_place = joiner.storage_path().join(workload(WORK).uuid().to_string());
-    eventually(SOON, "the copy to be in its place", || if in_place.exists() { Ok(()) } else { Err("not yet") });
+    eventually(SOON, "the copy to be installed", || if in_place.exists() { Ok(()) } else { Err("not yet") });
     // The joining host reports completion, but gets no answer.
     data[held.name()].lose_to(joiner);
     eventually(LONG, "the session to be interrupted", || match joiner.log().contains(WAITS) {
@@ -125,10 +125,10 @@ fn finished_replica_copy_is_not_resent_if_its_connection_breaks_before_it_is_mar
     // It may have asked a moment before its holder knew of the copy, and was refused then.
     let failed = || joiner.log().matches(FAILED).count();
     let before = failed();
-    stage.lines.heal();
+    stage.links.heal();
 
     in_sync(owner, 2);
-    goes_on(owner, WORK);
+    wait_for_new_points(owner, WORK);
     assert_eq!(failed(), before, "nothing is copied a second time");
     assert!(!owner.events().iter().any(|event| event["kind"] == "copy_given_up"));
     every_member_has_what_was_acknowledged(&p, r, owner);

@@ -6,12 +6,12 @@ use landfall_kit::process::{Cluster, ClusterBuilder, Node, NodeSpec, Port, Relay
 
 /// The relays in front of nodes, by name.
 #[derive(Default)]
-pub struct Lines {
+pub struct Links {
     pub control: BTreeMap<String, Relay>,
     pub data: BTreeMap<String, Relay>,
 }
 
-impl Lines {
+impl Links {
     /// Starts a cluster of these nodes, each behind relays of its own.
     pub fn start(&mut self, cluster: ClusterBuilder, mut specs: Vec<NodeSpec>) -> Cluster {
         let before = |spec: &mut NodeSpec| [Port::Control, Port::Data].map(|port| Relay::before(port, spec));
@@ -28,7 +28,7 @@ impl Lines {
     }
 
     /// It may have asked just before the replica host knew of the copy, and been refused.
-    pub fn part(&self, one: &Node, other: &Node) {
+    pub fn partition(&self, one: &Node, other: &Node) {
         for (at, from) in [(one, other), (other, one)] {
             for relay in [&self.control[at.name()], &self.data[at.name()]] {
                 relay.lose_from(from);

@@ -7,7 +7,7 @@ use landfall_kit::process::{Cluster, Node, VmFolder, eventually};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{in_sync, replicated};
-use crate::stage::{LONG, WORK, enable, goes_on, replicas, workload};
+use crate::stage::{LONG, WORK, enable, replicas, wait_for_new_points, workload};
 
 /// Gives every data node the location `large`, and starts the site.
 fn start_with_large(r: &Cluster) {
@@ -50,7 +50,7 @@ fn both_replica_copies_move_to_another_storage_location_and_back_during_replicat
     assert!(refused.code != Some(0) && refused.stderr.contains("no_storage"), "{refused:?}");
 
     move_to(r.first(), "large");
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     for node in r.data_nodes() {
         assert!(large(node).join(folder_name()).join("manifest").exists(), "{}", node.name());
         wait_until_gone(&node.storage_path());
@@ -59,7 +59,7 @@ fn both_replica_copies_move_to_another_storage_location_and_back_during_replicat
     assert!(repeated["summary"].as_str().unwrap().contains("Nothing was moved"), "{repeated}");
 
     move_to(r.first(), "default");
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
     in_sync(r.first(), 2);
     r.data_nodes().for_each(|node| wait_until_gone(&large(node)));
     every_member_has_what_was_acknowledged(&p, &r, r.first());
@@ -80,7 +80,7 @@ fn manually_moved_replica_directory_is_reported_and_reused_by_a_storage_move() {
         if shown.contains(moved.to_str().unwrap()) { Ok(()) } else { Err(shown) }
     });
     move_to(node, "large");
-    goes_on(node, WORK);
+    wait_for_new_points(node, WORK);
     assert!(!node.storage_path().join(folder_name()).exists());
 }
 
@@ -95,7 +95,7 @@ fn replica_storage_move_fails_until_its_occupied_destination_is_cleared() {
     fs::write(other.join("notes"), "keep").unwrap();
     let failed = node.call(["vm", "move", WORK, "--storage", "large", "--wait", "--timeout", "2m"]);
     assert!(failed.stderr.contains("storage_move_failed") && failed.stderr.contains("already exists"), "{failed:?}");
-    goes_on(node, WORK);
+    wait_for_new_points(node, WORK);
     fs::remove_file(other.join("notes")).unwrap();
     move_to(node, "large");
 }
@@ -122,6 +122,6 @@ fn storage_move_is_refused_while_a_vm_uses_an_image_and_its_location_survives_re
     p.first().cli(["vm", "disable", WORK]);
     eventually(LONG, "the replica to end", || node.cli(["vm", "list"]) == serde_json::json!([]));
     enable(p.first(), WORK);
-    goes_on(node, WORK);
+    wait_for_new_points(node, WORK);
     assert_eq!(node.cli(["vm", "show", WORK])["storage"], "large");
 }

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 use crate::setup::{held_by, in_sync, other, reasons, replicated};
 use crate::stage::{
-    LONG, WORK, check, enable, export, flip, flip_at_once, goes_on, holder, newest, primaries, put, replicas, workload,
+    LONG, WORK, check, enable, export, flip, flip_at_once, holder, newest, primaries, put, replicas,
+    wait_for_new_points, workload,
 };
 
 fn states(node: &Node) -> Vec<Value> {
@@ -66,10 +67,10 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
         if told.contains("point_repaired") { Ok(()) } else { Err(told) }
     });
     held.cli(["vm", "resume", WORK]);
-    goes_on(held, WORK);
+    wait_for_new_points(held, WORK);
     let shown = p.first().cli(["vm", "show", WORK]);
-    assert_eq!(shown["in_sync"], json!(["r1", "r2"]), "a repaired copy keeps its place");
-    assert_ne!(shown["compared"]["code"], "doubted", "nothing had to be compared: {shown}");
+    assert_eq!(shown["in_sync"], json!(["r1", "r2"]), "a repaired copy stays in the in-sync set");
+    assert_ne!(shown["compared"]["code"], "doubted", "no resync was needed: {shown}");
     every_point_restores(held);
 
     // Damage both copies at the same offset.
@@ -111,7 +112,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
         let shown = p.first().cli(["vm", "show", WORK])["in_sync"].clone();
         if shown == json!(["r1", "r2"]) { Ok(()) } else { Err(shown.to_string()) }
     });
-    goes_on(held, WORK);
+    wait_for_new_points(held, WORK);
     p.first().cli(["vm", "pause", WORK]);
 }
 
@@ -164,7 +165,7 @@ fn corrupt_image_file_is_rebuilt_from_the_other_copy_and_replication_continues()
         held.pause_replica(WORK, p.first());
         corrupt_newest_file(node, wait_for_points_on_both_copies(held));
         held.cli(["vm", "resume", WORK]);
-        goes_on(held, WORK);
+        wait_for_new_points(held, WORK);
         eventually(LONG, &format!("{} to report what it did", node.name()), || {
             let events = events(node);
             if events.matches(told).count() > before { Ok(()) } else { Err(events) }
@@ -194,7 +195,7 @@ fn unrepairable_recovery_point_blocks_neither_a_replica_move_nor_a_second_copy()
     enable(p.first(), WORK);
     let held = r.node(&holder(r.first(), WORK));
     let to = other(&r, held.name());
-    goes_on(held, WORK);
+    wait_for_new_points(held, WORK);
     held.pause_replica(WORK, p.first());
     let head = eventually(LONG, "a point", || newest(held, WORK));
     flip(held);
@@ -216,7 +217,7 @@ fn unrepairable_recovery_point_blocks_neither_a_replica_move_nor_a_second_copy()
     assert_eq!(states(to)[0], "damaged");
     to.cli(["settings", "set", "copies=2"]);
     in_sync(to, 2);
-    goes_on(to, WORK);
+    wait_for_new_points(to, WORK);
     let points = held.wait_for(LONG, "both copies to report their points", ["point", "list", WORK], |points| {
         points[0]["damaged_at"] == json!(["r1", "r2"]) && points[0]["state"] == "damaged"
     });
@@ -227,7 +228,7 @@ fn unrepairable_recovery_point_blocks_neither_a_replica_move_nor_a_second_copy()
     assert_eq!(failure.unwrap_err().exit, 3);
     // Move to the second copy, which has the intact points.
     held.cli(["vm", "move", WORK, "--to", held.name(), "--timeout", "120s"]);
-    goes_on(held, WORK);
+    wait_for_new_points(held, WORK);
     let folder = r.folder().join("exported");
     export(held, WORK, None, &folder).unwrap();
     check(held, &folder);

@@ -3,7 +3,7 @@
 use landfall_kit::process::{Cluster, Node, eventually, pair};
 use serde_json::Value;
 
-use crate::stage::{LONG, WORK, enable, goes_on, primaries, put, text, workload};
+use crate::stage::{LONG, WORK, enable, primaries, put, text, wait_for_new_points, workload};
 
 /// Pairs, switches replication on, replicates the workload and waits until `copies` nodes have it.
 pub fn replicated(r: &Cluster, copies: usize) -> Cluster {
@@ -19,7 +19,7 @@ pub fn replicate(p: &Cluster, r: &Cluster, copies: usize) {
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
     in_sync(r.first(), copies);
-    goes_on(r.first(), WORK);
+    wait_for_new_points(r.first(), WORK);
 }
 
 /// The nodes that `node`'s cluster says have every acknowledged byte.

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, noted, other, reasons, replicated};
-use crate::stage::{DISKS, LONG, WORK, check, export, goes_on, holder, number, replicas};
+use crate::stage::{DISKS, LONG, WORK, check, export, holder, number, replicas, wait_for_new_points};
 
 #[test]
 fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta() {
@@ -26,7 +26,7 @@ fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta(
     let listed = left.cli(["point", "list", WORK]);
     lost.lose();
     held_by(left, left.name());
-    goes_on(left, WORK);
+    wait_for_new_points(left, WORK);
     let points = left.cli(["point", "list", WORK]);
     assert!(points.as_array().unwrap().iter().all(|point| point["state"] == "listed"), "{points}");
     assert_eq!(in_sync(left, 1), [left.name()]);
@@ -41,7 +41,7 @@ fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta(
     let copied = eventually(LONG, "the host to say what it copied", || noted(lost, "copy_joined", "bytes"));
     println!("{copied} bytes were copied to the host that returned");
     assert!(copied < DISKS[0].1 / 8, "only what it lacks is copied: {copied} bytes");
-    goes_on(left, WORK);
+    wait_for_new_points(left, WORK);
     eventually(LONG, "health to be normal again", || {
         let found = reasons(left);
         if found.is_empty() { Ok(()) } else { Err(format!("{found:?}")) }
@@ -78,7 +78,7 @@ fn retained_recovery_points_survive_a_takeover_by_either_replica_copy() {
         for point in before.iter().filter(|point| **point >= oldest) {
             assert!(after.contains(point), "turn {turn}: {point} was listed, and is not: {before:?}, {after:?}");
         }
-        goes_on(left, WORK);
+        wait_for_new_points(left, WORK);
         lost.start_and_wait();
         in_sync(left, 2);
     }

@@ -47,13 +47,13 @@ const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 /// because the replica host `left` still acknowledges for a few seconds.
 fn released(p1: &Node, left: &Node, gone: &Node) {
     for tried in 0..TRIES {
-        println!("try {tried} with the holder {}", left.name());
+        println!("attempt {tried} with the replica host {}", left.name());
         // In the opposite order, P would first wait for an answer from the lost host.
         begin_to_stop(p1, &gate(p1));
         gone.lose();
         std::fs::write(gate(p1), "").unwrap();
         let begun = Instant::now();
-        let step = eventually(LONG, "the release, or that points count no more", || {
+        let step = eventually(LONG, "the release, or the end of valid acknowledgements", || {
             let step = status(p1)["step"].as_str().unwrap_or_default().to_owned();
             let unconfirmed = step == "sending" && begun.elapsed() > CONFIRMED_FOR;
             if step == "released" || unconfirmed { Ok(step) } else { Err(step) }
@@ -67,7 +67,9 @@ fn released(p1: &Node, left: &Node, gone: &Node) {
         // R lists points even without quorum. The next attempt needs one whose acknowledgement P accepts.
         let counted = || p1.cli(["vm", "show", WORK])["last_point_at"].clone();
         let before = counted();
-        eventually(LONG, "a point that counts", || if counted() == before { Err(before.to_string()) } else { Ok(()) });
+        eventually(LONG, "a point with a valid acknowledgement", || {
+            if counted() == before { Err(before.to_string()) } else { Ok(()) }
+        });
         goes_on(left);
     }
     panic!("never released within {TRIES} tries");
@@ -82,7 +84,7 @@ fn planned_failover_pending_during_quorum_recovery_of_the_replica_site_leaves_on
     recover(r1, r.node("rw"));
     // Whether R's log has the uncommitted handover depends on which host was leader. If not, nothing starts
     // automatically, because P knows only that it released the VM.
-    let open = eventually(LONG, "the hand-over to be known as open, or taken", || {
+    let open = eventually(LONG, "the handover to be reported as pending or accepted", || {
         let status = status(p1);
         match (status["step"].as_str(), status["fault"]["code"].as_str()) {
             (Some("departed"), _) => Ok(false),

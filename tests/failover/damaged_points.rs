@@ -53,7 +53,7 @@ fn detect_damage_without_repair(held: &Node, other: &Node) {
     let before = tries();
     other.stop_agent();
     let found = held.try_cli(["point", "verify", WORK, "--timeout", "50s"]);
-    eventually(LONG, "the holder to have tried by itself", || {
+    eventually(LONG, "the replica host to attempt an automatic repair", || {
         if tries() >= before + 2 { Ok(()) } else { Err(format!("{} tries", tries())) }
     });
     other.continue_agent();

@@ -46,7 +46,7 @@ fn failover_starts_before_disk_verification_but_reverse_replication_waits_for_it
 
     failover(r1, &["complete", WORK]).unwrap();
     failover(r1, &["reverse", WORK]).unwrap();
-    eventually(LONG, "the reversal to wait for the reading", || {
+    eventually(LONG, "the reversal to wait for the verification", || {
         let status = status(r1);
         status["next"]["sentence"]
             .as_str()

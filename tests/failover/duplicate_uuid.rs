@@ -57,7 +57,7 @@ fn vm_with_a_duplicate_uuid_takes_over_a_replica_only_after_the_first_is_paused(
     });
 
     q.first().cli(["vm", "set", WORK, "--recovery-points", "0"]);
-    eventually(LONG, "the first one's last point to stay alone beside the newest", || match points(r1) {
+    eventually(LONG, "the first VM's last point to be the only older point", || match points(r1) {
         Ok(points) if points.len() == 2 && points[0] == last => Ok(()),
         other => Err(format!("{last}: {other:?}")),
     });

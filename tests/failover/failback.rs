@@ -52,12 +52,14 @@ fn is_barred(node: &Node) {
 
 fn failback(node: &Node, more: &[&str]) -> Value {
     let words = [&["site", "failback"], more].concat();
-    until(node, &[&words[..], &["--dry-run"]].concat(), "a way home", |plan| plan["blockers"] == json!([]));
+    until(node, &[&words[..], &["--dry-run"]].concat(), "a failback to be possible", |plan| {
+        plan["blockers"] == json!([])
+    });
     node.cli([&words[..], &["--yes"]].concat())
 }
 
 fn advises_no_failback(node: &Node) {
-    until(node, &["site", "status"], "the advice to end", |site| site["next"]["action"] != "failback");
+    until(node, &["site", "status"], "the advice to disappear", |site| site["next"]["action"] != "failback");
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn recovery_point_from_before_a_planned_failover_can_be_exported_tested_and_fail
     failover(r1, &["test", WORK, "--stop", "--timeout", "50s"]).unwrap();
     assert_eq!(r1.try_cli(["site", "drill", "--before", before]).unwrap_err().code, "nothing_proven");
     assert_eq!(r1.cli(["site", "status", "last"])["vms"][0]["point"], number);
-    eventually(LONG, "the tests to leave nothing", || run_images(r1, "test").is_empty() && guests(r1) == 1);
+    eventually(LONG, "the test failovers to be cleaned up", || run_images(r1, "test").is_empty() && guests(r1) == 1);
 
     refused(r1, &["unplanned", WORK, "--point", &point, "--yes"], "runs_here");
     let night = ["site", "failover", P_CAP, "--before", before, "--yes"];
@@ -105,5 +105,5 @@ fn untrusted_site_cannot_stop_the_failed_over_vm_before_or_after_replication_is_
     failover(p1, &["complete", WORK]).unwrap();
     refused(p1, &["reverse", WORK], "only_from_away");
     assert!(status(r1)["branch"]["keep"].is_null());
-    eventually(LONG, "the same process alone", || r1.family().with_argument("write") == guest);
+    eventually(LONG, "only the original process runs", || r1.family().with_argument("write") == guest);
 }

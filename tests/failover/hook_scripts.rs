@@ -58,7 +58,7 @@ fn failing_hook_blocks_planned_but_not_unplanned_failover_and_reruns_after_a_cra
     let says = "the hook script '10-record' exited with status 7 at begin: the <gate> is shut";
     assert!(refused.code == Some(1) && format!("{refused}").contains(says), "{refused}");
     assert_eq!((running(&p, GUEST), running(&r, GUEST)), (1, 0));
-    let report = eventually(LONG, "the end of its steps", || {
+    let report = eventually(LONG, "its hook scripts to finish", || {
         Some(r1.call(["site", "report"]).stdout).filter(|report| report.contains("10-record at end"))
     });
     assert!(report.contains("exit code 7") && report.contains("the &lt;gate&gt; is shut"), "{report}");
@@ -68,11 +68,17 @@ fn failing_hook_blocks_planned_but_not_unplanned_failover_and_reruns_after_a_cra
 
     at("begin", "while [ ! -e go ]; do sleep 0.1; done; exit 7");
     p1.lose();
-    eventually(LONG, "home to be silent", || r1.cli(["site", "status"])["peers"][0]["silent_since"].is_string());
+    eventually(LONG, "the home site to be unreachable", || {
+        r1.cli(["site", "status"])["peers"][0]["silent_since"].is_string()
+    });
     r1.cli(["site", "failover", "Home", "--yes", "--no-wait"]);
-    eventually(LONG, "the VM to run while the step hangs", || running(&r, GUEST) == 1 && folder.join("calls").exists());
+    eventually(LONG, "the VM to run while the hook script hangs", || {
+        running(&r, GUEST) == 1 && folder.join("calls").exists()
+    });
     r.nodes().iter().for_each(Node::restart_agent);
-    eventually(LONG, "the step to run again", || fs::read_to_string(folder.join("calls")).unwrap().lines().count() > 1);
+    eventually(LONG, "the hook script to run again", || {
+        fs::read_to_string(folder.join("calls")).unwrap().lines().count() > 1
+    });
     at("go", "");
     let night = until(r1, &["site", "status", "last"], "its end", |run| run["state"] != "running");
     assert_eq!((&night["state"], &night["vms"][0]["step"]), (&json!("failed"), &json!("done")), "{night}");
@@ -87,7 +93,7 @@ fn failing_hook_blocks_planned_but_not_unplanned_failover_and_reruns_after_a_cra
     at("end", "exit 3");
     install(p1, folder);
     p1.start_and_wait();
-    until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
+    until(p1, &["site", "failback", "--dry-run"], "a failback to be possible", |plan| plan["blockers"] == json!([]));
     let home = p1.call_within(2 * LONG, ["site", "failback", "--yes"]);
     assert!(home.code == Some(1) && format!("{home}").contains("exited with status 3 at end"), "{home}");
     assert_eq!(calls(folder).0, ["begin failback", "vm-ready failback", "end failback"]);

@@ -186,7 +186,7 @@ fn replica_import_restores_recovery_points_boot_order_and_addresses_but_changes_
     assert_eq!(json!([vm["outcome"], vm["home"], vm["point"]]), json!(["imported", P_CAP, stored.last()]), "{result}");
     assert!(result["settings"].as_array().unwrap().contains(&json!("keep_days=35")), "{result}");
     assert_eq!(r1.cli(["settings", "show"]), settings);
-    eventually(LONG, "the advice to end", || !findings(r1).contains("not_imported"));
+    eventually(LONG, "the advice to disappear", || !findings(r1).contains("not_imported"));
 
     // None of these commands needs the home site.
     assert_eq!(r1.cli(["vm", "show", WORK])["order"], 2);

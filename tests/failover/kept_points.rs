@@ -38,7 +38,9 @@ fn primary_cannot_delete_long_term_recovery_points_and_the_replica_site_can_fail
     stays();
 
     p1.cli(["vm", "set", WORK, "--recovery-points", "0"]);
-    until(r1, &list, "the other points to go", |points| points.as_array().unwrap().len() <= kept(points).len() + 1);
+    until(r1, &list, "the other points to be pruned", |points| {
+        points.as_array().unwrap().len() <= kept(points).len() + 1
+    });
     stays();
 
     p1.cli(["vm", "disable", WORK]);

@@ -41,7 +41,7 @@ fn forced_failover_cancel_works_without_the_lost_host_which_cleans_up_when_it_re
 
     gone.start_and_wait();
     let branch = begun["promotion"].as_str().unwrap();
-    eventually(LONG, "what ran there to be kept aside", || {
+    eventually(LONG, "the state that ran there to be preserved", || {
         let events = gone.events();
         if events.iter().any(|event| event["kind"] == "failover_given_up") {
             Ok(())

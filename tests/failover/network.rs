@@ -18,7 +18,7 @@ const NONE: [&str; 0] = [];
 
 /// Waits for the guest's `start`th start on `node`, and returns what it printed then.
 fn read_by_guest(node: &Node, vm: &str, start: usize) -> String {
-    eventually(LONG, &format!("the guest of {vm} to have read"), || {
+    eventually(LONG, &format!("the guest of {vm} to print its configuration"), || {
         let text = fs::read_to_string(node.vm_path().join(vm).join("stdout.log")).map_err(|error| error.to_string())?;
         let starts: Vec<&str> = text.split("\nread\n").collect();
         if starts.len() > start { Ok(starts[start - 1].to_owned()) } else { Err(text) }
@@ -104,7 +104,7 @@ fn each_failover_gives_the_guest_the_addresses_configured_at_its_start() {
     assert_ne!(instance(&real), instance(&test));
     let file = vm_file(r1, &uuid);
     assert_eq!(texts(&file, 0, "addresses"), ["10.9.7.5/24", "fd00:9::77/64"]);
-    assert_eq!(texts(&file, 1, "addresses"), NONE, "a legacy one has what the primary's has");
+    assert_eq!(texts(&file, 1, "addresses"), NONE, "a legacy adapter keeps the primary's settings");
     let seed = file["seed"]["path"].as_str().unwrap().to_owned();
     assert!(Path::new(&seed).starts_with(r1.storage_path()), "{seed}");
 

@@ -51,7 +51,7 @@ fn reverse_replication_and_failback_after_a_planned_failover_send_only_differenc
     assert_eq!(r1.family().with_argument("write"), guest, "the same process");
     goes_on(p1);
     let wire = wire_bytes_after_resync(r1);
-    println!("the way home: {wire} bytes on the wire for {DISKS_BYTES} bytes of disks");
+    println!("failback: {wire} bytes on the wire for {DISKS_BYTES} bytes of disks");
     assert!(wire < DISKS_BYTES / 5, "{wire}");
     assert!(folder.join("vda.raw").exists() && !folder.join("vm.toml").exists(), "set aside, and nothing removed");
     assert_eq!(status(r1)["right_to_run"], true);
@@ -179,5 +179,5 @@ fn failure_to_reverse_replication_is_reported_at_both_sites_until_the_cause_is_f
     fs::remove_file(in_the_way).unwrap();
     goes_on(p1);
     assert!(!folder.join("vm.toml").exists() && is_found(p1).is_err());
-    eventually(LONG, "the finding to go", || is_found(r1).is_err());
+    eventually(LONG, "the finding to clear", || is_found(r1).is_err());
 }

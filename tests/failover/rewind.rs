@@ -83,7 +83,7 @@ impl Story {
     }
 
     fn last_run(&self, is_so: impl Fn(&Value) -> bool) -> Value {
-        until(self.p.first(), &["site", "status", "last"], "the restore to get on", is_so)
+        until(self.p.first(), &["site", "status", "last"], "the restore to make progress", is_so)
     }
 }
 
@@ -97,7 +97,7 @@ fn journal_recovery_points_work_in_every_command_even_after_a_replica_move_and_h
     let (r1, p1) = (story.r.first(), story.p.first());
     twice(r1);
     let times = [1, 2, 3, 4, 5].map(|version| story.write(version));
-    assert_eq!(points(r1).unwrap().len(), 2, "the base of the trail, and the newest");
+    assert_eq!(points(r1).unwrap().len(), 2, "the base of the rewind journal, and the newest point");
     let listed = ticks(r1, &times[3]);
     let changed: u64 = listed["rows"].as_array().unwrap()[1..].iter().map(|row| row["bytes"].as_u64().unwrap()).sum();
     assert!(changed >= 4 * TABLE.len() as u64 && ticks(p1, &times[3])["rows"] == listed["rows"], "{listed}");
@@ -128,7 +128,7 @@ fn journal_recovery_points_work_in_every_command_even_after_a_replica_move_and_h
     let listed = ticks(r1, &later);
 
     third.lose();
-    assert_eq!(ticks(holder, &later)["rows"], listed["rows"], "the second copy has the holder's dates");
+    assert_eq!(ticks(holder, &later)["rows"], listed["rows"], "the second copy has the replica host's timestamps");
     p1.lose();
     eventually(LONG, "the failover", || holder.try_cli(["site", "failover", P_CAP, "--before", &times[2], "--yes"]));
     has_table(&story.r.nodes().iter().flat_map(|node| run_images(node, "run")).next().unwrap(), 3);
@@ -162,7 +162,9 @@ fn in_place_restore_overwrites_the_vms_images_and_can_be_undone() {
 
     // Labelled points need no rewind journal. A stopped VM stays stopped.
     run_command(r1, "settings set rewind=");
-    until(r1, &["point", "list", WORK, "--from", "1h"], "the trail to go", |trail| trail["ticks"] == 0);
+    until(r1, &["point", "list", WORK, "--from", "1h"], "the rewind journal to be deleted", |trail| {
+        trail["ticks"] == 0
+    });
     r1.restart_agent();
     goes_on(r1);
     assert!(run_command(p1, "point list VM").contains("before the <update>"));
@@ -191,7 +193,7 @@ fn restore_that_is_cancelled_or_loses_the_link_leaves_the_vm_running_unchanged()
     let [good, _] = [1, 2].map(|version| story.write(version));
     for end in ["cancelled", "failed"] {
         run_command(p1, &format!("vm restore VM --before {good} --yes --no-wait"));
-        eventually(LONG, "the guest to be asked", || asked.exists());
+        eventually(LONG, "the guest to get the shutdown request", || asked.exists());
         r1.kill_agent();
         fs::remove_file(&asked).unwrap();
         assert_eq!(p1.try_cli(["vm", "restore", WORK, "--point", "1", "--yes"]).unwrap_err().code, "other_options");
@@ -270,7 +272,9 @@ fn recovery_journal_is_pruned_to_meet_quota_and_free_space_reserve_and_diagnosti
     run_command(r1, &format!("authorization add {P_CAP} --quota unlimited"));
     (21..=22).for_each(|version| drop(story.write(version)));
     run_command(r1, "settings set failover_reserve=100000");
-    until(r1, &["point", "list", WORK, "--from", "1h"], "the trail to go", |trail| trail["ticks"].as_u64() < Some(2));
+    until(r1, &["point", "list", WORK, "--from", "1h"], "the rewind journal to be deleted", |trail| {
+        trail["ticks"].as_u64() < Some(2)
+    });
     story.exports(r1, &format!("--point {labelled}"), 0);
 }
 

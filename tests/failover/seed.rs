@@ -59,18 +59,17 @@ fn after_a_seed_import_only_later_changes_are_sent() {
     let taken = seed(r1, "import", WORK, &carried).unwrap();
     assert_eq!((&taken["files"][0]["root"], &taken["taken_at"]), (&written["files"][0]["root"], &written["taken_at"]));
     let listed = r1.cli(["point", "list", WORK]);
-    assert_eq!(listed.as_array().map(Vec::len), Some(0), "nothing of a seed is a point: {listed}");
+    assert_eq!(listed.as_array().map(Vec::len), Some(0), "a seed creates no point: {listed}");
 
     // The seed survives a restart, and the first session resyncs against it.
     let holder = r1.cli(["vm", "locate", WORK])["node"].as_str().unwrap().to_owned();
     r.node(&holder).restart_agent();
     p1.cli(["vm", "resume", WORK]);
     goes_on(r1);
-    let shown =
-        p1.wait_for(LONG, "the comparison to be shown", ["vm", "show", WORK], |shown| !shown["compared"].is_null());
+    let shown = p1.wait_for(LONG, "the resync to be shown", ["vm", "show", WORK], |shown| !shown["compared"].is_null());
     let (disks, wire) = (20 << 20, shown["wire_bytes"].as_u64().unwrap());
     assert!(wire < disks / 5, "{wire} bytes on the wire for {disks} of disks");
-    println!("a seed of {disks} bytes was carried; {wire} bytes crossed the line since");
+    println!("a seed of {disks} bytes was imported; {wire} bytes crossed the link since");
     assert_eq!(shown["compared"]["code"], "unfinished", "{shown}");
     assert_eq!(p1.kill_with_argument("write"), 1);
     assert!(records_of_newest(&r) > 0 && records(p1, &folder) > 0);

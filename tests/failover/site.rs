@@ -137,7 +137,7 @@ fn whole_site_goes_through_replication_dr_drill_failover_and_failback_to_its_ori
     // One old copy runs again, and writes data that never reaches the other site.
     p1.start_and_wait();
     drop(p1.try_cli(["vm", "start", "db"]));
-    until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
+    until(p1, &["site", "failback", "--dry-run"], "a failback to be possible", |plan| plan["blockers"] == json!([]));
     let home = p1.cli(["site", "failback", "--name", "Home"]);
     started_in_order(&home);
     assert_eq!(column(&home, "notes"), json!([[], [], []]), "{home}");
@@ -176,7 +176,7 @@ fn site_failovers_can_be_cancelled_and_an_oversized_vm_blocks_no_other_vm() {
     p1.cli(["site", "failover", "Home", "--yes", "--no-wait"]);
     until(p1, &["site", "status", "last"], "the first VM to stop", |run| run["vms"][2]["step"] == "stopped");
     r1.stop_agent();
-    let given_up = until(p1, &["site", "status", "last"], "the move to be given up", |run| run["state"] != "running");
+    let given_up = until(p1, &["site", "status", "last"], "the move to be aborted", |run| run["state"] != "running");
     r1.continue_agent();
     assert_eq!(given_up["state"], "failed", "{given_up}");
     eventually(LONG, "the VMs to run again", || are_at(&p, &r));
@@ -185,7 +185,7 @@ fn site_failovers_can_be_cancelled_and_an_oversized_vm_blocks_no_other_vm() {
 
     // A forced failover, in which one VM is too large.
     fs::write(folders[1].join("vm.toml"), format!("memory_mib = 900000000\n{}", description(&folders[1]))).unwrap();
-    eventually(LONG, "a finding on a quiet day", || findings(r1).contains("site_too_small"));
+    eventually(LONG, "a finding in normal operation", || findings(r1).contains("site_too_small"));
     p1.lose();
     let night = r1.call(["site", "failover", "Home", "--yes", "-o", "json"]);
     assert!(night.code == Some(1) && night.stderr.contains("no_memory"), "{night}");

@@ -82,7 +82,9 @@ fn many_failed_over() -> (Cluster, Cluster) {
     run_with_many(p1, "site protect --wait");
     are_sent(r1, count);
     p1.lose();
-    eventually(LONG, "home to be silent", || r1.cli(["site", "status"])["peers"][0]["silent_since"].is_string());
+    eventually(LONG, "the home site to be unreachable", || {
+        r1.cli(["site", "status"])["peers"][0]["silent_since"].is_string()
+    });
     run_with_many(r1, "site failover Home --yes");
     assert_eq!(r1.cli(["site", "status"])["peers"][0]["failed_over"], count);
     (r, p)
@@ -98,7 +100,7 @@ fn more_vms_than_fit_in_one_log_entry_fail_back() {
     let (_r, p) = many_failed_over();
     let p1 = p.first();
     p1.start_and_wait();
-    until(p1, &["site", "failback", "--dry-run"], "a way home", |plan| plan["blockers"] == json!([]));
+    until(p1, &["site", "failback", "--dry-run"], "a failback to be possible", |plan| plan["blockers"] == json!([]));
     run_with_many(p1, "site failback --yes");
     assert_eq!(p1.cli(["site", "status"])["peers"][0]["sent"], many());
 }

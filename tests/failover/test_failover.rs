@@ -41,13 +41,13 @@ fn test_failover_runs_beside_replication_and_leaves_no_files() {
     let images = run_images(r1, "test");
     assert_eq!(images.len(), 1, "{images:?}");
     assert_eq!(r1.kill_with_argument("write"), 1);
-    assert!(records(r1, &images[0]) >= before, "it begins with what the point has");
+    assert!(records(r1, &images[0]) >= before, "the test VM starts with the point's content");
     failover(r1, &["test", WORK, "--stop", "--wait"]).unwrap();
     assert!(run_images(r1, "test").is_empty());
     assert_eq!((status(r1)["step"].as_str(), guests(r1)), (Some("none"), 0));
     let listed = r1.cli(["vm", "list"]);
     assert_eq!(listed.as_array().unwrap().len(), 1, "{listed}");
-    assert!(r1.cli(["vm", "show", WORK])["tested_at"].is_string(), "when it was tested last stays known");
+    assert!(r1.cli(["vm", "show", WORK])["tested_at"].is_string(), "the time of the last test is kept");
     goes_on(r1);
     let failure = failover(r1, &["test", WORK, "--stop"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (4, "no_failover"), "{failure}");

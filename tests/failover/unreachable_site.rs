@@ -46,7 +46,7 @@ fn site_behind_a_one_way_link_counts_as_alive_and_going_silent_gives_two_data_lo
     branch.first().lose();
     let plan = failover(r1, &["unplanned", WORK, "--dry-run"]).unwrap();
     assert_eq!(plan["blockers"], Value::Array(Vec::new()), "a site that has just died needs no --force");
-    let shown = eventually(LONG, "the branch to count as silent", || {
+    let shown = eventually(LONG, "the branch site to count as unreachable", || {
         let shown = r1.cli(["vm", "show", WORK]);
         if shown["loss_if_died"].is_object() { Ok(shown) } else { Err(shown.to_string()) }
     });

@@ -31,7 +31,7 @@ fn host_key_in_use_at_two_addresses_raises_an_alarm_and_removal_locks_out_the_cl
         clone.runtime.block_on(call)
     };
     let finding = eventually(LONG, "the alarm", || {
-        assert!(matches!(asks(), Ok(ControlAnswer::Alive { .. })), "a member's key opens what a member may ask");
+        assert!(matches!(asks(), Ok(ControlAnswer::Alive { .. })), "a member's key grants a member's permissions");
         // Every host reports what one of them has detected.
         critical(r2).ok_or("no finding")
     });
@@ -44,7 +44,7 @@ fn host_key_in_use_at_two_addresses_raises_an_alarm_and_removal_locks_out_the_cl
     // The remedy revokes the key for both the node and its clone.
     r3.kill_agent();
     eventually(LONG, "the removal", || r1.try_cli(["node", "remove", "r3"]).map_err(|failure| failure.to_string()));
-    eventually(LONG, "the clone to be out", || match asks() {
+    eventually(LONG, "the clone to be refused", || match asks() {
         Err(_) => Ok(()),
         Ok(answer) => Err(format!("{answer:?}")),
     });

@@ -61,7 +61,7 @@ fn forged_gossip_changes_no_leader_or_replica_host_marks_no_host_down_and_uses_b
         assert!(after < before + GROWTH_MAX, "{}: from {before} to {after} bytes", node.name());
     }
     for node in &good {
-        assert_eq!(standing(node), before, "owner, term, holder and epoch as seen by {}", node.name());
+        assert_eq!(standing(node), before, "leader, term, replica host and epoch as seen by {}", node.name());
         let events = node.events();
         let lost = |other: &&Node| {
             let told = format!("{} is considered lost", other.name());

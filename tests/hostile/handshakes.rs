@@ -136,7 +136,7 @@ fn twelve_kinds_of_bad_handshakes_are_refused_and_logged_and_leak_no_resources()
     attack(total / 10);
     let before = resource_usage::costs(r1);
     attack(total);
-    let after = eventually(SOON, "what was open to be closed", || {
+    let after = eventually(SOON, "the open connections to be closed", || {
         let after = resource_usage::costs(r1);
         if after.files <= before.files + 4 && after.threads <= before.threads + 4 {
             Ok(after)

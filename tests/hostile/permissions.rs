@@ -101,7 +101,7 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
     check_all_requests(&bad, owner, Party::Member);
     check_all_requests(&witness, owner, Party::Witness);
     check_all_requests(&peer, owner, Party::Paired);
-    assert_eq!(standing(r1), before, "nothing of all this moved anything");
+    assert_eq!(standing(r1), before, "none of these requests changed anything");
 
     // The leader refuses commands that only another host may propose.
     let id = |double: &Double, name: &str| double.list.members.iter().find(|m| m.node.as_str() == name).unwrap().id;
@@ -159,11 +159,12 @@ fn check_refusals_are_rate_limited(peer: &Double, node: &Node) {
 fn strangers(r: &landfall_kit::process::Cluster, node: &Node, removed: &Node, double: &Double) {
     removed.kill_agent();
     eventually(LONG, "the removal", || node.try_cli(["node", "remove", removed.name()]).map_err(|f| f.to_string()));
-    let error =
-        eventually(SOON, "the removed host to be out", || match send_request(double, node, &ControlRequest::Probe) {
+    let error = eventually(SOON, "the removed host to be refused", || {
+        match send_request(double, node, &ControlRequest::Probe) {
             Err(error) => Ok(error),
             Ok(answer) => Err(format!("{answer:?}")),
-        });
+        }
+    });
     assert!(error.contains("removed") || error.contains("refuse"), "{error}");
     eventually(SOON, "the removed host to be reported", || {
         let name = format!("{}.contoso.test", removed.name());
@@ -206,7 +207,7 @@ const NOBODY: u32 = 65534;
 #[test]
 fn other_local_user_is_refused_at_the_socket_and_logged() {
     if !rustix::process::geteuid().is_root() {
-        say_skipped("another_user_of_the_machine", "only root can start a program as somebody else");
+        say_skipped("another_user_of_the_machine", "only root can start a program as another user");
         return;
     }
     let r = cluster("R", &["r1"]).start();

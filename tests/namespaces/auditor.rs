@@ -88,7 +88,7 @@ impl Auditor {
         let two = &seen.twice;
         assert!(two.is_empty(), "two holders in {} of {} samples: {two:?}", two.len(), seen.samples);
         let both = overlaps(&seen.acting);
-        assert!(both.is_empty(), "two acted at a time: {both:?}");
+        assert!(both.is_empty(), "two nodes acted as leader at once: {both:?}");
         assert!(seen.samples > 100 && seen.answers > 100, "{} samples, {} answers", seen.samples, seen.answers);
     }
 

@@ -119,7 +119,7 @@ impl Client {
     #[track_caller]
     pub fn check(&self) -> (Count, Count) {
         let told = self.told.lock().unwrap();
-        assert!(told.failures.is_empty(), "questions through the address failed: {:?}", told.failures);
+        assert!(told.failures.is_empty(), "requests through the address failed: {:?}", told.failures);
         assert!(told.knocks_six > 10, "the IPv6 address answered {} times", told.knocks_six);
         let count = |answers: &[(Instant, Duration)]| Count {
             times: answers.len(),

@@ -30,7 +30,7 @@ pub fn check_detection(stage: &Stage) {
     stage.whole();
     let count = suspected.len();
     eprintln!("of {count} hosts that died both others missed each after {} (p50 / max),", median_and_max(suspected));
-    eprintln!("and the owner held it for dead after {}", median_and_max(down));
+    eprintln!("and the leader marked it as down after {}", median_and_max(down));
 }
 
 /// What `asked` lists as the state of `node`.

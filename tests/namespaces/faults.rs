@@ -185,7 +185,7 @@ fn check_address_conflict(stage: &Stage, owner: &Node, address: &str) {
         eventually(LONG, &format!("{node} to report the other holder"), || {
             let status = stage.r.node(node).try_cli(["broker", "status"]).map_err(|failure| failure.to_string())?;
             let same = status["term"] == term && status["owner"] == owner.name();
-            assert!(same, "the owner stays: {status}");
+            assert!(same, "the leader stays: {status}");
             if status["cap_address"]["foreign"].is_string() { Ok(()) } else { Err(status.to_string()) }
         });
     }

@@ -67,7 +67,7 @@ fn host_keeps_its_own_address_if_the_cap_address_was_added_first() {
     };
     let own_stand = || {
         for address in [format!("{own}/24"), format!("{own_v6}/64")] {
-            assert_eq!(holds(&net, &address), Ok(()), "it went with the CAP's");
+            assert_eq!(holds(&net, &address), Ok(()), "it was removed with the CAP's address");
         }
     };
     // The address is removed first by the agent, then by expiry in the kernel.
@@ -75,7 +75,7 @@ fn host_keeps_its_own_address_if_the_cap_address_was_added_first() {
     eventually(LONG, "the CAP's addresses to be gone", gone);
     own_stand();
     let routes = net.ip(NODE, &["route", "show", "dev", CLIENTS]);
-    assert!(!routes.contains(cap), "its route went with it: {routes}");
+    assert!(!routes.contains(cap), "its route was removed with it: {routes}");
     s.first().start();
     eventually(LONG, "the CAP's address", || holds(&net, &format!("{cap}/32")));
     s.first().kill_agent();

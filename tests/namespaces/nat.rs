@@ -73,7 +73,7 @@ fn fail_over_and_back(branch: &Cluster, hub: &Cluster, routes: [&str; 2]) {
         let uses = |report: &Value| {
             report["routes"].as_array().is_some_and(|all| all.iter().any(|line| line["route"] == route))
         };
-        until(node, "a clean doctor", &["doctor"], |report| report["level"] == "ok" && uses(report));
+        until(node, "doctor to report no findings", &["doctor"], |report| report["level"] == "ok" && uses(report));
     }
     for ([from, to], route) in [[b1, h1], [h1, b1]].into_iter().zip(routes) {
         until(from, "replication", &show, |vm| vm["state"] == "replicating" && vm["route"] == route);

@@ -126,7 +126,7 @@ fn power_cut_during_a_replica_copy_leaves_the_old_content_or_the_complete_copy()
     }
     let toll = copies.disk.toll();
     let (faults, broken_off, compared) = (copies.faults, copies.broken_off, copies.holder.compared);
-    println!("{faults} faults, {broken_off} copies broken off, {compared} points restored and compared; {toll:?}");
+    println!("{faults} faults, {broken_off} copies interrupted, {compared} points restored and compared; {toll:?}");
     assert!(broken_off > 0 && toll.pages_dropped > 0 && toll.names_dropped > 0, "{toll:?}");
     assert!(u64::from(KEEP) < compared);
 }

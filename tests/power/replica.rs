@@ -129,7 +129,7 @@ impl Workload for Holder {
         }
         let older = &points[..points.len().saturating_sub(1)];
         if !older.iter().all(|point| stays(*point)) || !older.windows(2).all(|pair| pair[0] + 3 == pair[1]) {
-            return Err(format!("{points:?} are not those that stay, and the newest"));
+            return Err(format!("{points:?} are not the retained points plus the newest"));
         }
         if points.len() > usize::from(self.keep) + 1 {
             return Err(format!("{points:?} are more points than were asked for"));
@@ -137,10 +137,10 @@ impl Workload for Holder {
         for point in points {
             let exported = tempfile::tempdir().map_err(|error| error.to_string())?;
             let report = store.pin(Some(point)).and_then(|pinned| pinned.export(exported.path(), &mut |_| Ok(())));
-            let report = report.map_err(|refusal| format!("point {point} is listed and not whole: {refusal}"))?;
+            let report = report.map_err(|refusal| format!("point {point} is listed but incomplete: {refusal}"))?;
             let found: Vec<Vec<u8>> = report.files.iter().map(|file| std::fs::read(file).unwrap()).collect();
             if found != content::at_point(point) {
-                return Err(format!("point {point} is listed and not what was sent"));
+                return Err(format!("point {point} is listed but differs from what was sent"));
             }
             check_leaf_hashes(&store, point, &found).map_err(|why| format!("point {point} is listed, but {why}"))?;
             self.compared += 1;

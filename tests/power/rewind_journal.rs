@@ -79,7 +79,7 @@ impl Workload for Trailing {
             let exported = tempfile::tempdir().unwrap();
             let pinned = make(&mut store, tick).and_then(|()| store.pin(Some(tick)));
             let report = pinned.and_then(|pinned| pinned.export(exported.path(), &mut |_| Ok(())));
-            let files = report.map_err(|refusal| format!("tick {tick} is listed and not whole: {refusal}"))?.files;
+            let files = report.map_err(|refusal| format!("tick {tick} is listed but incomplete: {refusal}"))?.files;
             if !files.iter().map(|file| std::fs::read(file).unwrap()).eq(content::at_point(tick)) {
                 return Err(format!("tick {tick} is not what was sent"));
             }

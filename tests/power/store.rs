@@ -128,7 +128,7 @@ impl Workload for Store {
             let there: Vec<Option<Vec<u8>>> = there.collect::<Result<_, _>>()?;
             let whole = (0..KEYS).all(|at| there[usize::from(at)] == Some(value(number, at, length(number))));
             if said.durable.binary_search(&number).is_ok() && !whole {
-                return Err(format!("batch {number} was acknowledged and is not there"));
+                return Err(format!("batch {number} was acknowledged but is missing"));
             }
             if !whole && there.iter().any(Option::is_some) {
                 return Err(format!("batch {number} is there only in part"));

@@ -115,7 +115,7 @@ fn foreign_data_folder(node: &Node) {
     assert!(found[0].2.contains("'r1'") && found[0].2.contains("'r7'"), "{answer}");
     assert_eq!(content(&node.data_dir()), before);
     node.start_and_wait();
-    eventually(LONG, "the host to be itself again", || node.cli(["cluster", "status"])["quorate"] == true);
+    eventually(LONG, "the host to have its identity again", || node.cli(["cluster", "status"])["quorate"] == true);
 }
 
 fn corrupted_store(node: &Node) {

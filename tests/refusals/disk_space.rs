@@ -18,7 +18,7 @@ const MIB: u64 = 1 << 20;
 fn small(at: &Path) -> Option<Small<'_>> {
     let mounted = Small::mount(at);
     if mounted.is_none() {
-        say_skipped("the account of room", "only root can mount a small file system");
+        say_skipped("disk space accounting", "only root can mount a small file system");
     }
     mounted
 }
@@ -133,7 +133,7 @@ fn work_dir_lets_replication_and_restore_run_with_a_nearly_full_data_dir() {
     wait_for_content(r.first(), "work", &write(&disk, 2));
     p1.cli(["vm", "restore", "work", "--point", &point, "--yes"]);
     assert!(fs::read(&disk).unwrap() == first);
-    eventually(LONG, "the log to go", || fs::read_dir(work_dir.join("restores-of-p1")).unwrap().count() == 0);
+    eventually(LONG, "the log to be deleted", || fs::read_dir(work_dir.join("restores-of-p1")).unwrap().count() == 0);
 
     root.enlarge();
     restart_with(String::new());

@@ -27,8 +27,8 @@ impl<'a> Small<'a> {
 
     /// Shrinks the file system so that only `bytes` are free.
     pub fn leave(&self, bytes: u64) {
-        let room = rustix::fs::statvfs(self.0).unwrap();
-        let size = (room.f_blocks - room.f_bfree) * room.f_frsize + bytes;
+        let stat = rustix::fs::statvfs(self.0).unwrap();
+        let size = (stat.f_blocks - stat.f_bfree) * stat.f_frsize + bytes;
         mount_remount(self.0, MountFlags::empty(), format!("size={size}")).unwrap();
     }
 
@@ -181,7 +181,7 @@ fn recovery_points_leave_space_reserved_for_failover_free_and_can_be_removed_to_
     eventually(SOON, "the VM to be found and enabled", || p1.try_cli(enable));
     // Its reserve is 3 MiB.
     mount_remount(&storage, MountFlags::empty(), c"size=60m").unwrap();
-    let free = || rustix::fs::statvfs(&storage).map(|room| room.f_bavail * room.f_frsize).unwrap();
+    let free = || rustix::fs::statvfs(&storage).map(|stat| stat.f_bavail * stat.f_frsize).unwrap();
     let fault = || p1.cli(["vm", "show", "work"])["fault"].clone();
     let has_arrived = || {
         let folder = tempfile::tempdir().unwrap();
@@ -239,7 +239,7 @@ fn redundant_replica_does_not_use_disk_space_reserved_for_failover() {
         |count| eventually(LONG, "its copies", || shown()["in_sync"].as_array().map(Vec::len) == Some(count));
     has_copies(2);
     let storage = &storages[usize::from(r.first().cli(["vm", "locate", "work"])["node"] == "r1")];
-    let free = || rustix::fs::statvfs(storage).map(|room| room.f_bavail * room.f_frsize).unwrap();
+    let free = || rustix::fs::statvfs(storage).map(|stat| stat.f_bavail * stat.f_frsize).unwrap();
     // Its reserve is 8 MiB, and the changes would fit into the file system.
     fs::write(storage.join("ballast"), vec![7; free() as usize - (9 << 20)]).unwrap();
     File::options().write(true).open(&disk).unwrap().write_all(&random_bytes(4 << 20, 2)).unwrap();

@@ -298,7 +298,7 @@ fn full_replica_storage_keeps_recovery_points_restorable_and_replication_resumes
         let newest = points.as_array().and_then(|points| points.last()?["point"].as_u64());
         if newest > Some(last + 1) { Ok(()) } else { Err(points.to_string()) }
     });
-    eventually(LONG, "the fault to be gone", || node.cli(["vm", "show", "work"])["fault"].is_null());
+    eventually(LONG, "the error to clear", || node.cli(["vm", "show", "work"])["fault"].is_null());
     let to = p.folder().join("after");
     r.first().cli(["point", "export", "work", &to.to_string_lossy()]);
 }

@@ -95,6 +95,6 @@ impl Ledger {
     /// Returns true if Landfall has stopped the VM, and no command permits it to restart with data loss.
     pub fn is_moving(&self, vm: usize) -> bool {
         let vm = &self.vms[vm];
-        vm.permits.is_empty() && vm.versions.last().is_some_and(|version| version.is_owed_a_start)
+        vm.permits.is_empty() && vm.versions.last().is_some_and(|version| version.needs_restart)
     }
 }

@@ -71,7 +71,7 @@ struct Version {
     /// The index of its newest moment.
     head: usize,
     runs_on: Option<usize>,
-    is_owed_a_start: bool,
+    needs_restart: bool,
 }
 
 /// The state that a VM left behind at a site when it moved away.
@@ -92,7 +92,7 @@ struct Vm {
     left: Vec<Left>,
     permits: Vec<Permit>,
     /// Whether the operator has rejected the authoritative version since a failover or a restore started it.
-    is_given_up: bool,
+    is_rejected: bool,
     /// The states that restores have replaced. Unlike a state left behind by a failover, they are part of the VM's
     /// lineage.
     replaced: Vec<lineage::Replaced>,
@@ -152,11 +152,11 @@ impl Ledger {
         self.vms.push(Vm {
             name: name.to_owned(),
             moments: vec![Moment { disks, since: at }],
-            versions: vec![Version { site, head: 0, runs_on: None, is_owed_a_start: false }],
+            versions: vec![Version { site, head: 0, runs_on: None, needs_restart: false }],
             arrived_at: at,
             left: Vec::new(),
             permits: Vec::new(),
-            is_given_up: false,
+            is_rejected: false,
             replaced: Vec::new(),
             promised: Vec::new(),
         });
@@ -199,7 +199,7 @@ impl Ledger {
     pub fn stopped(&mut self, vm: usize, host: usize, by: Stopper) {
         let version = self.vms[vm].running_on(host);
         version.runs_on = None;
-        version.is_owed_a_start = by == Stopper::Landfall;
+        version.needs_restart = by == Stopper::Landfall;
     }
 
     /// The site of the authoritative version, and since when it has been there.
@@ -256,8 +256,8 @@ impl Ledger {
     /// Returns the VMs that Landfall has stopped and must still restart. A VM is exempt if the operator stopped one of
     /// its versions, because that may be the chosen one.
     pub fn owed_a_start(&self) -> Vec<&str> {
-        let is_owed = |vm: &&Vm| vm.versions.iter().all(|version| version.is_owed_a_start);
-        self.vms.iter().filter(is_owed).map(|vm| vm.name.as_str()).collect()
+        let needs_restart = |vm: &&Vm| vm.versions.iter().all(|version| version.needs_restart);
+        self.vms.iter().filter(needs_restart).map(|vm| vm.name.as_str()).collect()
     }
 }
 

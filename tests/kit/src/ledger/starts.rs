@@ -88,7 +88,7 @@ impl Ledger {
     /// Grants a permit for a command that is about to run.
     pub fn permit(&mut self, vm: usize, permit: Permit) {
         self.vms[vm].permits.push(permit);
-        self.vms[vm].is_given_up |= permit == Permit::Return;
+        self.vms[vm].is_rejected |= permit == Permit::Return;
     }
 
     /// Revokes a permit whose command was refused.
@@ -106,7 +106,7 @@ impl Ledger {
 
     /// Checks a start. After an error the ledger must not be used again.
     pub fn started(&mut self, number: usize, start: &Start) -> Result<Arrival, String> {
-        if let Some(arrival) = self.go_on(number, start)? {
+        if let Some(arrival) = self.resume(number, start)? {
             return Ok(arrival);
         }
         if let Some(arrival) = self.set_back(number, start)? {
@@ -115,7 +115,7 @@ impl Ledger {
         let (vm, Start { place, disks, .. }) = (&mut self.vms[number], start);
         let is_it = |left: &&Left| left.site == place.site && vm.moments[left.head].disks == *disks;
         if let Some(head) = vm.left.iter().find(is_it).map(|left| left.head) {
-            let version = Version { site: place.site, head, runs_on: Some(place.host), is_owed_a_start: false };
+            let version = Version { site: place.site, head, runs_on: Some(place.host), needs_restart: false };
             return Self::start_old_copy(vm, version, start);
         }
         let versions = vm.versions.iter().map(|one| (one.site, one.runs_on, shown(&vm.moments[one.head].disks)));
@@ -131,7 +131,7 @@ impl Ledger {
     pub fn restored_while_off(&mut self, number: usize, start: &Start) -> Result<(), String> {
         let vm = &self.vms[number];
         let is_changed = |version: &Version| {
-            let stays_off = version.runs_on.is_none() && !version.is_owed_a_start;
+            let stays_off = version.runs_on.is_none() && !version.needs_restart;
             stays_off && vm.moments[version.head].disks != start.disks
         };
         if vm.versions.iter().rfind(|version| version.site == start.place.site).is_some_and(is_changed) {
@@ -142,13 +142,13 @@ impl Ledger {
     }
 
     /// Handles the start of a stopped version with all its writes. Returns `None` for any other start.
-    fn go_on(&mut self, number: usize, start: &Start) -> Result<Option<Arrival>, String> {
+    fn resume(&mut self, number: usize, start: &Start) -> Result<Option<Arrival>, String> {
         let (vm, place) = (&mut self.vms[number], start.place);
         let is_it = |version: &Version| version.runs_on.is_none() && vm.moments[version.head].disks == start.disks;
         let Some(index) = vm.versions.iter().rposition(is_it) else { return Ok(None) };
         let before = vm.versions[index].clone();
         let head = before.head;
-        let version = Version { site: place.site, runs_on: Some(place.host), is_owed_a_start: false, ..before };
+        let version = Version { site: place.site, runs_on: Some(place.host), needs_restart: false, ..before };
         let is_late = |before: Option<Duration>| before.is_some_and(|time| vm.moments[head].since > time);
         let is_failover = |permit: &Permit| matches!(*permit, Permit::Failover { site, before } if site == place.site && !is_late(before));
         let is_old_copy = index + 1 < vm.versions.len();
@@ -162,7 +162,7 @@ impl Ledger {
         // A restore or a restart may start from a point that happens to equal the other version.
         let goes_back =
             vm.permits.iter().any(|permit| matches!(permit, Permit::Restore { .. } | Permit::Restart { .. }));
-        if replaces_production && !vm.is_given_up && !goes_back {
+        if replaces_production && !vm.is_rejected && !goes_back {
             return Err(format!("an outdated version of {} replaces production, although nobody chose it", vm.name));
         }
         vm.versions.remove(index);
@@ -239,8 +239,8 @@ impl Ledger {
             disks.values().flatten().filter(is_back).for_each(|write| self.writes[write - 1].back_at = *at);
         }
         let head = vm.add_moment(disks.clone(), *at);
-        vm.is_given_up = false;
-        vm.pass_to(Version { site: place.site, head, runs_on: Some(place.host), is_owed_a_start: false }, *at);
+        vm.is_rejected = false;
+        vm.pass_to(Version { site: place.site, head, runs_on: Some(place.host), needs_restart: false }, *at);
         vm.permits.retain(|permit| *permit != by && (*permit != Permit::Return || replaced.is_some()));
         Ok(Some(Arrival::SetBack { by, lost_since, replaced }))
     }

@@ -19,7 +19,7 @@ impl Ledger {
             None => {
                 let left = vm.left.iter().rfind(|left| left.site == site);
                 let head = left.ok_or_else(|| format!("{} has never been at site {site}", vm.name))?.head;
-                Version { site, head, runs_on: None, is_owed_a_start: true }
+                Version { site, head, runs_on: None, needs_restart: true }
             }
         };
         vm.versions.push(version);

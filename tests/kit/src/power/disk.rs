@@ -357,7 +357,7 @@ impl State {
     }
 
     /// Returns the total and the free number of pages.
-    pub fn room(&self) -> (u64, u64) {
+    pub fn page_counts(&self) -> (u64, u64) {
         (self.limit.unwrap_or(NOMINAL_BYTES) / PAGE as u64, self.free_pages())
     }
 

@@ -301,7 +301,7 @@ impl Filesystem for Mounted {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        match self.disk.look(self.life, |state| Ok(state.room())) {
+        match self.disk.look(self.life, |state| Ok(state.page_counts())) {
             Ok((all, free)) => reply.statfs(all, free, free, 1 << 20, 1 << 20, PAGE as u32, 255, PAGE as u32),
             Err(fault) => reply.error(fault),
         }

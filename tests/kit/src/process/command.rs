@@ -61,7 +61,7 @@ impl Answer {
         // Use files, not pipes: a background process that outlives the command would keep a pipe open.
         let file = || tempfile::tempfile().expect("a temporary file");
         let (mut out, mut err) = (file(), file());
-        let share = |file: &File| file.try_clone().expect("a file can be shared");
+        let share = |file: &File| file.try_clone().expect("the file handle can be cloned");
         command.stdin(Stdio::null()).stdout(share(&out)).stderr(share(&err)).process_group(0);
         let mut child = command.spawn().unwrap_or_else(|fault| panic!("`{call}` cannot be started: {fault}"));
         let code = wait(&mut child, limit);
@@ -78,7 +78,7 @@ impl Answer {
             let text = self.stdout.trim();
             // Commands without a result print nothing.
             let value = if text.is_empty() { Ok(Value::Null) } else { serde_json::from_str(text) };
-            return Ok(value.unwrap_or_else(|fault| panic!("stdout is no JSON ({fault}):\n{self}")));
+            return Ok(value.unwrap_or_else(|fault| panic!("stdout is not JSON ({fault}):\n{self}")));
         }
         let error = self.stderr.lines().rev().find_map(|line| {
             let value: Value = serde_json::from_str(line.trim()).ok()?;
@@ -90,7 +90,9 @@ impl Answer {
             let value: Value = serde_json::from_str(self.stderr[start..].trim()).ok()?;
             Some(value.get("error")?.clone())
         });
-        let (Some(exit), Some(error)) = (self.code, error) else { panic!("no documented failure:\n{self}") };
+        let (Some(exit), Some(error)) = (self.code, error) else {
+            panic!("the command failed without a JSON error:\n{self}")
+        };
         let text = |key: &str| error.get(key).and_then(Value::as_str).map(str::to_owned);
         Err(Failure {
             exit,

@@ -186,7 +186,7 @@ impl Node {
         command.arg("agent").arg("--config").arg(self.config_file());
         command.envs(self.spec.environment.iter().map(|(name, value)| (name, value)));
         let log = self.open_log();
-        command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file can be shared")).stderr(log);
+        command.stdin(Stdio::null()).stdout(log.try_clone().expect("the file handle can be cloned")).stderr(log);
         // Signals to one agent must not reach the test or another node.
         command.process_group(0);
         let agent = command.spawn();
@@ -378,7 +378,7 @@ impl Node {
 
     fn signal_agent(&self, signal: Signal) {
         let agent = self.agent_id().unwrap_or_else(|| panic!("the agent of {} does not run", self.name()));
-        let pid = i32::try_from(agent).ok().and_then(Pid::from_raw).expect("a process has a number");
+        let pid = i32::try_from(agent).ok().and_then(Pid::from_raw).expect("a valid PID");
         // The child is not reaped yet, so its PID cannot have been reused.
         kill_process(pid, signal).unwrap_or_else(|fault| panic!("the agent of {}: {fault}", self.name()));
     }

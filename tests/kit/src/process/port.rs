@@ -84,7 +84,7 @@ impl PortPair {
 /// itself occupy the port.
 fn bound(port: u16) -> bool {
     let address = format!("{:08X}:{port:04X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets()));
-    let table = std::fs::read_to_string("/proc/net/udp").expect("Linux has this table");
+    let table = std::fs::read_to_string("/proc/net/udp").expect("the kernel's UDP socket table is readable");
     // The third column is the remote address.
     table.lines().any(|line| line.split_whitespace().nth(1) == Some(address.as_str()))
 }

@@ -186,7 +186,7 @@ fn port_pairs_never_overlap_and_a_dropped_pair_is_reusable() {
     let mut released = pairs.into_iter().next().unwrap();
     released.release();
     let first = released.control();
-    assert!((0..50).all(|_| PortPair::take().unwrap().control() != first), "a released pair is still its owner's");
+    assert!((0..50).all(|_| PortPair::take().unwrap().control() != first), "a released port pair stays reserved");
 }
 
 #[test]

@@ -45,7 +45,7 @@ pub fn run<F: Future>(future: F) -> F::Output {
         .enable_time()
         .start_paused(true)
         .build()
-        .expect("a runtime without IO needs nothing that can be missing")
+        .expect("a runtime without IO can always be built")
         .block_on(future)
 }
 

@@ -311,7 +311,7 @@ impl Net for SimNode {
         if !address.ip().is_unspecified() && address.ip() != self.address {
             return Err(io::Error::new(
                 io::ErrorKind::AddrNotAvailable,
-                format!("{address} is not of {}", self.address),
+                format!("{address} does not belong to {}", self.address),
             ));
         }
         let mut wire = self.net.lock();

@@ -206,7 +206,10 @@ fn network_simulation_replays_identical_traffic_for_one_random_seed_and_differs_
         damaged += one.fates(|fate| matches!(fate, Fate::Damaged(_)));
     }
     assert_eq!(digests.len() as u64, seeds, "two seeds had the same trace");
-    assert!(lost > 0 && twice > 0 && cut > 0 && damaged > 0, "the runs met no fault: {lost} {twice} {cut} {damaged}");
+    assert!(
+        lost > 0 && twice > 0 && cut > 0 && damaged > 0,
+        "a kind of fault never occurred: {lost} {twice} {cut} {damaged}"
+    );
 }
 
 #[test]

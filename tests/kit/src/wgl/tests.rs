@@ -175,5 +175,8 @@ fn linearizability_checker_agrees_with_brute_force_on_ten_thousand_small_histori
         linearizable += u32::from(expected);
         assert_eq!(is_linearizable(&history), expected, "history {number}: {history:#?}");
     }
-    assert!((500..9_500).contains(&linearizable), "{linearizable} of 10,000 show nothing");
+    assert!(
+        (500..9_500).contains(&linearizable),
+        "{linearizable} of 10,000 are linearizable, too one-sided for a test"
+    );
 }
