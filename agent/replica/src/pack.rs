@@ -211,7 +211,7 @@ mod tests {
             assert_eq!(packed(&mut packer, random_bytes(length, 7)), None);
         }
         assert_eq!(packer.counts(), Counts { not_by_sample: 3, ..Counts::default() });
-        // A sample that promises too much: text where it is looked at, noise everywhere else.
+        // A misleading sample: the sampled ranges are compressible text, and the rest is random.
         let mut mixed = random_bytes(EXTENT_MAX, 8);
         let words = text(EXTENT_MAX);
         packing::sample(EXTENT_MAX).for_each(|range| mixed[range.clone()].copy_from_slice(&words[range]));

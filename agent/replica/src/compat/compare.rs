@@ -116,7 +116,7 @@ mod tests {
 
     use super::*;
 
-    /// Hashes that say which nodes hold one of the `changed` blocks, as a real tree's would.
+    /// Returns hashes that differ for the nodes that contain a `changed` block, as in a real hash tree.
     fn side(question: &Question, changed: &[u64]) -> Vec<Hash> {
         let blocks = u64::from(question.node_bytes) / 4096;
         (question.first..question.first + u64::from(question.count))
@@ -137,7 +137,7 @@ mod tests {
                 let Some(question) = comparison.next_question() else { break };
                 assert!(question.count <= COMPARE_MAX && question.count > 0);
                 let last = (question.first + u64::from(question.count) - 1) * u64::from(question.node_bytes);
-                assert!(last < bytes, "asks past the disk");
+                assert!(last < bytes, "the request extends past the end of the disk");
                 sent.push_back(question);
             }
             let Some(question) = sent.pop_front() else { break };

@@ -62,7 +62,7 @@ fn disk_scan_writes_the_same_block_hashes_with_or_without_outdated_hashes_as_a_h
     indexes.keep(&target, &report.root).unwrap();
     disk[70_000..400_000].fill(3);
     let (report, _) = scanned(&disk, Baseline::None, &folder.path().join("plain"));
-    assert!(indexes.any(&target, 2_000_004).unwrap().is_none(), "of a disk of another size");
+    assert!(indexes.any(&target, 2_000_004).unwrap().is_none(), "an index for another disk size was returned");
     let earlier = indexes.any(&target, 2_000_003).unwrap().unwrap();
     assert_ne!(earlier.root(), Some(report.root));
     let (guessed, extents) = scanned(&disk, Baseline::Guess(&earlier), &folder.path().join("guessed"));

@@ -33,7 +33,7 @@ fn stays(sequence: u64) -> bool {
 
 /// The content of the disks at a point.
 fn content(sequence: u64) -> Vec<(DiskTarget, Vec<u8>)> {
-    // Each point keeps most of the one before: blocks change by turns.
+    // Each point keeps most of its predecessor's content, because the blocks change in rotation.
     SIZES
         .iter()
         .enumerate()
@@ -112,7 +112,7 @@ fn report_to_parent(what: &str, sequence: u64) {
 }
 
 fn spawn(folder: &Path, step: Option<u64>) -> Child {
-    // This very program, even where a build has replaced its file meanwhile.
+    // The running executable, even if a build has replaced its file in the meantime.
     let mut command = Command::new("/proc/self/exe");
     command.args([
         "--exact",
@@ -188,7 +188,7 @@ fn check_replication_continues(folder: &Path, newest: u64) {
     let further = listed.find(|listed| *listed >= newest + 4);
     child.kill().unwrap();
     child.wait().unwrap();
-    assert!(further.is_some(), "the child ended before it got beyond point {newest}");
+    assert!(further.is_some(), "the child exited before it got beyond point {newest}");
     check(folder, (newest, 0), newest, u64::MAX);
 }
 
@@ -201,9 +201,9 @@ fn every_recovery_point_restores_after_process_kill_at_each_io_operation() {
         let mut child = spawn(folder.path(), Some(step));
         let said = read_reports(&mut child);
         let status = child.wait().unwrap();
-        assert!(!status.success(), "the child ended by itself");
+        assert!(!status.success(), "the child exited before it was killed");
         newest = check(folder.path(), said, newest, round);
-        // Steps close together at first, then through several cycles of points and their retention.
+        // The kill steps are close together at first, and then span several cycles of point creation and retention.
         step += if rounds(0, 1) == 1 { 1 } else { 1 + round * 3 };
     }
     assert!(newest > 0);

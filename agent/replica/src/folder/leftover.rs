@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(set_aside(&folder, VM, &judged).unwrap_err().code, "replica_in_use");
         drop(store);
         site.replicate();
-        assert_eq!(set_aside(&folder, VM, &judged).unwrap(), None, "a newer copy has come into its place");
+        assert_eq!(set_aside(&folder, VM, &judged).unwrap(), None, "a newer copy has replaced the leftover");
         let other = VmId(uuid::Uuid::from_u128(9));
         assert_eq!(manifest_of(&folder, other), None);
         check_points(&ReplicaStore::open(&folder, VM).unwrap(), &site.primary.history);

@@ -2,10 +2,10 @@
 //! failing at it. After each, every listed point is restored and compared, nothing that was acknowledged is lost, and
 //! the next attempt succeeds.
 //!
-//! What a commit has to do is prepared once, and its steps are counted in a run without a fault; then the same commit
-//! is done again and again over copies of that folder, with a fault at another step each time: a disk that is full from
-//! then on, one that gives errors from then on (a failed sync among them), and SIGKILL. Power cuts are in
-//! `tests/power`. The short form takes the first step of each name and some of the others, `LANDFALL_LONG=1` takes all.
+//! Each commit is prepared once, and its steps are counted in a run without faults. The commit is then repeated on
+//! copies of that folder, with a fault at a different step each time: a persistently full disk, persistent I/O errors
+//! (including failed syncs), or SIGKILL. Power cuts are tested in `tests/power`. The short form tests the first step of
+//! each name and a sample of the others; `LANDFALL_LONG=1` tests all steps.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -62,7 +62,7 @@ const CASES: [Case; 8] = [
     },
 ];
 
-/// The primary as it is before the commit of a case, without a store.
+/// Returns the primary in its state before the commit of a case, without a store.
 fn primary(scratch: &Path, case: &Case) -> Primary {
     let mut primary = Primary::new(scratch, &SIZES, 77);
     for _ in case.before {
@@ -73,7 +73,7 @@ fn primary(scratch: &Path, case: &Case) -> Primary {
     primary
 }
 
-/// Changes that touch both disks each time, so that files have like sizes.
+/// Changes both disks each time, so that the files have similar sizes.
 fn change(primary: &mut Primary) {
     let at = primary.sequence as usize;
     primary.write();
@@ -123,7 +123,7 @@ fn copy(from: &Path, to: &Path) {
     assert!(done.success());
 }
 
-/// What was counted.
+/// Statistics of a run.
 #[derive(Default)]
 struct Counts {
     steps: usize,
@@ -139,7 +139,7 @@ fn check(folder: &Path, scratch: &Path, case: &Case, done: bool, shown: &str, co
     let fresh = case.before.len() as u64;
     let newest = listed(&store).last().copied().unwrap_or(0);
     assert!(newest >= fresh && (!done || newest == fresh + 1), "{shown}: {:?}", listed(&store));
-    // What this primary sent: the change set that was interrupted is its last.
+    // The primary's last change set is the one that was interrupted.
     let mut primary = primary(scratch, case);
     primary.record_set(None);
     check_points(&store, &primary.history);
@@ -165,7 +165,7 @@ fn chosen(names: &[String]) -> Vec<usize> {
     (0..names.len()).filter(|at| seen.insert(&names[*at]) || long || at % 5 == 0).collect()
 }
 
-/// Lets the commit of a case fail at one step after another.
+/// Injects a fault at each step of a case's commit in turn.
 fn run_case(folder: &Path, number: usize, case: &Case) -> Counts {
     let (scratch, template) = (folder.join("scratch"), folder.join(format!("case-{number}")));
     prepare(&template, &scratch, case);
@@ -181,7 +181,7 @@ fn run_case(folder: &Path, number: usize, case: &Case) -> Counts {
         for error in [ENOSPC, EIO] {
             copy(&template, &broken);
             let shown = format!("{}, error {error} at step {at} ({})", case.name, names[at]);
-            // Made before: its own files count steps too.
+            // Create the primary before arming the fault, because its own file operations also count as steps.
             let mut primary = primary(&scratch, case);
             faults::fail_from(Some(at as u64), error);
             let opened = ReplicaStore::open(&broken, VM);
@@ -196,7 +196,7 @@ fn run_case(folder: &Path, number: usize, case: &Case) -> Counts {
         }
         copy(&template, &broken);
         let shown = format!("{}, killed at step {at} ({})", case.name, names[at]);
-        assert!(!kill_at(&broken, number, at), "{shown}: the child ended by itself");
+        assert!(!kill_at(&broken, number, at), "{shown}: the child exited before it was killed");
         counts.killed += 1;
         check(&broken, &scratch, case, false, &shown, &mut counts);
         std::fs::remove_dir_all(&broken).unwrap();
@@ -249,7 +249,7 @@ fn child_process_commits_until_killed() {
     let case = &CASES[number(CASE)];
     let scratch = tempfile::tempdir().unwrap();
     let mut primary = primary(scratch.path(), case);
-    // The primary's own files count steps too: from here on, as where they were counted.
+    // Start counting steps only now, as the counting run did: the primary's file operations count too.
     faults::kill_at(number(STEP) as u64);
     let mut store = ReplicaStore::open(Path::new(&folder), VM).unwrap();
     act(&mut store, &mut primary, case).unwrap();

@@ -68,7 +68,7 @@ fn acknowledged_replica_is_not_recreated_on_unmounted_storage() {
     drop(left);
     refused("over what was left");
     std::fs::remove_dir_all(&location).unwrap();
-    assert!(ReplicaStore::open(&replica, VM).is_err(), "a location that is not there is not made");
+    assert!(ReplicaStore::open(&replica, VM).is_err(), "a missing storage location must not be created");
     std::fs::rename(&mounted, &location).unwrap();
     check_points(&ReplicaStore::open_acknowledged(&replica, VM, Arc::new(Nothing)).unwrap(), &primary.history);
 }

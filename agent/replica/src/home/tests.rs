@@ -136,7 +136,7 @@ impl Sites {
         })
     }
 
-    /// Logs and checks what the agent would. Returns whether that is all.
+    /// Logs and checks the changes as the agent would. Returns whether the log is complete.
     fn log(&mut self, scope: &Scope) -> Result<bool, Refusal> {
         let pinned = self.away.store.pin(None)?;
         let entry = pinned.entry();

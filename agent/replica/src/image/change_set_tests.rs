@@ -46,7 +46,7 @@ fn written(path: &Path, extents: &[Extent]) -> Vec<u8> {
     let mut writer = ChangeSetWriter::create(path, None).unwrap();
     extents.iter().for_each(|extent| writer.append(extent).unwrap());
     writer.seal(Some(&change_set())).unwrap();
-    assert!(writer.append(&extents[0]).is_err(), "a sealed file takes no more");
+    assert!(writer.append(&extents[0]).is_err(), "a sealed file must reject appends");
     std::fs::read(path).unwrap()
 }
 
@@ -77,11 +77,11 @@ fn torn_change_set_keeps_its_complete_extents_and_can_be_resumed() {
     }
     for cut in HEADER_BYTES..bytes.len() as u64 {
         let whole = ends.iter().filter(|end| **end <= cut).count() - 1;
-        // Torn by a lost end, and by an end of zeroes: a file system may leave either.
+        // Tear the file by truncating it or by zeroing its end: a file system may do either in a crash.
         for keep_length in [false, true] {
             let mut torn = bytes[..cut as usize].to_vec();
             torn.resize(if keep_length { bytes.len() } else { torn.len() }, 0);
-            // Zero bytes may be what was there.
+            // The zeroed bytes may have been zero already.
             let same = torn == bytes;
             std::fs::write(&path, &torn).unwrap();
             let found = inspect(&path).unwrap();
@@ -146,7 +146,10 @@ fn change_set_file_round_trips_extents_and_detects_damage_with_per_extent_or_per
             content: Content::Data(data, extent::hash_from_blocks(&extent::hash_blocks(&by_bytes))),
             ..by_bytes
         };
-        assert!(extent::check(&Extent { offset: 0, ..by_blocks.clone() }, &[1 << 20]).is_err(), "at another place");
+        assert!(
+            extent::check(&Extent { offset: 0, ..by_blocks.clone() }, &[1 << 20]).is_err(),
+            "the extent is invalid at another offset"
+        );
         for extent in [by_bytes, by_blocks] {
             extent::check(&extent, &[1 << 20]).unwrap();
             let carried = Packer::new(Compression::Auto).pack(extent.clone());

@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn block_hash_index_copied_in_chunks_keeps_the_same_root_hash() {
-        // Holes, then blocks: none, fewer and more holes than a part takes; with and without a short last region.
+        // Holes followed by blocks: no holes, and fewer and more than fit into a part, with and without a short last
+        // region.
         for (holes, blocks) in [(0, 16), (0, REGION_BLOCKS), (3, 0), (HOLES_MAX, 5), (HOLES_MAX + 9, 2 * REGION_BLOCKS)]
         {
             let folder = tempfile::tempdir().unwrap();
@@ -87,7 +88,7 @@ mod tests {
 
             let given = HashIndex::open(&folder.path().join("given")).unwrap().unwrap();
             let (mut taken, mut next) = (begin("taken"), Some(0));
-            assert!(taken.push_part(0, &IndexPart::default()).is_err(), "a part that leads nowhere");
+            assert!(taken.push_part(0, &IndexPart::default()).is_err(), "an empty part must be rejected");
             while let Some(first) = next {
                 next = taken.push_part(first, &given.part(first).unwrap()).unwrap();
             }

@@ -114,7 +114,7 @@ proptest! {
             let differ: Vec<u64> = before.chunks(4096).zip(disk.chunks(4096)).zip(0..)
                 .filter(|((a, b), _)| a != b).map(|(_, block)| block).collect();
             prop_assert_eq!(sent, differ);
-            // Until the new content is asked for, the old one is there.
+            // The old index remains available until the new one is requested.
             prop_assert_eq!(hashes(&folder.find(&vda(), &now).unwrap().unwrap()), hashes(&index));
             folder.retain(&[(vda(), found)]).unwrap();
             let kept: Vec<_> = std::fs::read_dir(temporary.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -131,7 +131,7 @@ proptest! {
     }
 }
 
-/// A disk of three regions, one of them a hole, and what becomes of it.
+/// Returns the old and new content of a disk of three regions, one of which is a hole.
 fn two_contents() -> (Vec<u8>, Vec<u8>, Vec<Range<u64>>) {
     let region = REGION_BYTES as usize;
     let mut old = random_bytes(region * 3 + 9000, 4);
@@ -143,7 +143,8 @@ fn two_contents() -> (Vec<u8>, Vec<u8>, Vec<Range<u64>>) {
     (old, new, ranges.to_vec())
 }
 
-/// Overwrites the hashes of the blocks that differ, wherever the index is half-way: a power cut may have kept any of them.
+/// Overwrites the hashes of the differing blocks in a partly updated index, since a power cut may preserve any subset
+/// of them.
 fn tear(folder: &Path, ranges: &[Range<u64>], bytes: u64) -> bool {
     let partly = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let partly: Vec<_> = partly.filter(|path| path.extension().is_some_and(|end| end == "partly")).collect();
@@ -225,7 +226,7 @@ fn damaged_or_abandoned_redo_log_leaves_block_hash_index_unchanged() {
 
 #[test]
 fn few_writes_to_large_disk_produce_small_redo_log_for_block_hash_index() {
-    /// 100 GiB that say of themselves that they are zeroes, but for one byte in each tenth of them.
+    /// A 100 GiB disk that reports zeroes everywhere, except for one byte in each tenth.
     struct Large;
     const BYTES: u64 = 100 << 30;
     impl Readable for Large {
@@ -243,7 +244,7 @@ fn few_writes_to_large_disk_produce_small_redo_log_for_block_hash_index() {
     let temporary = tempfile::tempdir().unwrap();
     let folder = IndexFolder::open(temporary.path()).unwrap();
     let mut writer = folder.begin(&vda(), BYTES).unwrap();
-    // What the hashes of its holes are does not matter here; to find them would take minutes.
+    // The hashes of the holes do not matter here, and computing them would take minutes.
     (0..BYTES / REGION_BYTES).for_each(|_| writer.push_hole([7; 32]).unwrap());
     let before = writer.finish().unwrap();
     folder.keep(&vda(), &before).unwrap();

@@ -67,7 +67,7 @@ mod tests {
         std::fs::write(below.join("NOT_MOUNTED"), "").unwrap();
         assert!(awaits_mount(&below, &known));
         std::fs::write(below.join("db.qcow2"), [0; 1 << 17]).unwrap();
-        assert!(!awaits_mount(&below, &known), "somebody uses it as it is");
+        assert!(!awaits_mount(&below, &known), "the unmounted directory is in use");
         assert_eq!(mount_point_of("/proc/self/status".as_ref()), Some("/proc".into()));
     }
 }

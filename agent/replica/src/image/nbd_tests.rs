@@ -109,7 +109,7 @@ fn server(socket: &Path, greeting: Vec<u8>, answer: impl FnOnce(u64) -> Vec<u8> 
     let listener = UnixListener::bind(socket).unwrap();
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        // A client that gives up closes its end: what is written or read then fails, and the server is done.
+        // A client that gives up closes the connection, so the server's next read or write fails and it exits.
         let speak = || -> std::io::Result<()> {
             greet(&mut stream, &greeting)?;
             let (handle, _) = read_request(&mut stream)?;
@@ -152,7 +152,7 @@ fn malformed_or_missing_nbd_reply_fails_within_the_timeout() {
             let mut buffer = [0; 4096];
             nbd.read_at(8192, &mut buffer).map(|()| buffer)
         };
-        // Short only where it must run out: the server's thread may be late.
+        // Use a short timeout only where it must expire, because the server's thread may be slow.
         let patience = match name {
             "silence" | "half" => Duration::from_secs(3),
             _ if name.starts_with("cut") => Duration::from_millis(300),
@@ -193,7 +193,7 @@ fn malformed_or_missing_nbd_reply_fails_within_the_timeout() {
     assert!(gone.message.contains("none") && gone.remedy.is_some(), "{gone}");
 }
 
-/// Reads the first three blocks on one thread each. The server waits for all three requests, then says `answer` to
+/// Reads the first three blocks on one thread each. The server waits for all three requests, replies with `answer` for
 /// their handles and offsets, and closes the connection.
 fn read_concurrently(answer: fn([(u64, u64); 3]) -> Vec<u8>) -> [Result<[u8; 4096], String>; 3] {
     let (near, mut far) = UnixStream::pair().unwrap();

@@ -89,7 +89,7 @@ fn sparse_and_dense_block_hash_indexes_agree_as_the_disk_changes() {
     let (mut plain, expected) = index(&disk, Baseline::Zeroes, &path("plain"), false);
     assert!(all == expected && sparse.root() == plain.root());
     same(&sparse, &plain);
-    // What was a hole is written, what was written becomes a hole, and one stays what it is.
+    // A hole is written, a written region becomes a hole, and one region is unchanged.
     disk.data.insert(REGION_BYTES * 5 + 65_536, random_bytes(9000, 1));
     disk.data.remove(&(REGION_BYTES * 3 - 8192));
     for round in 0..3 {
@@ -98,7 +98,7 @@ fn sparse_and_dense_block_hash_indexes_agree_as_the_disk_changes() {
         let (reference, expected) = index(&disk, Baseline::Index(&plain), &names[1], false);
         assert!(changed == expected && changed.is_empty() == (round > 0), "round {round}");
         same(&new, &reference);
-        // A sender of an earlier version has left a plain one.
+        // A sender of an earlier version has left a dense index.
         let (from_plain, changed) = index(&disk, Baseline::Index(&plain), &path("later"), true);
         assert!(changed == expected);
         same(&from_plain, &reference);

@@ -90,8 +90,11 @@ mod tests {
         }
         assert!(!may_skip(&last, None, 7, true), "not a regular file");
         assert!(!may_skip(&last, Some(&stamp), 8, true), "it may have run in between");
-        assert!(!may_skip(&last, Some(&stamp), 7, false), "it runs");
-        assert!(!may_skip(&LastScan { stopped: false, ..last }, Some(&stamp), 7, true), "it ran then");
+        assert!(!may_skip(&last, Some(&stamp), 7, false), "the VM is running");
+        assert!(
+            !may_skip(&LastScan { stopped: false, ..last }, Some(&stamp), 7, true),
+            "the VM was running at the last scan"
+        );
         let exactly = LastScan { began_nanos: 12_000_000_000, ..last };
         assert!(!may_skip(&exactly, Some(&stamp), 7, true), "written within two seconds of the scan");
     }

@@ -108,7 +108,7 @@ proptest! {
         grown.resize(size + more, 0xaa);
         apply(&mut grown, &extents);
         prop_assert!(grown == new, "everything past the last whole block is sent, zeroes too");
-        // A holder grows its index by zeroes and patches what came.
+        // A replica host extends its index with zeroes, and applies the received extents.
         let mut held = HashIndex::open_writable(&old_path).unwrap().unwrap();
         held.grow((size + more) as u64).unwrap();
         for extent in &extents {

@@ -225,7 +225,7 @@ mod tests {
         let (path, bytes) = (folder.path().join("zeroes"), PART_BYTES + 1);
         let mut table = ZeroFile::open(&path).unwrap();
         table.grow(bytes, &|| false).unwrap();
-        assert_eq!(table.missing_parts(bytes), [0, 1], "it was not wanted");
+        assert_eq!(table.missing_parts(bytes), [0, 1], "the table grew although it was cancelled");
         table.grow(bytes, &|| true).unwrap();
         assert!(table.covers(bytes) && ZeroFile::open(&path).unwrap().covers(bytes) && !table.covers(3 * PART_BYTES));
 

@@ -70,12 +70,12 @@ fn preserved_vm_version_keeps_its_base_recovery_point_across_restart_until_delet
     assert!(!store.drop_branch(OTHER, &evidence).unwrap());
     assert!(store.drop_branch(RUN, &evidence).unwrap());
     assert!(!store.drop_branch(RUN, &evidence).unwrap());
-    assert_eq!((store.branches().len(), listed(&store).len()), (0, 2), "its point goes with it");
+    assert_eq!((store.branches().len(), listed(&store).len()), (0, 2), "the branch's point must be removed with it");
     check_points(&store, &site.primary.history);
     assert!(!list_names(&site.replica()).unwrap().iter().any(|name| name.contains(&RUN.to_string())));
 }
 
-/// Transfers what `store` has to `target`, where a replica may be, and returns the unfinished import.
+/// Transfers `store` to `target`, which may already contain a replica, and returns the unfinished import.
 fn transferred(store: &mut ReplicaStore, target: &Path) -> Import {
     let mut source = store.copy_source(false).unwrap();
     let mut import = Import::begin(target, VM, source.listing().clone()).unwrap();
@@ -91,12 +91,16 @@ fn replacing_replica_with_a_copy_keeps_preserved_vm_versions_in_a_sibling_folder
     let mut site = Site::new();
     let mut elsewhere = site.with_branch_and_copy();
     let here = site.replica();
-    assert_eq!(elsewhere.branches(), [], "a branch is where it was made");
+    assert_eq!(elsewhere.branches(), [], "a branch must stay on the host that created it");
     // Move the replica back to the folder that has the branch.
     transferred(&mut elsewhere, &here).finish().unwrap();
     let mut store = ReplicaStore::open(&here, VM).unwrap();
     check_points(&store, &site.primary.history);
-    assert_eq!((store.branches(), branches_in(&here).len()), (vec![RUN], 0), "beside it, and told of");
+    assert_eq!(
+        (store.branches(), branches_in(&here).len()),
+        (vec![RUN], 0),
+        "the branch must be kept beside the replica and listed"
+    );
     let kept = former_folders(&here);
     assert!(kept.len() == 1 && kept[0].join(folder_name(RUN)).join("images").exists(), "{kept:?}");
     let evidence = described(&here)[0].discarded(&Ok(Vec::new())).unwrap();

@@ -57,7 +57,7 @@ fn unused() -> Uses {
     Ok(Vec::new())
 }
 
-/// Writes a file as a guest does a moment later.
+/// Writes a file after a short delay, as a guest would.
 fn write_later(path: &Path) {
     let file = fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(b"guest", 0).unwrap();
@@ -66,7 +66,11 @@ fn write_later(path: &Path) {
 
 #[test]
 fn writes_of_cancelled_failover_are_kept_until_expiry_or_longer_if_modified() {
-    assert_eq!(Site::new(false, false).close(&End::Cancelled(WEEK), unused()), None, "it wrote nothing");
+    assert_eq!(
+        Site::new(false, false).close(&End::Cancelled(WEEK), unused()),
+        None,
+        "a run without writes must leave no branch"
+    );
 
     let mut site = Site::new(false, true);
     let branch = site.close(&End::Cancelled(WEEK), unused()).unwrap();
@@ -118,7 +122,11 @@ fn image_used_by_another_vm_keeps_its_path_however_the_failover_ends() {
         let mut store = ReplicaStore::open(&replica, VM).unwrap();
         assert!(store.runs().is_empty() && tests_in(&replica).is_empty() && !has_failovers(&replica));
         let listing = store.copy_source(false).unwrap().listing().clone();
-        assert_eq!(Import::begin(&replica, VM, listing).err().unwrap().code, IN_USE, "a copy would take its place");
+        assert_eq!(
+            Import::begin(&replica, VM, listing).err().unwrap().code,
+            IN_USE,
+            "a copy must not replace a replica in use"
+        );
         assert!(store.drop_branch(RUN, &branch.discarded(&unused()).unwrap()).unwrap());
         assert!(!image.exists() && store.branches().is_empty());
     }

@@ -47,7 +47,7 @@ fn no_leftovers(store: &ReplicaStore) {
     wanted.dedup();
     let mut found = open_check::list_folder(&layout::Layout::new(store.folder())).unwrap();
     found.sort();
-    // An index that was not known to be right is made when it is needed.
+    // An index that was not known to be valid is rebuilt on demand, so it may be missing.
     wanted.retain(|name| !name.ends_with(".index") || found.contains(name));
     assert_eq!(found, wanted);
 }
@@ -282,7 +282,7 @@ fn corruption_is_reported_by_recovery_point_disk_and_byte_range_and_repaired_by_
     for word in ["point 3", "vda", "131072", "196608"] {
         assert!(refusal.message.contains(word), "{refusal}");
     }
-    assert_eq!(std::fs::read_dir(&out).unwrap().count(), 0, "not even half a result");
+    assert_eq!(std::fs::read_dir(&out).unwrap().count(), 0, "a failed export left files behind");
 
     assert_eq!(store.verify_newest().unwrap_err().code, "damaged");
     let state = store.state();
@@ -291,7 +291,7 @@ fn corruption_is_reported_by_recovery_point_disk_and_byte_range_and_repaired_by_
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     assert!(store.state().newest.is_none(), "remembered");
     let extents = primary.resync_extents(&mut store);
-    assert_eq!(extents.len(), 1, "the damaged block alone");
+    assert_eq!(extents.len(), 1, "only the damaged block is expected");
     let set = primary.record_set(None);
     store.admit(&epochs(), &primary.specs(), &[]).unwrap();
     stage(&mut store, &set, &extents).unwrap();
@@ -327,7 +327,7 @@ fn missing_hash_files_are_tolerated_but_missing_overlay_is_an_error() {
     std::fs::remove_file(folder.path().join("r").join(&disk.file)).unwrap();
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     assert!(store.fault().is_some());
-    assert_eq!(primary.replicate(&mut store).unwrap_err().code, "missing_file", "said before anything is sent");
+    assert_eq!(primary.replicate(&mut store).unwrap_err().code, "missing_file", "must fail before any data is sent");
     assert_eq!(export_point(&store, 2).unwrap_err().code, "damaged");
     assert_eq!(export_point(&store, 4).unwrap_err().code, "damaged");
 }
@@ -384,7 +384,7 @@ fn replica_copy_is_installed_only_if_received_data_is_intact() {
     assert!(source.read("manifest", 0, 1 << 20).is_err());
     drop(source);
     stage(&mut store, &set, &extents).unwrap();
-    assert!(store.copy_source(true).is_err(), "staged and maybe acknowledged: not handed over without it");
+    assert!(store.copy_source(true).is_err(), "a staged change set may be acknowledged, so a copy must not omit it");
     store.commit().unwrap();
     assert_eq!(specs.len(), 2);
     for (files, why) in [

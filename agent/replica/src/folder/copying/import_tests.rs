@@ -57,11 +57,7 @@ impl Site {
         self.primary.write();
         self.primary.replicate(&mut copy).unwrap();
         check_points(&copy, &self.primary.history);
-        assert_eq!(
-            std::fs::read_dir(self.target().parent().unwrap()).unwrap().count(),
-            1,
-            "nothing else is left there"
-        );
+        assert_eq!(std::fs::read_dir(self.target().parent().unwrap()).unwrap().count(), 1, "unexpected files remain");
     }
 }
 
@@ -109,7 +105,7 @@ fn replication_continues_while_replica_is_copied_and_final_sync_sends_only_the_r
     let manifest = || std::iter::once(layout::MANIFEST.to_owned());
     let rest = frozen.files().iter().filter(|file| !earlier.contains(file)).map(|(name, _)| name.clone());
     let rest: Vec<String> = manifest().chain(rest.filter(|name| name != layout::MANIFEST)).collect();
-    assert_eq!(files, rest, "only what the first pass has not brought");
+    assert_eq!(files, rest, "the second pass must fetch only the remaining files");
     let base = site.store.manifest().points[0].disks[0].file.clone();
     assert!(!files.contains(&base), "the base does not change under a copy");
     let most: u64 = frozen.files().iter().filter(|(name, _)| rest.contains(name)).map(|(_, size)| size).sum();
@@ -140,7 +136,7 @@ fn incoming_change_set_is_refused_while_replica_is_frozen_for_copying_and_resume
     let frozen = site.store.copy_source(true).unwrap();
     assert_eq!(site.store.append(&epochs(), &extents[0]).unwrap_err().code, "frozen");
     let count = extents.len() as u64;
-    assert_eq!(site.store.finish(&epochs(), count).unwrap_err().code, "frozen", "the copy would not have it");
+    assert_eq!(site.store.finish(&epochs(), count).unwrap_err().code, "frozen", "the copy would lack this change set");
     drop(frozen);
     site.store.finish(&epochs(), count).unwrap();
     assert_eq!(site.store.commit().unwrap().sequence, set.tip.sequence);
@@ -251,7 +247,10 @@ fn failures_of_a_copy(site: &mut Site, error: i32) -> usize {
         site.point();
         check_points(&site.store, &site.primary.history);
         if let Ok(copy) = Manifest::load(&site.target().join(layout::MANIFEST)) {
-            assert!(copy.is_none_or(|copy| !copy.points.is_empty()), "step {at}, {error}: what has its place is whole");
+            assert!(
+                copy.is_none_or(|copy| !copy.points.is_empty()),
+                "step {at}, {error}: the installed copy is incomplete"
+            );
         }
         match done {
             Ok(_) if taken <= at => break,
@@ -265,7 +264,7 @@ fn failures_of_a_copy(site: &mut Site, error: i32) -> usize {
 const FOLDER: &str = "LANDFALL_COPY_FOLDER";
 const STEP: &str = "LANDFALL_COPY_STEP";
 
-/// The whole copy, as an agent makes it in two passes.
+/// Makes a complete copy in two passes, as an agent does.
 fn copy_once(folder: &Path) -> Result<(), landfall_proto::Refusal> {
     let mut store = ReplicaStore::open(&folder.join("r"), VM)?;
     let mut source = store.copy_source(true)?;
@@ -308,7 +307,7 @@ fn copying_a_replica_can_be_retried_after_process_kill_at_any_step() {
         }
         copy_once(folder.path()).unwrap_or_else(|refusal| panic!("{shown}, again: {refusal}"));
         whole(&shown);
-        assert_eq!(std::fs::read_dir(place.parent().unwrap()).unwrap().count(), 1, "{shown}: nothing else is left");
+        assert_eq!(std::fs::read_dir(place.parent().unwrap()).unwrap().count(), 1, "{shown}: unexpected files remain");
     }
     println!("{killed} copies killed at {steps} steps");
     assert!(killed > steps / every as u64, "{killed} of {steps}");

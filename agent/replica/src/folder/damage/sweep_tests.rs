@@ -19,7 +19,7 @@ struct Replica {
 }
 
 impl Replica {
-    /// Three points of a full disk and a small one; each later point has changed one leaf.
+    /// Creates three points of a full disk and a small disk. Each later point changes one leaf.
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let mut primary = Primary::new(&folder.path().join("scratch"), &[DISK as usize, 100_001], 21);
@@ -44,7 +44,7 @@ impl Replica {
         Self { store: ReplicaStore::open(&folder.path().join("r"), VM).unwrap(), folder, primary }
     }
 
-    /// Flips a bit of what the `point`th listed point has at `offset` of a disk, in its own file.
+    /// Flips a bit at `offset` of a disk, in the file of the `point`th listed point.
     fn rot(&self, point: usize, disk: usize, offset: u64) {
         let point = &self.store.manifest().points[point];
         let content = &self.primary.history[&point.sequence][disk].1[offset as usize..][..64];
@@ -79,7 +79,11 @@ fn scrub_progress_and_last_scrub_time_survive_new_recovery_points_merges_and_res
         replica.write(15);
         replica = replica.reopened();
     }
-    assert_eq!((slices, replica.store.read_back_at()), (9, Some(UnixMillis(9000))), "the time when it began");
+    assert_eq!(
+        (slices, replica.store.read_back_at()),
+        (9, Some(UnixMillis(9000))),
+        "expected the start time of the sweep"
+    );
     assert!(listed(&replica.store).iter().all(|point| !first.contains(point)));
 }
 

@@ -122,7 +122,7 @@ fn flipped_bit_marks_only_affected_recovery_points_as_damaged_and_is_repaired_fr
     // Damage the base in a range that point 3 overwrites, so only points 1 and 2 are affected.
     let base = one.manifest().points[0].disks[0].file.clone();
     flip(&path, &base, &primary.history[&1][0].1[2 * 65_536 + 100..][..64]);
-    assert_eq!(examine(&mut one, 4), Vec::<u64>::new(), "what point 4 shows is whole");
+    assert_eq!(examine(&mut one, 4), Vec::<u64>::new(), "point 4 must be undamaged");
     assert_eq!(examine(&mut one, 2), [1, 2]);
     assert_eq!(
         states(&one),
@@ -135,7 +135,7 @@ fn flipped_bit_marks_only_affected_recovery_points_as_damaged_and_is_repaired_fr
     let overlay = one.manifest().points[1].disks[0].file.clone();
     flip(&path, &overlay, &primary.history[&2][0].1[65_536 + 200..][..64]);
     assert_eq!(examine(&mut one, 3), [2, 3, 4]);
-    assert!(one.manifest().doubted, "a damaged head is compared");
+    assert!(one.manifest().doubted, "a damaged newest point must trigger a resync");
     drop(one);
     let mut one = ReplicaStore::open(&path, VM).unwrap();
     assert_eq!(states(&one).iter().filter(|(_, state)| *state == PointState::Damaged).count(), 4);
@@ -183,11 +183,11 @@ fn unreadable_overlay_is_rebuilt_from_second_copy_or_left_untouched_without_one(
     overwrite(&path, &broken, 0, b"junk");
     assert!(chain::is_damage(&primary.replicate(&mut one).unwrap_err()));
     primary.sequence -= 1;
-    assert_eq!(one.suspects(), [1, 2, 3, 4], "nothing can be built upon it: the points are read back at once");
+    assert_eq!(one.suspects(), [1, 2, 3, 4], "all points must be verified at once");
     assert_eq!(examine(&mut one, 4), [2, 3, 4]);
     let (known, before) = (one.known_damage(), std::fs::read(path.join(&broken)).unwrap());
     assert_eq!(one.repair(&known, &mut CorruptSource).unwrap(), 0);
-    assert_eq!(std::fs::read(path.join(&broken)).unwrap(), before, "without another copy it stays as it is");
+    assert_eq!(std::fs::read(path.join(&broken)).unwrap(), before, "without a second copy the file must not change");
     // As over the network: a few leaves at a time.
     let mut rounds = 0;
     while one.damage().is_some() {
@@ -216,7 +216,7 @@ fn damaged_qcow2_table_is_repaired_without_harming_older_recovery_points() {
     let overlay = one.manifest().points[2].disks[0].file.clone();
     let bytes = std::fs::read(path.join(&overlay)).unwrap();
     let number = |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().unwrap());
-    // The entry of the third leaf's first block, which point 3 changed, in the first table of the second level.
+    // The entry in the first L2 table for the first block of the third leaf, which point 3 changed.
     let entry = (number(number(40) as usize) & 0x00ff_ffff_ffff_fe00) + 2 * 16 * 8;
     assert_ne!(number(entry as usize), 0);
     overwrite(&path, &overlay, entry, &[0; 8]);
@@ -241,7 +241,7 @@ fn damaged_newest_recovery_point_triggers_resync_and_the_next_one_is_intact() {
     primary.write();
     primary.replicate(&mut one).unwrap();
     assert_eq!(examine(&mut one, 5), Vec::<u64>::new());
-    assert_eq!(export_point(&one, 4).unwrap_err().code, "damaged", "the old point stays damaged, and says so");
+    assert_eq!(export_point(&one, 4).unwrap_err().code, "damaged", "the old point must still be reported as damaged");
     for sequence in [1, 2, 3, 5] {
         export_point(&one, sequence).unwrap();
     }
@@ -255,7 +255,7 @@ fn externally_modified_file_is_detected_before_next_change_set_is_applied() {
         open_check::list_folder(&layout::Layout::new(&path)).unwrap().iter().filter(|name| name.ends_with(".qcow2"))
     {
         let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(path.join(name)).unwrap());
-        assert_eq!(mode & 0o222, 0, "{name} can be written between two applications");
+        assert_eq!(mode & 0o222, 0, "{name} is writable between commits");
     }
     // Only the timestamp changes: the file is verified, and replication continues.
     let head = one.manifest().points[3].disks[0].file.clone();
@@ -274,7 +274,7 @@ fn externally_modified_file_is_detected_before_next_change_set_is_applied() {
     assert_eq!(refusal.code, "base_mismatch", "{refusal}");
     let doubt = one.doubt().unwrap();
     assert!(doubt.contains(&base) && doubt.contains("disk vda"), "{doubt}");
-    assert_eq!(listed(&one).last(), Some(&5), "nothing was built upon it");
+    assert_eq!(listed(&one).last(), Some(&5), "no point may be added on top of the damage");
     primary.replicate(&mut one).unwrap();
     assert!(one.doubt().is_none());
     let newest = listed(&one).last().copied().unwrap();
@@ -317,7 +317,7 @@ fn copying_a_replica_includes_recovery_points_known_to_be_damaged_along_with_int
     assert_eq!(found, Vec::<u64>::new());
     assert_eq!(import.finish().unwrap(), [1, 2]);
     let mut copy = ReplicaStore::open(&to, VM).unwrap();
-    assert_eq!((states(&copy), copy.damage()), (states(&one), one.damage()), "known there as well, by disk and range");
+    assert_eq!((states(&copy), copy.damage()), (states(&one), one.damage()), "the copy must know the same damage");
     assert!(!copy.manifest().doubted && copy.doubt().is_none());
     for sequence in [1, 2] {
         assert_eq!(export_point(&copy, sequence).unwrap_err().code, "damaged");
@@ -347,7 +347,11 @@ fn replica_copied_with_damaged_newest_recovery_point_needs_a_resync_that_repairs
     let mut copy = ReplicaStore::open(&to, VM).unwrap();
     assert!(copy.manifest().doubted);
     let newest = one.manifest().newest().unwrap().tip();
-    assert_eq!(copy.agree(&epochs(), newest, None).unwrap(), (Some(newest), None), "it stands where its holder does");
+    assert_eq!(
+        copy.agree(&epochs(), newest, None).unwrap(),
+        (Some(newest), None),
+        "the copy must be at the same point as its source"
+    );
     primary.write();
     let specs = primary.specs();
     let (there, here) = (copy.admit(&epochs(), &specs, &[]).unwrap(), one.admit(&epochs(), &specs, &[]).unwrap());
@@ -409,7 +413,7 @@ fn copying_a_replica_rebuilds_damaged_merkle_leaf_hashes_if_data_matches_the_roo
         let file = File::options().write(true).open(&leaves).unwrap();
         file.write_all_at(&[0xa5; 64], damage.min(file.metadata().unwrap().len() - 64)).unwrap();
     }
-    assert_eq!(examine(&mut one, 1), Vec::<u64>::new(), "its content has its root");
+    assert_eq!(examine(&mut one, 1), Vec::<u64>::new(), "the content must match its root hash");
     let (import, found) = fetched(&mut one, &to);
     assert_eq!(found, Vec::<u64>::new());
     assert_eq!(import.finish().unwrap(), Vec::<u64>::new());
@@ -417,6 +421,6 @@ fn copying_a_replica_rebuilds_damaged_merkle_leaf_hashes_if_data_matches_the_roo
     check_points(&copy, &primary.history);
     for point in &copy.manifest().points {
         let sound = |disk| read_back::open_valid_leaves(&layout::Layout::new(&to), disk).is_some();
-        assert!(point.disks.iter().all(sound), "point {} can be proven leaf by leaf again", point.sequence);
+        assert!(point.disks.iter().all(sound), "point {} must have valid leaf hashes again", point.sequence);
     }
 }

@@ -57,7 +57,7 @@ impl Home {
         self.store.old_images(LEFT_BY).unwrap()
     }
 
-    /// The VM writes at the other site. Returns its disk.
+    /// Writes to the VM at the other site, and returns the disk's content.
     fn write_elsewhere(&mut self) -> Vec<u8> {
         self.primary.write();
         self.primary.replicate(&mut self.store).unwrap();
@@ -81,7 +81,7 @@ impl Home {
         self.update_with(&mut |_| Ok(()))
     }
 
-    /// The refusal of an update, which must leave the image as it is.
+    /// Returns the error of an update that must fail without changing the image.
     fn refused(&mut self) -> Refusal {
         let before = self.content();
         self.write_elsewhere();
@@ -228,7 +228,7 @@ fn failback_does_not_overwrite_an_image_that_backs_another_image() {
         assert!(refusal.code == evidence::IN_USE && refusal.message.contains("clone.qcow2"), "{refusal}");
     }
 
-    // Creating an image empties its data file, so it gets another one first.
+    // Creating an image truncates its data file, so create it with a temporary data file first.
     let scratch = format!("data_file={}", home.folder.path().join("data").display());
     let qemu_img = |words: &[&str], size: &[&str]| Command::new("qemu-img").args(words).arg(&clone).args(size).status();
     assert!(qemu_img(&["create", "-qf", "qcow2", "-o", &scratch], &["1M"]).unwrap().success());
@@ -256,7 +256,7 @@ fn block_volume_is_verified_from_disk_and_rehashed_unless_held_open_and_idle() {
     };
     let device = LoopDevice(String::from_utf8(attached.stdout).unwrap().trim().to_owned());
     home.leave();
-    assert!(home.refused().message.contains(&device.0), "a file that a loop device shows is in use");
+    assert!(home.refused().message.contains(&device.0), "the backing file of a loop device must count as in use");
 
     home.image.path = device.0.clone().into();
     home.leave();
@@ -272,16 +272,16 @@ fn block_volume_is_verified_from_disk_and_rehashed_unless_held_open_and_idle() {
         counts.split_whitespace().nth(2).unwrap().parse::<u64>().unwrap()
     };
     let wanted = home.write_elsewhere();
-    assert!(home.content() != wanted, "and all of it is in the page cache now");
+    assert!(home.content() != wanted, "the image must differ; this read also fills the page cache");
     let before = sectors_read();
     home.update().unwrap();
-    assert!(sectors_read() - before >= LEAF_BYTES / 512, "the page cache was read back");
+    assert!(sectors_read() - before >= LEAF_BYTES / 512, "verification read from the page cache");
     assert!(home.content() == wanted);
 
     home.scribble();
-    assert!(home.refused().message.contains("was changed"), "while it was held");
+    assert!(home.refused().message.contains("was changed"), "changed while the image was held");
     home.volumes = Volumes::default();
-    assert!(home.refused().message.contains("was changed"), "between two tries");
+    assert!(home.refused().message.contains("was changed"), "changed between two attempts");
 }
 
 /// The `iostats` setting of a loop device, with its earlier value. The setting outlasts the device's attachment.

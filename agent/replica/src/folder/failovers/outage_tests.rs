@@ -28,7 +28,7 @@ use crate::image::durable::faults;
 use crate::image::test_disk::read_all;
 use crate::image::{Image, ImageFormat, Source};
 
-/// What a site has committed about the failovers of the VM.
+/// The failover state of the VM that a site has committed.
 #[derive(Clone, Debug, Default)]
 struct Committed {
     start: Option<u64>,
@@ -79,9 +79,9 @@ struct Outage {
     now: u64,
     /// The files below the running VM, with their content at its start. Removing earlier points merges them.
     below: BTreeMap<String, Vec<u8>>,
-    /// The first disk as the running VM has it open, and what it has to show.
+    /// The first disk as the running VM has it open, and its expected content.
     open: Option<(Source, Vec<u8>)>,
-    /// The points that have to stay until the failover is completed.
+    /// The points that must be retained until the failover is completed.
     earlier: Vec<u64>,
 }
 
@@ -135,7 +135,7 @@ impl Outage {
         PointName { sequence, root: self.store.manifest().point(sequence).unwrap().root }
     }
 
-    /// Forks from the point `from`. The disk fails from the step `fails_at` on, until the replica is opened again.
+    /// Forks from the point `from`. I/O fails from step `fails_at` on, until the replica is reopened.
     fn fork(&mut self, from: u64, number: u64, fails_at: Option<u64>) {
         let name = self.name(from);
         faults::fail_from(fails_at, rustix::io::Errno::IO.raw_os_error());
@@ -166,7 +166,7 @@ impl Outage {
         run
     }
 
-    /// How many files the longest disk of `point` has.
+    /// Returns the length of the longest backing chain of `point`.
     fn depth(&self, point: u64) -> usize {
         let disks = self.store.manifest().point(point).unwrap().disks.iter();
         disks.map(|disk| chain(self.store.layout(), &disk.file).unwrap().len()).max().unwrap()
@@ -216,13 +216,14 @@ impl Outage {
         self.fork(point, number, fails_at);
     }
 
-    /// Disk space is low. The VM keeps its disks unchanged, and later sends what the newest point lacks.
+    /// Prunes points as when disk space is low. The VM's disks are unchanged, and it later sends what the newest point
+    /// lacks.
     fn give_way(&mut self, fails_at: Option<u64>) {
         let Committed { start, first_own, fork, .. } = self.committed();
         let own = OwnPoints { first: first_own.unwrap(), fork, start: self.name(start.unwrap()) };
         let before = self.store.manifest().points.clone();
         let surplus = self.store.surplus(own).unwrap();
-        let room = self.usage().bytes;
+        let used_before = self.usage().bytes;
         faults::fail_from(fails_at, rustix::io::Errno::IO.raw_os_error());
         let first_try = self.store.give_way(own);
         faults::fail_from(None, 0);
@@ -237,11 +238,11 @@ impl Outage {
         let mut held = before.iter().filter(|point| !self.site.holds(point.sequence).is_empty());
         assert!(held.all(|point| after.contains(&point.sequence)), "a held point is not among {after:?}");
         assert!(surplus.points.iter().all(|point| !after.contains(point)));
-        assert!(self.usage().bytes + surplus.bytes <= room + 16_384, "{surplus:?} has not become free");
+        assert!(self.usage().bytes + surplus.bytes <= used_before + 16_384, "{surplus:?} has not become free");
         let newest = self.store.manifest().newest().unwrap();
         let is_ancestor = |point: u64| point >= fork || Some(point) == start;
         let same = before.iter().rfind(|point| point.root == newest.root && is_ancestor(point.sequence)).unwrap();
-        assert_eq!(newest.taken_at, same.taken_at, "it looks newer than it is");
+        assert_eq!(newest.taken_at, same.taken_at, "the point must keep its original timestamp");
         self.vm.history.insert(newest.sequence, self.vm.history[&same.sequence].clone());
         self.vm.sequence = newest.sequence;
     }
@@ -252,7 +253,7 @@ impl Outage {
         self.below.clear();
         let (before, Committed { start, first_own, .. }) = (listed(&self.store), self.committed());
         self.store.retain_only_and_from(start.unwrap(), first_own.unwrap()).unwrap();
-        assert_eq!(listed(&self.store).last(), before.last(), "the VM's own points stay");
+        assert_eq!(listed(&self.store).last(), before.last(), "the failed-over VM's points must be retained");
     }
 
     fn cancel(&mut self, fails_at: Option<u64>) {
@@ -343,7 +344,7 @@ fn shortened_backing_chain_can_be_copied_and_is_merged_as_recovery_points_expire
     assert_eq!(outage.depth(26), 25);
     drop(outage.shortened_run(26, None));
     assert_eq!(interrupted.read("manifest", 0, 1).unwrap_err().code, "not_listed");
-    assert!(!outage.store.is_touched(26), "the new file is taken for another program's");
+    assert!(!outage.store.is_touched(26), "the new file is mistaken for an external change");
     check_with_qemu(&outage.store);
     drop(interrupted);
 
@@ -375,7 +376,7 @@ fn cancelled_failover_stops_backing_chain_shortening_and_leaves_no_files() {
     let mut ended = |_| Err(Refusal::new(Class::Failed, "ended", "it was cancelled"));
     assert_eq!(outage.store.shorten_below(&run, &mut ended).unwrap_err().code, "ended");
     assert_eq!((outage.depth(25), outage.usage().files), (25, before));
-    assert!(copy.read("manifest", 0, 1).is_ok(), "a copy to another host was ended for nothing");
+    assert!(copy.read("manifest", 0, 1).is_ok(), "a copy to another host was aborted needlessly");
     outage.check();
 }
 

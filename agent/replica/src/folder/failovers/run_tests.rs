@@ -53,7 +53,7 @@ fn failover_overlay_keeps_its_backing_recovery_point_across_replication_and_rest
         primary.write();
         primary.replicate(&mut store).unwrap();
     }
-    assert_eq!(listed(&store)[0], 1, "the point that runs stays");
+    assert_eq!(listed(&store)[0], 1, "the point that the VM runs from must be retained");
     drop(store);
     let mut store = ReplicaStore::open(&replica, VM).unwrap();
     assert_eq!((store.runs(), listed(&store)[0]), (vec![RUN], 1));
@@ -180,7 +180,7 @@ fn relabelled_files_are_not_reverified_during_failover_but_modified_files_are() 
     relabel();
     drop(store);
     let mut store = ReplicaStore::open(&replica, VM).unwrap();
-    assert!(store.suspects().is_empty(), "while the agent was away");
+    assert!(store.suspects().is_empty(), "while the agent was stopped");
     relabel();
     let host = Host { uses: Ok(Vec::new()), own_disks: &[] };
     assert_eq!(store.close_run(RUN, &End::Test(landfall_proto::id::UnixMillis(0)), &host).unwrap(), None);

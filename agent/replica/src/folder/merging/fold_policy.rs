@@ -146,7 +146,7 @@ mod tests {
 
     use super::*;
 
-    /// Folds as the store does, and returns the longest chain and the bytes written for each byte that came.
+    /// Folds as the store does, and returns the longest chain and the write amplification.
     fn day(size: impl Fn(u64) -> u64, grown: impl Fn(u64) -> u64) -> (usize, f64) {
         let (mut chain, mut longest, mut written, mut came) = (Vec::<u64>::new(), 0, 0, 0);
         for number in 0..2880 {
@@ -174,12 +174,12 @@ mod tests {
             let (longest, written) = day(size, |sum| sum);
             assert!(longest <= UNFOLDED_LAYERS_MAX + 1 && written < 8.0, "{name}: {longest} overlays, {written} times");
         }
-        // The same blocks over and over: an overlay never gets larger than they are.
+        // The same blocks are rewritten repeatedly, so an overlay never grows beyond their size.
         let (longest, written) = day(|_| 100, |sum| sum.min(100));
         assert!(longest <= FOLD_LAYERS_MIN && written < 0.5, "{longest} overlays, {written} times");
     }
 
-    /// Stacks `count` overlays of a disk of 3 TiB on 12 points, and returns the bytes written for each byte that came.
+    /// Stacks `count` overlays of a disk of 3 TiB on 12 points, and returns the write amplification.
     fn series(count: u64, files_most: usize, size: impl Fn(u64) -> u64) -> f64 {
         let point = Layer { bytes: 4 << 30, is_needed: true, is_fixed: true, ..Layer::default() };
         let mut stack = OverlayStack {

@@ -47,7 +47,7 @@ impl Holder {
         Self { store, vm, root }
     }
 
-    /// A cycle in which the guest has written so many `bytes`.
+    /// Runs a cycle in which the guest has written `bytes` bytes.
     fn cycle(&mut self, bytes: usize) {
         self.vm.disks[0].1[..bytes].copy_from_slice(&random_bytes(bytes, 1000 + self.vm.sequence));
         self.vm.replicate(&mut self.store).unwrap();
@@ -77,7 +77,7 @@ impl Holder {
         assert_eq!(self.store.doubt(), None);
     }
 
-    /// Copies the folder as another host does, while merges try to go on.
+    /// Copies the folder as another host does, while merges are attempted.
     fn check_copy(&mut self) {
         let there = tempfile::tempdir().unwrap();
         let mut source = self.store.copy_source(false).unwrap();
@@ -127,7 +127,7 @@ fn grow_base(from: u64, to: u64, fails_at: Option<u64>) -> bool {
     check("overlay");
     assert_eq!(chain::merge(&layout, "base", "overlay").unwrap(), path);
     check("base");
-    assert!(512 * path.metadata().unwrap().blocks() < 64 << 20, "the new clusters take room");
+    assert!(512 * path.metadata().unwrap().blocks() < 64 << 20, "the new clusters use disk space");
     has_failed
 }
 
@@ -197,10 +197,10 @@ fn failover_during_a_merge_starts_without_copying_data() {
         assert_eq!(holder.slice(), Merges::Waiting, "files change their names while libvirt opens them");
     });
     assert!(written < 1 << 20, "{written} bytes");
-    assert!(!holder.store.is_touched(3), "the merge is taken for another program's");
+    assert!(!holder.store.is_touched(3), "the merge is mistaken for an external change");
     run.record_start("boot").unwrap();
     let rest = written_by(|| assert_eq!(holder.store.merge_some(&|| true).unwrap(), Merges::Done));
-    assert!(rest < 15 << 19, "the merge has begun again: {rest} bytes");
+    assert!(rest < 15 << 19, "the merge has restarted: {rest} bytes");
     assert_eq!(holder.chain(3).len(), 1);
     run.point().verify(&mut |_| Ok(())).unwrap();
 }

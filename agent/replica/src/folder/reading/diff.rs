@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(found[0].ranges, [(4096, 8192), (block(300_000), 4096)]);
         assert_eq!(found[1].ranges, [(block(70_000), 70_001 - block(70_000))]);
         assert_eq!((found[0].differing_bytes, found[0].left_out), (3 * 4096, 0));
-        assert_eq!(difference(&two, &one, 10).unwrap()[0].ranges, found[0].ranges, "either way");
+        assert_eq!(difference(&two, &one, 10).unwrap()[0].ranges, found[0].ranges, "the difference must be symmetric");
         let bounded = difference(&one, &two, 1).unwrap();
         assert_eq!((bounded[0].ranges.len(), bounded[0].left_out, bounded[0].differing_bytes), (1, 1, 3 * 4096));
         assert_eq!((bounded[1].ranges.len(), bounded[1].left_out), (0, 1));

@@ -111,7 +111,11 @@ fn unapplied_change_set_is_dropped_if_only_on_second_replica_and_forwarded_if_on
     }
     second.finish(&epochs(), log.extents).unwrap();
     assert_eq!(second.agree(&epochs(), before, Some(log.set.tip)).unwrap(), (Some(before), Some(log.set.tip)));
-    assert_eq!(second.apply(before).unwrap_or_else(|refusal| panic!("{refusal}")), (), "it is the newest already");
+    assert_eq!(
+        second.apply(before).unwrap_or_else(|refusal| panic!("{refusal}")),
+        (),
+        "this point is already the newest"
+    );
     let unknown = landfall_proto::message::data::Tip { sequence: 99, ..before };
     assert_eq!(second.apply(unknown).unwrap_err().code, "nothing_staged");
     holder.commit().unwrap();
@@ -153,7 +157,7 @@ fn diverged_or_damaged_second_copy_is_rebuilt_to_match_the_replica() {
     check_points(&copied, &primary.history);
     drop(copied);
 
-    // A flipped byte in what it has: the copy is refused, and succeeds without its files.
+    // With a flipped byte in the target's existing files, the copy is refused. It succeeds without those files.
     let base = folder.path().join("copy").join(&holder.manifest().points[0].disks[0].file);
     let mut bytes = std::fs::read(&base).unwrap();
     let at = bytes.len() - 70_000;

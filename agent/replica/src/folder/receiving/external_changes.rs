@@ -78,7 +78,7 @@ mod tests {
     use crate::folder::test_primary::{VM, check_points, setup, stage};
     use crate::image::durable::faults;
 
-    /// Opens the store again, and tells whether that has read a whole disk.
+    /// Reopens the store, and returns whether that read a whole disk.
     fn reopen(store: ReplicaStore) -> (ReplicaStore, bool) {
         let folder = store.folder().to_owned();
         drop(store);

@@ -36,7 +36,7 @@ fn initial_replication_resumes_by_resync_and_lists_no_recovery_point_until_verif
     let set = primary.record_set(None);
     store.begin(&epochs(), &set).unwrap();
     assert_eq!(store.finish(&epochs(), 0).unwrap_err().code, "root_mismatch");
-    assert!(listed(&store).is_empty(), "never a fuzzy point");
+    assert!(listed(&store).is_empty(), "an inconsistent point was listed");
     stage(&mut store, &set, &extents).unwrap();
     assert!(listed(&store).is_empty());
     store.commit().unwrap();

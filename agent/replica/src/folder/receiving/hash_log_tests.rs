@@ -25,7 +25,7 @@ struct Replica {
 }
 
 impl Replica {
-    /// A replica with a first point. Later points do not stay.
+    /// Creates a replica with a first point. Later points are not retained.
     fn of(sizes: &[usize], seed: u64, keep: u8) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let primary = Primary::new(&folder.path().join("scratch"), sizes, seed);
@@ -59,7 +59,7 @@ impl Replica {
         Self { primary, store: ReplicaStore::open_wanted(&path, VM, wants).unwrap(), folder }
     }
 
-    /// Continues in a copy of the folder, which takes a cycle between its two passes.
+    /// Switches to a copy of the folder. A cycle runs between the two passes of the copy.
     fn move_to(&mut self, name: &str) {
         let to = self.folder.path().join(name);
         let fetch = |import: &mut Import, source: &mut CopySource| {

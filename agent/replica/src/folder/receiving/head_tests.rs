@@ -38,13 +38,16 @@ fn newest_and_retained_recovery_points_are_listed_and_intermediate_overlays_are_
             assert_eq!(listed(&store), expected(now, every, keep.into()));
             deepest = deepest.max(depth(&store));
             let head = store.manifest().newest().unwrap().bytes;
-            assert!(now % every == 1 || now == 1 || head >= sent, "the bytes of what is between are the head's");
+            assert!(
+                now % every == 1 || now == 1 || head >= sent,
+                "the newest point must include the unretained change sets' bytes"
+            );
             sent = head;
             if now % 17 == 0 || now == rounds {
                 check_points(&store, &primary.history);
             }
         }
-        // One base, the points, and what is between the last two.
+        // One base, the points, and the overlays between the last two points.
         assert!(deepest <= usize::from(keep) + 2 + 16, "{deepest} files deep");
         chain_tests::check_with_qemu(&store);
         let files = open_check::list_folder(&layout::Layout::new(store.folder())).unwrap();
@@ -79,9 +82,9 @@ fn files_of_newest_recovery_point_stay_unchanged_while_it_is_being_read() {
     };
     let before = state();
     grow(&mut primary, &mut store, 30);
-    assert_eq!(listed(&store), [7, 37], "what is read stays listed");
+    assert_eq!(listed(&store), [7, 37], "a point that is being read must stay listed");
     assert_eq!(state(), before, "none of its files is touched");
-    assert!(depth(&store) <= files.len() + 8, "what came since is folded");
+    assert!(depth(&store) <= files.len() + 8, "later overlays must be folded");
     check_points(&store, &primary.history);
     let to = folder.path().join("out");
     let raw = pinned.export(&to, &mut |_| Ok(())).unwrap();

@@ -410,10 +410,10 @@ mod tests {
             let together = limit.clamp(1, 6);
             run_parallel(limit, &[0; 6], |_| {
                 most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-                // Whoever comes first waits for the others that may come: fewer at once would wait for ever.
+                // Each worker waits until enough workers run concurrently, so too little concurrency causes a timeout.
                 let begun = Instant::now();
                 while most.load(Ordering::SeqCst) < together {
-                    assert!(begun.elapsed() < Duration::from_secs(30), "{together} were never at it together");
+                    assert!(begun.elapsed() < Duration::from_secs(30), "{together} workers never ran concurrently");
                     std::thread::yield_now();
                 }
                 now.fetch_sub(1, Ordering::SeqCst);

@@ -33,7 +33,7 @@ fn replication_after_seed_import_sends_only_blocks_changed_since_the_seed() {
     // A sender that was connected in the meantime has to start a new session.
     let (set, _) = primary.next_set(None);
     assert_eq!(store.begin(&epochs(), &set).unwrap_err().code, "not_admitted");
-    assert!(store.manifest().points.is_empty(), "nothing of a seed is a point");
+    assert!(store.manifest().points.is_empty(), "a seed must not create a point");
     drop(store);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     primary.disks[0].1[5000] ^= 1;
@@ -73,14 +73,14 @@ fn importing_unchanged_disks_of_stopped_vm_twice_creates_one_recovery_point() {
         primary.disks[0].1[1] ^= 1;
         let point = take_in(&mut store, &primary, sequence).unwrap();
         assert_eq!((point.sequence, point.consistency), (sequence, Consistency::Off));
-        assert_eq!(take_in(&mut store, &primary, 30).unwrap().sequence, sequence, "it is there already");
+        assert_eq!(take_in(&mut store, &primary, 30).unwrap().sequence, sequence, "the point already exists");
         drop(store);
         store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
         let shown: Vec<Vec<u8>> = primary.disks.iter().map(|(_, data)| data.clone()).collect();
         assert_eq!(export_point(&store, sequence).unwrap(), shown);
     }
     primary.disks[0].1[2] ^= 1;
-    assert_eq!(take_in(&mut store, &primary, 3).unwrap().sequence, 10, "numbers go up");
+    assert_eq!(take_in(&mut store, &primary, 3).unwrap().sequence, 10, "sequence numbers must increase");
     assert_eq!(listed(&store), [7, 9, 10]);
 }
 

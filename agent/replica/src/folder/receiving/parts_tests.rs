@@ -1,4 +1,4 @@
-//! Random histories of parts: a sender's real indexes against a real folder, whose disk fails now and then.
+//! Random histories of batches, with a sender's real indexes and a real replica folder that has occasional I/O errors.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
@@ -60,18 +60,18 @@ impl Sender {
         }
     }
 
-    /// Returns the next batch if `room` limits its size, and otherwise the next point.
+    /// Returns the next batch if `max_bytes` limits its size, and otherwise the next point.
     pub(super) fn next(
         &mut self,
         primary: &mut Primary,
         store: &mut ReplicaStore,
-        room: Option<u64>,
+        max_bytes: Option<u64>,
     ) -> (ChangeSet, Vec<Extent>) {
         if store.state().staged_whole {
             store.commit().unwrap();
         }
         let base = store.admit(&epochs(), &primary.specs(), &[]).unwrap().newest;
-        let mut budget = Budget::new(room.unwrap_or(u64::MAX), u64::MAX);
+        let mut budget = Budget::new(max_bytes.unwrap_or(u64::MAX), u64::MAX);
         let mut extents = Vec::new();
         let mut disks = Vec::new();
         for (place, spec) in primary.specs().into_iter().enumerate() {
@@ -95,8 +95,11 @@ impl Sender {
             disks.push((spec, root));
         }
         self.known.clone_from(&disks);
-        let Some(room) = room else { return (primary.record_set(base), extents) };
-        assert!(extents.iter().map(crate::image::extent::data_length).sum::<u64>() <= room.max(room / 2 + LEAF_BYTES));
+        let Some(max_bytes) = max_bytes else { return (primary.record_set(base), extents) };
+        assert!(
+            extents.iter().map(crate::image::extent::data_length).sum::<u64>()
+                <= max_bytes.max(max_bytes / 2 + LEAF_BYTES)
+        );
         let tip = Tip { sequence: next_number(primary.sequence + 1, base), root: content_root_of(&disks) };
         let consistency = Consistency::Crash;
         (ChangeSet { base, tip, disks, taken_at: UnixMillis(0), consistency, stays: false, resume_at: 0 }, extents)
@@ -142,16 +145,16 @@ fn history(seed: u64, sizes: &[usize], steps: u32) {
             }
             _ => {
                 primary.write();
-                let room = (drawn > 8).then(|| random.random_range(10_000..sizes[0] as u64));
-                let (set, extents) = sender.next(&mut primary, &mut store, room);
+                let max_bytes = (drawn > 8).then(|| random.random_range(10_000..sizes[0] as u64));
+                let (set, extents) = sender.next(&mut primary, &mut store, max_bytes);
                 let before = listed(&store);
                 let fails = step < steps && random.random_bool(0.3);
                 faults::fail_from(fails.then(|| random.random_range(0..90)), 5);
                 let landed = stage(&mut store, &set, &extents).and_then(|()| store.commit());
                 faults::fail_from(None, 0);
                 assert!(fails || landed.is_ok(), "{landed:?}");
-                assert!(room.is_none() || before.last() == listed(&store).last(), "a part is listed");
-                if room.is_none() && store.state().staged_whole {
+                assert!(max_bytes.is_none() || before.last() == listed(&store).last(), "a part is listed");
+                if max_bytes.is_none() && store.state().staged_whole {
                     store.commit().unwrap();
                 }
             }
@@ -176,7 +179,7 @@ fn every_recovery_point_of_large_disk_is_intact_after_random_batched_transfers()
 fn repeated_batches_of_the_same_blocks_use_bounded_disk_space() {
     let (_folder, mut primary, mut store) = setup(&[300_000], 1);
     let mut closing = primary.record_set(store.state().newest);
-    let mut room_after = |parts: u32| {
+    let mut used_after = |parts: u32| {
         for _ in 0..parts {
             let (part, extents) = primary.next_part(&closing);
             stage(&mut store, &part, &extents).and_then(|()| store.commit()).unwrap();
@@ -184,8 +187,8 @@ fn repeated_batches_of_the_same_blocks_use_bounded_disk_space() {
         }
         std::fs::read_dir(store.folder()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum::<u64>()
     };
-    let early = room_after(10);
-    assert!(room_after(100) < early + early / 2);
+    let early = used_after(10);
+    assert!(used_after(100) < early + early / 2);
 }
 
 #[test]

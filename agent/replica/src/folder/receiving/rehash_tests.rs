@@ -1,4 +1,4 @@
-//! The leaf hashes of a point that are written over those of an earlier one.
+//! Writing a point's leaf hashes over the file of an earlier point.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -23,7 +23,7 @@ impl Replica {
     fn of(bytes: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let mut primary = Primary::new(&folder.path().join("scratch"), &[bytes], 5);
-        // No page has its turn to be refreshed.
+        // At this sequence number, no page is due for its periodic refresh.
         primary.sequence = 100;
         let store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
         let mut this = Self { primary, store, folder };
@@ -38,7 +38,7 @@ impl Replica {
         self.primary.history.retain(|sequence, _| listed.contains(sequence));
     }
 
-    /// Replicates a change in `page`; whether all points have the leaf hashes of their root then.
+    /// Replicates a change in `page`, and returns whether the leaf hashes of all points then match their roots.
     fn try_cycle(&mut self, page: usize) -> bool {
         self.change(page);
         self.primary.replicate(&mut self.store).unwrap();

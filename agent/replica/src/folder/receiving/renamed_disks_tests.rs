@@ -38,7 +38,7 @@ fn disk_moved_to_another_bus_keeps_its_data_and_is_not_sent_again() {
     let files = store.pin(Some(point.sequence)).unwrap().entry().disks.clone();
     assert_eq!(files.iter().map(|disk| disk.target.as_str()).collect::<Vec<_>>(), ["sda", "sdb", "sdc"]);
 
-    // Changed in the same step: what differs is sent, and no more. A crash after it loses nothing.
+    // The disk is also changed in the same step, and only the difference is sent. A crash afterwards loses nothing.
     rename(&mut primary, &["vda", "vdb", "vdc"]);
     primary.disks[2].1[100_000..104_000].fill(7);
     let (_, sent) = compared(&mut primary, &mut store);
@@ -51,7 +51,7 @@ fn disk_moved_to_another_bus_keeps_its_data_and_is_not_sent_again() {
         primary.replicate(&mut store).unwrap();
         check_points(&store, &primary.history);
     }
-    assert_eq!(listed(&store), [8, 9, 10], "the points under the old names have gone as any other");
+    assert_eq!(listed(&store), [8, 9, 10], "points with the old disk names must be pruned normally");
     chain_tests::check_with_qemu(&store);
 }
 

@@ -116,7 +116,7 @@ impl Pair {
         self.root = self.indexes.keep_update(&self.spec.target, update).unwrap();
     }
 
-    /// Replaces the index by what another host would get of it.
+    /// Replaces the index with the version that another host would receive.
     fn lend(&mut self) {
         let index = self.index();
         let mut writer = self.indexes.begin(&self.spec.target, self.spec.bytes).unwrap();
@@ -216,7 +216,7 @@ fn block_fingerprint_collision_never_produces_an_incorrect_recovery_point() {
 
     pair.write(4096..8192);
     mislead(&pair);
-    assert_eq!(pair.cycle(true), Ok(LEAF_BYTES), "no other print differs");
+    assert_eq!(pair.cycle(true), Ok(LEAF_BYTES), "no other fingerprint differs");
 
     pair.write(0..8192);
     mislead(&pair);

@@ -74,7 +74,7 @@ fn fencing_epochs_from_different_primary_clusters_are_not_compared() {
     let anew = of(0xb2, 5);
     store.admit(&anew, &specs, &[]).unwrap();
     let (set, extents) = primary.next_set(store.state().newest);
-    assert_eq!(store.begin(&of(0xa1, 900), &set).unwrap_err().code, "not_admitted", "the session before has ended");
+    assert_eq!(store.begin(&of(0xa1, 900), &set).unwrap_err().code, "not_admitted", "the previous session has ended");
     store.begin(&anew, &set).unwrap();
     for extent in &extents {
         store.append(&anew, extent).unwrap();
@@ -82,14 +82,14 @@ fn fencing_epochs_from_different_primary_clusters_are_not_compared() {
     store.finish(&anew, extents.len() as u64).unwrap();
     store.commit().unwrap();
     check_points(&store, &primary.history);
-    // Within each cluster the higher epoch has been seen, whatever came between, and after a restart.
+    // The highest epoch of each cluster is remembered across other clusters' sessions and across a restart.
     drop(store);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     for stale in [of(0xa1, 899), of(0xb2, 4)] {
         assert_eq!(store.admit(&stale, &specs, &[]).unwrap_err().code, "stale_sender", "{stale:?}");
     }
     store.admit(&of(0xa1, 900), &specs, &[]).unwrap();
-    // What is remembered has a bound, and the present cluster stays in it.
+    // The number of remembered clusters is bounded, and the current cluster is never evicted.
     for cluster in 0..20 {
         store.admit(&of(cluster, 7), &specs, &[]).unwrap();
         assert_eq!(store.admit(&of(cluster, 6), &specs, &[]).unwrap_err().code, "stale_sender");
@@ -241,7 +241,7 @@ fn recovery_points_on_another_host_are_listed_as_unreachable_until_newer_ones_re
     }
     let states: Vec<_> = seeding.points().iter().map(|point| (point.sequence, point.state)).collect();
     assert_eq!(states, [(4, PointState::Listed), (5, PointState::Listed)]);
-    // The holder that has them lists them as before.
+    // A replica host that has these points still lists them.
     store.admit(&epochs(), &primary.specs(), &known).unwrap();
     assert!(store.points().iter().all(|point| point.state == PointState::Listed));
     assert!(export_point(&store, 3).unwrap()[0] == primary.history[&3][0].1);
@@ -250,7 +250,7 @@ fn recovery_points_on_another_host_are_listed_as_unreachable_until_newer_ones_re
 #[test]
 fn new_replica_host_lists_recovery_points_from_before_vm_migration_as_unreachable() {
     let (_folder, mut primary, mut store) = setup(&[200_000], 3);
-    // The VM migrates: its new node knows what the holder's welcome lists, and makes one point.
+    // The VM migrates. Its new node learns the points from the replica host's welcome message, and creates one point.
     let mut known = store.points();
     primary.write();
     known.push(primary.replicate(&mut store).unwrap());

@@ -28,7 +28,7 @@ fn used_bytes(folder: &Path) -> u64 {
     std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().metadata().unwrap().blocks() * 512).sum()
 }
 
-/// The bytes of data that reading the newest point back takes, and its damage.
+/// Verifies the newest point, and returns the number of data bytes read and the damage found.
 fn read_back(store: &ReplicaStore) -> (u64, Vec<proofs::Damage>) {
     let mut read = 0;
     let damage = store.pin(None).unwrap().examine(&mut |_, data| {
@@ -66,7 +66,7 @@ fn thin_disk_uses_space_and_reads_in_proportion_to_its_data() {
     let mut store = ReplicaStore::open(&replica, VM).unwrap();
     store.set_recovery_points(2).unwrap();
     take_in(&mut store, &path);
-    // Data comes into a hole, and a region becomes one; later points reuse the leaf hashes of earlier ones.
+    // A hole is written, and a region becomes a hole. Later points reuse the leaf hashes of earlier ones.
     for round in 1..=5 {
         disk.write_all_at(&random_bytes(5000, round), round << 29).unwrap();
         holes::punch(&disk, (round - 1) << 29, 8 << 20).unwrap();
@@ -87,7 +87,7 @@ fn thin_disk_uses_space_and_reads_in_proportion_to_its_data() {
     assert!(copy(&mut store, &other) < 100 && used_bytes(&other) < 8 << 20);
     assert_eq!(read_back(&ReplicaStore::open(&other, VM).unwrap()).1, []);
 
-    // Holes are taken from the images: data that appears in one is damage.
+    // Holes are determined from the images, so data that appears in a hole counts as damage.
     let base = replica.join(&store.manifest().points[0].disks[0].file);
     base::Base::open(&base, BYTES).unwrap().write(7 << 29, b"stray").unwrap();
     let found: Vec<_> = read_back(&store).1.iter().map(|damage| (damage.start, damage.end)).collect();

@@ -29,7 +29,7 @@ fn has_qemu(test: &str) -> bool {
     is_there
 }
 
-/// What a file system may take for its own records of a file.
+/// The allowance for the file system's own metadata of a file.
 const TREE_BYTES: u64 = 16 << 10;
 
 /// Writes a file that has holes for its blocks of zeroes.
@@ -131,7 +131,7 @@ fn history(seed: u64, restores: bool) {
             }
             (7, Some(tick)) if restores => holder.restore(tick, |sent| sent).unwrap(),
             (8..=11, Some(tick)) => {
-                // Change sets come while it is made.
+                // Change sets arrive during the replay.
                 let replayed = holder.store.begin_replay(tick).unwrap().map(|replay| replay.run().unwrap());
                 if let Some(replayed) = replayed {
                     holder.cycles(step % 3);

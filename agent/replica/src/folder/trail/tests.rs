@@ -95,7 +95,7 @@ impl Holder {
         }
     }
 
-    /// Moves the replica to the other of two folders while `cycles` come. Returns the logs that were asked for.
+    /// Moves the replica to the other of two folders while `cycles` cycles run. Returns the requested logs.
     pub(super) fn move_away(&mut self, cycles: usize) -> usize {
         let to = self.root.path().join(if self.store.folder().ends_with("a") { "b" } else { "a" });
         let (mut source, mut logs) = (self.store.copy_source(false).unwrap(), 0);
@@ -300,12 +300,12 @@ fn pruning_a_journal_segment_succeeds_during_concurrent_file_cleanup() {
         let logs = leg.path(leg::LOGS_EXTENSION);
         (1000..1200).for_each(|tick| fs::write(logs.join(tick.to_string()), "").unwrap());
         std::thread::scope(|scope| {
-            let giving_way = scope.spawn(|| leg.give_way(now).map(|()| logs.exists()));
-            while !giving_way.is_finished() {
+            let pruning = scope.spawn(|| leg.give_way(now).map(|()| logs.exists()));
+            while !pruning.is_finished() {
                 recording::reconcile_journal(&holder.store.core).unwrap();
                 holder.store.remove_unused_files().unwrap();
             }
-            assert_eq!(giving_way.join().unwrap(), Ok(false), "the room is free when the call returns");
+            assert_eq!(pruning.join().unwrap(), Ok(false), "the space must be free when the call returns");
         });
         assert_eq!(holder.store.trail().cut_at(), Some(now));
     }

@@ -103,6 +103,6 @@ mod tests {
             assert!(refusal.message.contains(part), "{part}: {refusal}");
         }
         drop(writer);
-        assert_eq!(std::fs::metadata(&path).unwrap().len(), 0, "its room is not given back");
+        assert_eq!(std::fs::metadata(&path).unwrap().len(), 0, "the reserved space was not released");
     }
 }
