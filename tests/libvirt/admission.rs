@@ -12,7 +12,7 @@ use crate::site::Host;
 use crate::stage::{LONG, MAIL, allow_return, clusters, enable_replication, wait_for_new_points, wait_for_vm_show};
 use crate::whole_site::{run_cli, wait_for_output};
 
-/// Defines the VM with one disk and these `devices`, after some replacements in its XML.
+/// Defines the VM with one disk and these `devices`, after applying the replacements to its XML.
 fn define(machine: &Machine<'_>, devices: &str, replacements: &[(&str, &str)]) {
     let plain = xml(MAIL, &[Disk::of("vda", &machine.image("vda", "8M"))], devices);
     let changed = replacements.iter().fold(plain, |xml, (old, new)| xml.replace(old, new));
@@ -27,7 +27,7 @@ fn says(node: &Node, line: &str, words: &str) {
     });
 }
 
-/// More than a host offers, and no more than QEMU can map. No guest touches it.
+/// More memory than a host has, but no more than QEMU can map. No guest uses it.
 fn too_much_memory() -> String {
     let total: u64 = fs::read_to_string("/proc/meminfo").unwrap().split_whitespace().nth(1).unwrap().parse().unwrap();
     format!("'MiB'>{}", (total >> 10) * 92 / 100)
@@ -42,13 +42,13 @@ fn planned_failover_requires_storage_that_qemu_can_access_and_enough_memory() {
     let Some(site) = site("a move is admitted", &["p1", "r1"]) else { return };
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let machine = Machine::at(&site, home, MAIL);
-    // Only a qcow2 disk takes this.
+    // Only a qcow2 disk supports this.
     let cache = "type='qcow2'><metadata_cache><max_size>4194304</max_size></metadata_cache></driver>";
     define(&machine, "", &[("type='qcow2'/>", cache), ("'MiB'>64", &too_much_memory())]);
     machine.start();
     let (r, p) = clusters(&site);
     let storage = r.first().storage_path();
-    // The mode comes first: the VM service admits QEMU to a location with mode 0710 and another group.
+    // Set the mode first: the VM service grants QEMU access to a location with mode 0710 and another group.
     fs::set_permissions(&storage, Permissions::from_mode(0o750)).unwrap();
     std::os::unix::fs::chown(&storage, None, Some(0)).unwrap();
     enable_replication(&r, &p);
@@ -118,7 +118,7 @@ fn failback_restores_uefi_variables_and_omits_a_missing_host_device() {
     if !home.virsh(&["domcapabilities"]).contains("<value>efi</value>") {
         return landfall_kit::say_skipped(test, "it needs ovmf");
     }
-    // A firmware of a size that no package has. All its code is `hlt`.
+    // A firmware image whose size matches no packaged firmware. Its code consists of `hlt` instructions.
     let machine = Machine::at(&site, home, MAIL);
     let code = machine.folder.join("code");
     fs::write(&code, vec![0xf4; 192 << 10]).unwrap();

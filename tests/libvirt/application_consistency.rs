@@ -94,7 +94,7 @@ fn check_freeze_and_thaw(test: &str, with_late_freeze: bool) {
     assert_eq!(files(&r, "application"), (false, "unsynced".to_owned()));
     crate::stage::wait_for_new_points(r.first());
     let freezes = p1.cli(["vm", "show", MAIL])["reading"]["guest_freezes"].clone();
-    assert!(freezes[0]["micros"].as_u64() > Some(0) && freezes[1].is_null(), "one an hour: {freezes}");
+    assert!(freezes[0]["micros"].as_u64() > Some(0) && freezes[1].is_null(), "expected one freeze per hour: {freezes}");
     println!("{}", p1.call(["vm", "show", MAIL]).stdout);
 }
 

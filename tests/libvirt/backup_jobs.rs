@@ -22,11 +22,11 @@ fn backup_job_serves_all_disks_as_of_its_start_until_it_ends() {
     machine.write("vda", 9, "1M 64k");
     // Changes are reported in 64 KiB image clusters, however little was written.
     assert_eq!((machine.changed("vda"), machine.changed("vdb")), (vec![(1024, 64)], vec![(2048, 64)]));
-    machine.reads("vda", 1, "1M 64k").expect("what was there at the instant");
-    machine.reads("vda", 9, "1M 64k").expect_err("what was written since");
+    machine.reads("vda", 1, "1M 64k").expect("the view has the data from the start of the job");
+    machine.reads("vda", 9, "1M 64k").expect_err("the view lacks later writes");
     assert!(reader.reads("1M"));
     machine.end();
-    assert!(!reader.reads("1M"), "nothing can be read of an instant that has ended");
+    assert!(!reader.reads("1M"), "the view is still readable after the job has ended");
     assert_eq!((machine.changed_since("m2", "vda"), machine.changed_since("m2", "vdb")), (vec![(1024, 64)], vec![]));
 }
 
@@ -61,12 +61,12 @@ fn full_backup_scratch_file_raises_a_libvirt_event_and_then_fails_the_guest_writ
     let index = told.split_once("index='").and_then(|(_, rest)| rest.split_once('\'')).expect("an index").0;
     host.virsh(&["domblkthreshold", "scratch", &format!("vda[{index}]"), "2097152"]);
     machine.write("vda", 2, "0 1M");
-    assert!(!events.heard("block-threshold"), "half of it is free");
+    assert!(!events.heard("block-threshold"), "the threshold event fired with half of the space free");
     machine.write("vda", 2, "1M 3M");
     eventually(Duration::from_secs(20), "the event", || events.heard("block-threshold"));
     let before = machine.failed_writes();
     machine.try_write("vda", 2, "4M 16M");
-    assert!(machine.failed_writes() > before, "the old data has no room");
+    assert!(machine.failed_writes() > before, "writes must fail when there is no space for the old data");
     machine.end();
     machine.write("vda", 2, "4M 16M");
 }
@@ -96,7 +96,7 @@ fn guest_panic_during_a_backup_job_only_pauses_it_and_delays_events_of_other_vms
     assert!(began.elapsed() >= Duration::from_secs(59), "{:?}", began.elapsed());
     machine.end();
     says(&["domstate", "panics", "--reason"], "paused (unknown)");
-    // Without a job, `on_crash` has its effect.
+    // Without a job, `on_crash` takes effect.
     panic();
     says(&["domstate", "panics", "--reason"], "shut off (crashed)");
 }

@@ -16,7 +16,7 @@ use crate::whole_site::AGENT;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/guest/debian.sh");
 
-/// What the guest is booted for.
+/// The set of services that the guest starts.
 #[derive(Clone, Copy)]
 pub enum Purpose {
     /// Starts all network managers and the web server.
@@ -25,11 +25,11 @@ pub enum Purpose {
     Database,
 }
 
-/// The folder of its kernel, initrd and disk. They are made once for each version of the script.
+/// Returns the directory with the guest's kernel, initrd and disk, which are built once per version of the script.
 fn made() -> PathBuf {
     let version = blake3::hash(&fs::read(SCRIPT).unwrap()).to_hex();
     let folder = Path::new(PACKAGES).with_file_name(format!("debian-{}", &version[..8]));
-    // Two tests may want it at the same time.
+    // Two tests may request the build concurrently.
     let lock = fs::File::create(folder.with_extension("lock")).unwrap();
     lock.lock().unwrap();
     if !folder.join("disk.qcow2").exists() {
@@ -60,7 +60,7 @@ pub fn described(machine: &Machine<'_>, purpose: Purpose, disks: &[Disk<'_>], de
     xml(&machine.name, disks, &format!("{devices}{AGENT}")).replace(">64<", ">512<").replace("</os>", &from)
 }
 
-/// Defines it on a new qcow2 image, and starts it.
+/// Defines the VM on a new qcow2 image, and starts it.
 pub fn start(machine: &Machine<'_>, purpose: Purpose, devices: &str) {
     let described = described(machine, purpose, &[Disk::of("vda", &disk(machine, "qcow2"))], devices);
     machine.host.virsh(&["define", path(&machine.file("domain.xml", &described))]);
@@ -99,7 +99,7 @@ pub struct Row {
     pub is_last: bool,
 }
 
-/// All rows, after a check that the database is sound and lacks no number.
+/// Returns all rows, after checking the database's integrity and that no row number is missing.
 pub fn rows(host: &Host, vm: &str) -> Vec<Row> {
     let said = run(host, vm, "sql 'PRAGMA integrity_check; SELECT * FROM entries ORDER BY number'");
     assert_eq!(said.lines().next(), Some("ok"), "{said}");
@@ -112,7 +112,7 @@ pub fn rows(host: &Host, vm: &str) -> Vec<Row> {
     said.lines().enumerate().skip(1).map(row).collect()
 }
 
-/// All rows, once the present boot has added one to `known`. They must begin with `known`.
+/// Waits until the current boot has added a row to `known`, and returns all rows. They must start with `known`.
 #[track_caller]
 pub fn rows_after(host: &Host, vm: &str, known: &[Row]) -> Vec<Row> {
     let boot = run(host, vm, "cat /proc/sys/kernel/random/boot_id");

@@ -24,7 +24,7 @@ fn definition(host: &Host) -> String {
     domain.to_string()
 }
 
-/// Waits until `doctor` at `node` has `words`, or until it does not.
+/// Waits until the output of `doctor` at `node` contains `words`, or until it no longer does.
 fn doctor(node: &Node, words: &str, has: bool) {
     eventually(LONG, &format!("doctor at {} to have {words:?}: {has}", node.name()), || {
         let said = node.call(["doctor"]).stdout;
@@ -48,7 +48,7 @@ fn define(machine: &Machine<'_>) {
     // QEMU's user writes the logs.
     fs::set_permissions(&machine.folder, Permissions::from_mode(0o777)).unwrap();
     let logs = path(&machine.folder);
-    // libvirt takes a TPM's state from a file of its own since 10.9.
+    // libvirt supports a custom file for the TPM state since 10.9.
     let has_tpm = machine.host.virsh(&["domcapabilities"]).contains("<value>emulator</value>")
         && fs::read_to_string("/usr/share/libvirt/schemas/domaincommon.rng")
             .is_ok_and(|it| it.contains("tpm-backend-emulator-source"));
@@ -84,7 +84,7 @@ fn failover_carries_boot_files_and_failback_to_another_host_keeps_the_definition
     }
     for host in site.hosts() {
         host.run("ip", &["link", "add", "staff", "up", "type", "bridge"]);
-        // What swtpm leaves behind stays within each host.
+        // Keep swtpm's logs and state private to each host.
         host.run(
             "sh",
             &["-c", "for it in /var/log/swtpm /var/lib/swtpm-*; do [ ! -d $it ] || mount -t tmpfs none $it; done"],

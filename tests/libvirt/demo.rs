@@ -57,7 +57,7 @@ fn web_demo_with_real_guests_shows_boot_evidence_and_survives_a_site_outage() {
         outcome(Command::new(LANDFALL).arg("--socket").args(sockets).args(words))
     };
     let report = run_at("r1", &["site", "report"]);
-    assert!(is_up, "the demo ended before it opened its pages");
+    assert!(is_up, "the demo exited before its web UI was up");
     for host in ["p1", "r1"] {
         eventually(Duration::from_secs(120), "a ready site without findings", || {
             let status: Value = serde_json::from_str(&run_at(host, &["-o", "json", "site", "status"])?).unwrap();

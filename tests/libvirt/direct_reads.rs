@@ -16,7 +16,7 @@ use crate::site::Host;
 use crate::stage::{LONG, MAIL, clusters, enable_replication, wait_for_new_points, wait_for_vm_show};
 use crate::trap::Trap;
 
-/// The reader waits for this call, which comes after the mark.
+/// The reader waits for this call, which is made after the mark is set.
 const FIRST_LOOK: &str = "domblkstat";
 
 fn has_no_job(host: &Host) {
@@ -41,7 +41,7 @@ fn recovery_point_matches_disks_after_vm_operations_during_a_resync_without_a_ba
         history.write();
         history.take(step, round);
         history.write();
-        // The qcow2 disk is read after the raw ones, and under a job.
+        // The qcow2 disk is read after the raw disks, using a backup job.
         let after_reading = (step == Step::Discard).then(|| Trap::set(host, "backup-begin"));
         drop(before_reading);
         if let Some(_held) = after_reading.map(Trap::wait_until_hit) {
@@ -94,10 +94,10 @@ fn large_volume_is_resynced_after_vm_start_without_a_backup_job() {
         trap.wait_until_hit()
     };
     let trap = restart(1);
-    // Before anything slow: the reader waits only seconds for a silent libvirt.
+    // Do this before any slow step: the reader waits only seconds for an unresponsive libvirt.
     let agent = format!("/proc/{}/fd", p.first().agent_id().unwrap());
     let mut open = fs::read_dir(agent).unwrap().flatten().filter_map(|file| fs::read_link(file.path()).ok());
-    assert!(open.all(|file| path(&file) != volume.device), "a reader that waits holds the volume");
+    assert!(open.all(|file| path(&file) != volume.device), "a waiting reader keeps the volume open");
     has_no_job(host);
     host.virsh(&["destroy", MAIL, "--graceful"]);
     machine.start();

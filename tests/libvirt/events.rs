@@ -18,7 +18,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// Listens at `host`; returns once libvirtd knows of it.
+    /// Starts `virsh event` on `host`, and returns once it is subscribed.
     pub fn of(host: &Host) -> Self {
         let mut command = host.command("virsh");
         command.args(["-q", "-c", "qemu:///system", "event", "--all", "--loop"]);
@@ -35,7 +35,7 @@ impl Events {
         // `virsh` does not signal that it is subscribed, so trigger events until one is reported.
         eventually(Duration::from_secs(20), "the first event", || {
             let xml = host.folder().join("greeting.xml");
-            std::fs::write(&xml, crate::machine::xml("greeting", &[], "")).expect("a folder of this test");
+            std::fs::write(&xml, crate::machine::xml("greeting", &[], "")).expect("test directory I/O");
             host.virsh(&["define", crate::machine::path(&xml)]);
             host.virsh(&["undefine", "greeting"]);
             events.heard("greeting")
@@ -43,16 +43,14 @@ impl Events {
         events
     }
 
-    /// Whether a line with `words` has come.
+    /// Returns true if an event line containing `words` was received.
     pub fn heard(&self, words: &str) -> bool {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|line| line.contains(words))
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits until `virsh` exits by itself.
     pub fn wait_ended(&mut self) {
-        eventually(Duration::from_secs(20), "`virsh event` to end", || {
-            self.virsh.try_wait().expect("a child of this test")
-        });
+        eventually(Duration::from_secs(20), "`virsh event` to end", || self.virsh.try_wait().expect("child process"));
     }
 }
 

@@ -22,7 +22,7 @@ fn tracked_changes_survive_resize_external_snapshot_and_blockcommit() {
     host.virsh(&["snapshot-create-as", "kept", "theirs", "--disk-only", "--diskspec", &above]);
     machine.write("vda", 1, "2M 64k");
     assert_eq!(machine.changed_since("m1", "vda"), [(2048, 64), (300 << 10, 64)]);
-    // In two steps, as the manual advises for a commit that has left its job.
+    // Commit in two steps, as the manual advises when a commit leaves its job active.
     host.virsh(&["blockcommit", "kept", "vda", "--active", "--wait"]);
     host.virsh(&["blockjob", "kept", "vda", "--pivot"]);
     eventually(LONG, "the old image", || !host.virsh(&["domblklist", "kept"]).contains("above.qcow2"));
@@ -38,7 +38,7 @@ fn revert_to_internal_snapshot_is_refused_while_a_checkpoint_exists() {
     host.virsh(&["snapshot-create-as", "reverted", "theirs"]);
     machine.mark(&["vda"], "m1");
     host.refuses(&["snapshot-revert", "reverted", "theirs"], "active dirty bitmaps");
-    assert_eq!(host.virsh(&["domstate", "reverted"]), "shut off", "the attempt has cost the VM its run");
+    assert_eq!(host.virsh(&["domstate", "reverted"]), "shut off", "the failed revert is expected to stop the VM");
     machine.start();
     host.virsh(&["checkpoint-delete", "reverted", "m1"]);
     host.virsh(&["snapshot-revert", "reverted", "theirs"]);

@@ -149,7 +149,7 @@ fn vms_failed_over_to_their_original_site_return_to_their_original_images_with_a
     let notes = p1.cli(["site", "status", "last"])["vms"][1]["notes"].to_string();
     assert!(notes.contains("has been resized since the failover"), "{notes}");
     home.run("qemu-io", &["-U", "-r", "-c", "read -P 2 8k 4k", &source(home, "grown", "vda")]);
-    assert!(!r1.log().contains("failover_merged"), "an old copy was free to start while its VM moved in");
+    assert!(!r1.log().contains("failover_merged"), "an old copy was unlocked while its images were being updated");
     are_sent(r1, 2);
 }
 
@@ -287,7 +287,7 @@ fn failback_detects_a_vm_clone_created_while_waiting_for_a_hung_mount() {
     away.virsh(&["suspend", "db"]);
     let (answer, checksum) = std::thread::scope(|scope| {
         let failback = scope.spawn(|| r.first().call_within(5 * LONG, ["site", "failback", "--yes"]));
-        // The last search before the image is written follows the shutdown.
+        // The last search for other users of the image runs after the shutdown, before the image is written.
         wait_for_output(r.first(), "failover status db", |status| status["step"] == "stopping");
         Machine::at(&site, away, "db").write("vda", 0x33, "8k 4k");
         in_pool(home, &hang_script("nfs"));

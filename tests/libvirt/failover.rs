@@ -38,11 +38,11 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     r1.cli(["failover", "test", MAIL, "--timeout", "2m"]);
     let told = wait_for_console_line(away, &format!("{MAIL} - Test"), "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
-    assert!(!system.ping(away, AWAY), "a test is on no network");
+    assert!(!system.ping(away, AWAY), "a test failover must have no network");
     eventually(LONG, "the primary to answer beside its test", || system.ping(home, HOME));
     wait_for_new_points(r1);
     r1.cli(["failover", "test", MAIL, "--stop", "--timeout", "1m"]);
-    assert_eq!(away.domains(&["--all", "--name"]), [MAIL], "the replica's domain alone");
+    assert_eq!(away.domains(&["--all", "--name"]), [MAIL], "only the replica's domain should remain");
 
     // A planned failover that is cancelled after the guest was asked to shut down.
     let (run, trap) = (home.virsh(&["domid", MAIL]), Trap::set(home, "shutdown"));
@@ -71,7 +71,7 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     home.kill_qemu(MAIL);
     r1.cli(["failover", "unplanned", MAIL, "--yes", "--timeout", "2m"]);
     eventually(LONG, "the guest to answer at its new address", || system.ping(away, AWAY));
-    assert!(!system.ping(away, HOME), "and at no other");
+    assert!(!system.ping(away, HOME), "the guest still answers at its home address");
     let told = wait_for_console_line(away, MAIL, "RECORDS begun");
     assert!(number_after(&told, "begun at") >= known, "{told}");
 
@@ -83,10 +83,10 @@ fn guest_passes_test_failover_fails_over_to_new_address_and_fails_back_by_delta(
     wait_for_role(r1, "primary");
     wait_for_new_points(p1);
     let crossed = sent_bytes(r1);
-    assert!(crossed < DISK_BYTES, "{crossed} bytes went home");
+    assert!(crossed < DISK_BYTES, "the failback sent {crossed} bytes");
     let plan = r1.call(["failover", "planned", MAIL, "--dry-run"]).stdout;
     assert!(plan.contains("DHCP"), "nothing warns that the guest has an address of the other site: {plan}");
-    assert!(!plan.contains("libvirt /"), "the form in which the VM travels is no command: {plan}");
+    assert!(!plan.contains("libvirt /"), "the plan shows the internal VM description as a command: {plan}");
     p1.cli(["network", "set", MAIL, "--adapter", MAC, "--ipv4", &format!("{HOME}/24")]);
     r1.cli(["failover", "planned", MAIL, "--yes", "--timeout", "3m"]);
     eventually(LONG, "the guest to answer at home", || system.ping(home, HOME));
@@ -160,7 +160,7 @@ fn uefi_variables_created_by_libvirt_reach_the_recovery_site() {
     let (r, p) = clusters(&site);
     enable_replication(&r, &p);
 
-    // A VM that has crashed is handed over as it is.
+    // A crashed VM is failed over in its current state.
     home.kill_qemu(MAIL);
     let trap = Trap::set(away, "define");
     p.first().cli(["failover", "planned", MAIL, "--yes"]);
@@ -174,7 +174,7 @@ fn uefi_variables_created_by_libvirt_reach_the_recovery_site() {
     eventually(LONG, "the reversal", || r.first().try_cli(["failover", "reverse", MAIL]));
     let returning = returning.wait_until_hit();
     let listed = p.first().call_within(Duration::from_secs(15), ["vm", "list"]).stdout;
-    assert!(listed.contains("replica"), "it answers while the old disks are imported: {listed}");
+    assert!(listed.contains("replica"), "the list must be available while the old disks are imported: {listed}");
     drop(returning);
     as_soon_as(LONG, "the old disks to be a point", || p.first().log().contains("failover_returned"));
     assert_eq!(p.first().cli(["vm", "show", MAIL])["stale_disks"][0], path(&machine.folder.join("vda.qcow2")));
@@ -182,5 +182,5 @@ fn uefi_variables_created_by_libvirt_reach_the_recovery_site() {
         shown["role"] == "primary" && shown["fault"].is_null()
     });
     assert_eq!(away.virsh(&["domstate", MAIL]), "running");
-    assert!(file.exists(), "the old copy keeps its own");
+    assert!(file.exists(), "the old copy's file was removed");
 }

@@ -26,7 +26,7 @@ fn taken_bytes(place: &Path) -> u64 {
 
 #[track_caller]
 fn within_a_fifth(predicted: u64, found: u64) {
-    assert!(predicted.abs_diff(found) <= found / 5, "{predicted} were predicted, and {found} were found");
+    assert!(predicted.abs_diff(found) <= found / 5, "estimated {predicted}, measured {found}");
 }
 
 #[test]
@@ -41,14 +41,14 @@ fn estimate_before_pairing_is_within_20_percent_of_actual_use() {
     machine.io("vda", "aio_write -P 7 0 2M");
     machine.io("vda", "aio_flush");
     wait_until_listed(p1);
-    let number = |value: &Value| value.as_u64().unwrap_or_else(|| panic!("{value} is no number"));
+    let number = |value: &Value| value.as_u64().unwrap_or_else(|| panic!("{value} is not a number"));
     let estimate = eventually(LONG, "a second of observation", || {
         let estimate = p1.cli(["site", "protect", "--dry-run", "--line", "8"])["estimate"].clone();
         if estimate["vms"][0]["daily_bytes"].is_u64() { Ok(estimate) } else { Err(estimate.to_string()) }
     });
     let vm = &estimate["vms"][0];
     within_a_fifth(number(&vm["daily_bytes"]) * number(&vm["observed_seconds"]) / (24 * 3600), 2 * MIB as u64);
-    assert_eq!(p1.cli(["vm", "show", MAIL])["state"], "disabled", "nothing has changed");
+    assert_eq!(p1.cli(["vm", "show", MAIL])["state"], "disabled", "the VM's state has changed");
 
     pair_and_enable(&p, &r);
     let paired = p1.cli(["site", "protect", "--dry-run", "--recovery-points", "0"])["estimate"].clone();
@@ -65,7 +65,7 @@ fn failover_does_not_start_vm_disconnected_if_listing_networks_fails() {
     let Some(site) = site("a failing list of networks", &["p1", "r1"]) else { return };
     let ([home, away], (r, p)) = (site.hosts(), clusters(&site)) else { panic!("two hosts") };
     let machine = Machine::at(&site, home, MAIL);
-    // These hosts have no driver for networks, so the bridge of that name stands in once the list is answered.
+    // These hosts have no network driver, so a bridge of that name replaces the network once it has been listed.
     let adapter =
         "<interface type='network'><source network='br0'/><model type='virtio'/><rom enabled='no'/></interface>";
     machine.define(&[Disk::of("vda", &machine.image("vda", "8M"))], adapter);
@@ -85,7 +85,7 @@ fn vm_with_long_backing_chain_survives_a_libvirtd_restart() {
     let Some(site) = site("a long chain outlives a restart of libvirt", &["p1", "r1"]) else { return };
     let (home, (r, p)) = (&site.hosts()[0], clusters(&site));
     let machine = Machine::at(&site, home, MAIL);
-    // QEMU's description of a bitmap is nested as deeply as three more files.
+    // In QEMU's JSON, a bitmap adds as much nesting as three more backing files.
     let base = machine.image("0", "8M");
     image(&["bitmap", "--add", path(&base), "backup"]);
     let top = (1..21).fold(base, |below, number| {

@@ -14,10 +14,10 @@ use landfall_kit::process::eventually;
 use crate::machine::{Disk, Machine, path, xml};
 use crate::site::{Host, outcome};
 
-/// What `./test --all` has unpacked.
+/// The directory into which `./test --all` unpacks the guest's packages.
 pub const PACKAGES: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/libvirt/packages");
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/guest");
-/// What it shares with the guest of `landfall demo --libvirt`.
+/// The files shared with the guest of `landfall demo --libvirt`.
 const DEMO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/agent/cli/src/demo/libvirt");
 /// How long a guest may take to start without KVM on a busy machine.
 pub const BOOT_MAX: Duration = Duration::from_secs(120);
@@ -63,7 +63,7 @@ impl System {
     }
 }
 
-/// Files below a folder of the packages whose names begin so, by name.
+/// Returns the files in a directory of the packages whose names have the given prefix, sorted by name.
 fn found(below: &str, prefix: &str) -> BTreeMap<String, PathBuf> {
     let folders = [below, &format!("usr/{below}")].map(|folder| Path::new(PACKAGES).join(folder));
     let there = folders.iter().filter(|folder| folder.exists());
@@ -99,7 +99,7 @@ impl Machine<'_> {
         );
         // Next to the disks, where QEMU's user can read them.
         let [kernel, initrd] = [(&system.kernel, "kernel"), (&system.initrd, "initrd")].map(|(file, name)| {
-            fs::copy(file, self.folder.join(name)).map(|_| self.folder.join(name)).expect("a folder of this test")
+            fs::copy(file, self.folder.join(name)).map(|_| self.folder.join(name)).expect("test directory I/O")
         });
         let from = format!(
             "<kernel>{}</kernel><initrd>{}</initrd><cmdline>console=ttyS0 quiet panic=1 mitigations=off {words}</cmdline></os>",
@@ -112,7 +112,7 @@ impl Machine<'_> {
         self.host.virsh(&["start", &self.name]);
     }
 
-    /// Waits until the guest writes records after `number`, and returns the last one that it reported.
+    /// Waits until the guest reports a record newer than `number`, and returns the last reported record.
     #[track_caller]
     pub fn writes_past(&self, number: u64) -> u64 {
         eventually(BOOT_MAX, &format!("the guest {} to write past record {number}", self.name), || {

@@ -1,6 +1,6 @@
 //! Landfall does not disturb a guest or its agent, and reports when it cannot get what it needs from them.
 //!
-//! Neither Windows nor Red Hat's policy runs here. The small Linux guest answers as their documents say that they would.
+//! These tests run neither Windows nor Red Hat's policy. The small Linux guest imitates their documented responses.
 
 use std::fs;
 use std::process::Command;
@@ -18,7 +18,7 @@ use crate::stage::{LONG, MAC, reading};
 use crate::trap::Trap;
 use crate::whole_site::{AGENT, adapter, run_cli, sites, wait_for_output, wait_until_replicating};
 
-/// A guest with an agent and a raw disk, which does nothing.
+/// Starts an idle guest with a guest agent and a raw disk.
 fn idle_guest<'a>(site: &Site, host: &'a Host, system: &System, name: &str, devices: &str) -> Machine<'a> {
     let machine = Machine::at(site, host, name);
     let file = machine.folder.join("files.raw");

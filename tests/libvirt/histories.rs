@@ -30,16 +30,16 @@ enum Step {
     Kill,
     Save,
     FailedSave,
-    /// External, whether the VM runs or not.
+    /// An external snapshot, whether the VM is running or not.
     Snapshot,
-    /// The top image is thrown away.
+    /// The top image is discarded.
     Revert,
     InternalSnapshot,
     InternalRevert,
     InternalDelete,
-    /// By libvirt if the VM runs, else by `qemu-img`.
+    /// Uses libvirt if the VM is running, and `qemu-img` otherwise.
     Commit,
-    /// The backing files are merged into the top image: likewise.
+    /// The backing files are merged into the top image, also by libvirt or `qemu-img`.
     Flatten,
     Copy,
     ShallowCopy,
@@ -48,7 +48,7 @@ enum Step {
     Detach,
     /// The two disks exchange their images.
     Swap,
-    /// Another program's, with a bitmap of its own.
+    /// A backup by another program, which creates its own bitmap.
     Backup,
     /// The top image is copied aside, and copied back over itself.
     SetAside,
@@ -62,7 +62,8 @@ const STEPS: [Step; 32] = [
     Commit, Flatten, Copy, ShallowCopy, Grow, Attach, Detach, Swap, Backup, SetAside, Restore, FailedSave,
 ];
 
-/// Histories in which a bitmap is there and misses writes, or in which it must be trusted (`true`); a cycle follows each.
+/// Histories in which a bitmap exists but misses writes, or in which it must be trusted (`true`). A cycle runs after
+/// each.
 const KNOWN: [(&[Step], bool); 17] = [
     (&[Write, Snapshot, Write, Stop], false),
     (&[Write, Commit, Write], false),
@@ -91,11 +92,11 @@ struct History<'a> {
     files: u32,
     /// The image of `vdb` while that is detached.
     detached: Option<PathBuf>,
-    /// The copy of an image, and where it belongs.
+    /// The path of an image's copy, and the path of the original.
     aside: Option<(PathBuf, PathBuf)>,
-    /// Whether the two disks have each other's first names.
+    /// Whether the two disks have swapped their original names.
     is_swapped: bool,
-    /// Each point that had all disks.
+    /// Every earlier point that included all disks.
     past: Vec<Past>,
 }
 
@@ -165,7 +166,7 @@ impl History<'_> {
         self.virsh("managedsave-remove", &[]).unwrap();
     }
 
-    /// Gives the VM these images, as an operator would with `virsh edit`: its metadata stays.
+    /// Redefines the VM with these images and keeps its metadata, as `virsh edit` would.
     fn define(&self, disks: &BTreeMap<String, PathBuf>) -> Result<String, String> {
         let before = self.virsh("dumpxml", &["--inactive"]).unwrap_or_default();
         let kept =
@@ -176,17 +177,17 @@ impl History<'_> {
         self.machine.host.try_virsh(&["define", path(&file)])
     }
 
-    /// Gives one disk another image of its size: a disk that shrinks is not replicated.
+    /// Replaces a disk's image with one of the same size, because a disk that shrinks is not replicated.
     fn replace(&self, target: &str, file: PathBuf) -> Result<String, String> {
         let mut disks = self.disks();
         let before = disks.insert(target.to_owned(), file).unwrap();
         if size(&before) == size(&disks[target]) { self.define(&disks) } else { Err("another size".to_owned()) }
     }
 
-    /// libvirt goes back to the images that the VM had then. Smaller ones are not kept.
+    /// libvirt reverts to the images that the VM had at the snapshot. Images that are smaller are not kept.
     fn revert_internally(&self) -> Result<String, String> {
         let before = self.disks();
-        // Nobody reverts within seconds of the snapshot.
+        // In practice, nobody reverts within seconds of taking a snapshot.
         let hinders = |top: &PathBuf| info(top)["snapshots"].is_array() && self.machine.stores_our_bitmap(top);
         if self.runs() {
             eventually(LONG, "the bitmaps to give way", || !before.values().any(hinders));
@@ -206,7 +207,7 @@ impl History<'_> {
         self.virsh("qemu-monitor-command", &["--hmp", &flush])
     }
 
-    /// Takes a step; an error where libvirt or QEMU refuse it, or where it makes no sense now.
+    /// Runs a step. Returns an error if libvirt or QEMU refuses it, or if it is not applicable now.
     fn take(&mut self, step: Step, target: &str) -> Result<String, String> {
         match step {
             Write | Zero | Discard | Kill | Save | FailedSave | Copy | ShallowCopy | Backup => self.up(),
@@ -308,7 +309,7 @@ impl History<'_> {
         let raw = self.machine.folder.join("content.raw");
         let is_active = self.virsh("domstate", &["--reason"]).unwrap() == "paused (user)";
         let hash = |(target, file): (String, PathBuf)| {
-            // QEMU keeps the tables of what it has pulled in its memory.
+            // QEMU caches the tables of the pulled data in memory.
             if is_active {
                 self.io(&target, "flush").unwrap();
             }
@@ -318,7 +319,7 @@ impl History<'_> {
         self.disks().into_iter().map(hash).collect()
     }
 
-    /// Does `steps` between two cycles, and checks each point that follows until one has all disks.
+    /// Runs `steps` between two cycles, and checks each later point until one includes all disks.
     fn between_cycles(&mut self, (r, p): (&Cluster, &Cluster), steps: impl FnOnce(&mut Self)) {
         let points = || -> Vec<u64> {
             let listed = r.first().cli(["point", "list", MAIL]);
@@ -339,14 +340,14 @@ impl History<'_> {
                 return Err("a point from before".to_owned());
             }
             for (disk, hash) in &found {
-                assert_eq!(Some(hash), now.get(disk), "{disk} of point {point} is not what the VM has");
+                assert_eq!(Some(hash), now.get(disk), "{disk} of point {point} differs from the VM's disk");
             }
             if found == now { Ok(()) } else { Err(format!("point {point} lacks a disk")) }
         });
         self.past.push(Past { point: checked, content: now, sizes: self.sizes(), is_swapped: self.is_swapped });
     }
 
-    /// A restore writes into no image that another is based on.
+    /// A restore never writes to an image that is another image's backing file.
     fn remove_unused_images(&self) {
         let chain = |top: PathBuf| std::iter::successors(Some(top), |file| backing(file));
         let used: Vec<PathBuf> = self.disks().into_values().flat_map(chain).collect();
@@ -367,7 +368,7 @@ impl History<'_> {
             return false;
         };
         assert_eq!(found, then, "tick {point}");
-        // It has no guest that would shut down.
+        // The VM has no guest OS to handle a shutdown request.
         self.down();
         let (before, images) = (self.content(), self.disks());
         let answer = p.first().call_within(LONG, ["vm", "restore", MAIL, "--point", &point.to_string(), "--yes"]);
@@ -377,7 +378,7 @@ impl History<'_> {
             return false;
         }
         for ((disk, hash), bytes) in self.content().iter().zip(self.sizes().values()) {
-            // A disk is the same under another name, and another one after it was detached.
+            // A renamed disk keeps its identity, but a disk that was detached counts as a new one.
             let former = if (disk == "vda") == (is_swapped == self.is_swapped) { "vda" } else { "vdb" };
             let has_grown = sizes.get(former).is_some_and(|then| then < bytes);
             match answer.stdout.contains(&format!("disk {disk} was added after")) {
@@ -419,7 +420,7 @@ fn next_recovery_point_matches_disks_after_any_sequence_of_vm_and_image_operatio
         let before = read_whole();
         history
             .between_cycles((&r, &p), |history| steps.iter().for_each(|step| _ = history.take(*step, "vda").unwrap()));
-        assert!(!is_tracked || read_whole() == before, "the changes of {steps:?} are known");
+        assert!(!is_tracked || read_whole() == before, "change tracking was lost during {steps:?}");
     }
     history.remove_unused_images();
     assert!(history.rewind((&r, &p)));

@@ -31,7 +31,7 @@ fn killed_test_leaves_no_processes_or_files() {
     let mut test = rerun("hosts::killed_test_leaves_no_processes_or_files", "killed");
     let mut test = test.stdout(Stdio::piped()).spawn().expect("this test runs again");
     let told = BufReader::new(test.stdout.take().expect("a pipe"));
-    // The harness may have begun the line.
+    // The test harness may already have printed the start of the line.
     let find = |line: String| line.split_once("FOLDER ").map(|(_, folder)| folder.to_owned());
     let folder = told.lines().map_while(Result::ok).find_map(find).expect("a folder");
     assert!(
@@ -39,8 +39,8 @@ fn killed_test_leaves_no_processes_or_files() {
         "libvirtd, QEMU and what holds the namespaces: {:?}",
         processes_of(&folder)
     );
-    test.kill().expect("a child of this test");
-    test.wait().expect("a child of this test");
+    test.kill().expect("child process");
+    test.wait().expect("child process");
     eventually(CLEARED_WITHIN, "all processes of the killed test to be gone", || {
         match processes_of(&folder).as_slice() {
             [] => Ok(()),
@@ -56,7 +56,7 @@ fn test_host_teardown_does_not_kill_processes_that_reuse_its_namespace_id() {
     let Some(site) = site("what others start is left alone", &["h1"]) else { return };
     let host = &site.hosts()[0];
     host.kill_daemon();
-    host.run("kill", &["-KILL", &host.entrance()[1]]);
+    host.run("kill", &["-KILL", &host.nsenter_args()[1]]);
     let stranger = |_| {
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", "echo; exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -67,11 +67,11 @@ fn test_host_teardown_does_not_kill_processes_that_reuse_its_namespace_id() {
     let strangers: Vec<_> = (0..32).map(stranger).collect();
     drop(site);
     for mut stranger in strangers {
-        assert!(stranger.wait().expect("a child of this test").success(), "it exited before the end of its input");
+        assert!(stranger.wait().expect("child process").success(), "it exited before the end of its input");
     }
 }
 
-/// The processes that see a mount from below `folder`, or were given a path there.
+/// Returns the processes that have a mount from under `folder`, or a path under it as an argument.
 pub fn processes_of(folder: &str) -> Vec<String> {
     let all = fs::read_dir("/proc").expect("/proc").flatten().map(|entry| entry.path());
     let here = std::process::id().to_string();
@@ -100,7 +100,7 @@ fn backup_job_survives_a_libvirtd_crash() {
     events.wait_ended();
     host.start_daemon();
     host.wait_ready();
-    assert!(host.virsh(&["domjobinfo", &machine.name]).contains("Backup"), "the new libvirtd knows the job");
+    assert!(host.virsh(&["domjobinfo", &machine.name]).contains("Backup"), "the restarted libvirtd must know the job");
     machine.end();
-    assert!(!reader.reads("0"), "the job has ended, and with it the instant");
+    assert!(!reader.reads("0"), "the view is still readable after the job has ended");
 }

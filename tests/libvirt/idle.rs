@@ -32,7 +32,7 @@ fn replicating_an_idle_vm_starts_no_backup_job_and_loses_no_write() {
     assert_eq!(newest_mark(host, "checkpoint"), bitmap, "an idle cycle has started a job");
     assert_eq!(while_paused(p1, || host.virsh(&["checkpoint-list", MAIL, "--name"])), "");
 
-    // A sender starts with a job, so the bitmap changes after the pause.
+    // A new sender starts with a backup job, so the bitmap changes after the pause.
     wait_for_new_points(r.first());
     let bitmap = newest_mark(host, "checkpoint");
     host.virsh(&["desc", MAIL, "--config", "--title", "renamed while idle"]);
@@ -43,11 +43,11 @@ fn replicating_an_idle_vm_starts_no_backup_job_and_loses_no_write() {
     oracle.write(&machine, "vda");
     oracle.wait_for_matching_point(&r, "idle cycles");
     assert_ne!(newest_mark(host, "checkpoint"), bitmap);
-    assert!(p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].is_null(), "the changes were known throughout");
+    assert!(p1.cli(["vm", "show", MAIL])["reading"]["read_whole"].is_null(), "change tracking was lost");
 
     // The weekly check reads the disk of an idle VM too.
     let sender = p1.data_dir().join("senders").join(uuid(MAIL));
-    // By a rename: a cycle that finds the file empty begins a new week.
+    // Replace the file by a rename, because a cycle that finds it empty restarts the weekly timer.
     let overdue = p1.data_dir().join("overdue");
     fs::write(&overdue, "1").unwrap();
     fs::rename(overdue, sender.join("tracking-checked")).unwrap();

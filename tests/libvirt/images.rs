@@ -32,7 +32,7 @@ fn writes_to_a_raw_disk_are_tracked_as_the_data_file_of_a_qcow2_image() {
     };
     create(&none);
     image(&["amend", "-f", "qcow2", "-o", &behind(&raw), path(&front)]);
-    assert!(fs::read(&raw).unwrap() == content, "nothing of the disk was touched");
+    assert!(fs::read(&raw).unwrap() == content, "the raw disk was modified");
     host.give_data_file_to_qemu(&raw);
     machine.define(&[Disk::of("vda", &front)], "");
     machine.start();
@@ -40,18 +40,18 @@ fn writes_to_a_raw_disk_are_tracked_as_the_data_file_of_a_qcow2_image() {
     machine.write("vda", 7, "4M 4k");
     assert_eq!(machine.changed_since("m1", "vda"), [(4096, 64)]);
     machine.begin(&Job::of(&["vda"]));
-    machine.reads("vda", content[1 << 20], "1M 1").expect("what the disk has always had there");
+    machine.reads("vda", content[1 << 20], "1M 1").expect("the disk's original data is readable");
     machine.end();
     host.virsh(&["destroy", "raw"]);
     let mut written = [0; 4096];
     fs::File::open(&raw).unwrap().read_exact_at(&mut written, 4 << 20).unwrap();
     assert!(written == [7; 4096], "the disk itself stays raw");
 
-    // Why `create` must name another file first.
+    // This is why `create` must be given a different file first.
     create(&raw);
     assert!(
         fs::read(&raw).unwrap() != content,
-        "`qemu-img create` spares what it is given: docs/reference/libvirt.md may say so"
+        "`qemu-img create` no longer overwrites the data file: update docs/reference/libvirt.md"
     );
 }
 
@@ -64,7 +64,7 @@ fn unprivileged_qemu_creates_backup_socket_in_the_domain_directory_only() {
     let said = machine.try_begin(&Job::of(&["vda"]).mark("m1").socket(machine.folder.join("nbd"))).unwrap_err();
     assert!(said.contains("Permission denied"), "{said}");
 
-    // The folder has the VM's number at this host, and no more than twenty characters of its name.
+    // The directory name has the domain ID and at most twenty characters of the VM's name.
     let folders = fs::read_dir(host.folder().join("lib/qemu")).unwrap().flatten();
     let folders: Vec<String> = folders.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     let own = folders.iter().find(|name| name.starts_with("domain-")).expect("the VM's folder");
@@ -95,7 +95,7 @@ fn libvirt_does_not_chown_backing_files_if_the_definition_disables_relabeling() 
         fs::set_permissions(below, Permissions::from_mode(0o444)).unwrap();
     }
     host.give_to_qemu(&above);
-    // The definition names neither, and they take the label of the file above them.
+    // The definition names neither file, so they inherit the label of the image above them.
     let state = || {
         [&base, &point]
             .map(|file| fs::metadata(file).map(|found| (found.uid(), found.ctime(), found.ctime_nsec())).unwrap())
@@ -111,5 +111,9 @@ fn libvirt_does_not_chown_backing_files_if_the_definition_disables_relabeling() 
     run("<seclabel model='dac' relabel='no'/>");
     assert_eq!(state(), before, "a recovery point was touched");
     run("");
-    assert_ne!(state(), before, "without the label libvirt leaves it alone, too: then nothing needs the label");
+    assert_ne!(
+        state(),
+        before,
+        "libvirt leaves the file unchanged even without the label, so the label is unnecessary"
+    );
 }

@@ -133,7 +133,7 @@ fn recovery_points_match_ceph_and_luks_disks_after_vm_operations_and_no_helper_d
             Step::Restore => vm.restore(&r, &p, earlier),
             Step::Write => {
                 vm.oracle.wait_for_matching_point(&r, "a write");
-                assert_eq!(is_idle()["reading"]["read_whole"], before, "the writes are known");
+                assert_eq!(is_idle()["reading"]["read_whole"], before, "change tracking was lost");
                 continue;
             }
             Step::Rest => {

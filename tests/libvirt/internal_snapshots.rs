@@ -56,7 +56,7 @@ fn persistent_bitmaps_are_dropped_at_first_internal_snapshot_and_return_once_all
         // The service looks for the bitmaps, and must not consider them lost.
         drop(Trap::set(host, "qemu-monitor-command").wait_until_hit());
         host.virsh(&["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"]);
-        // Landfall leaves the base of another image alone.
+        // Landfall does not modify an image that is another image's backing file.
         std::fs::remove_file(machine.folder.join("above.qcow2")).unwrap();
     });
     oracle.wait_for_matching_point(&r, "a backup by an external snapshot");
@@ -110,7 +110,7 @@ fn without_qemu_monitor_dropping_bitmaps_allows_snapshot_revert_and_keeps_recove
         let said = p.first().call(["doctor"]).stdout;
         said.split('`').find(|part| part.contains("--drop-bitmaps")).map(str::to_owned).ok_or(said.clone())
     });
-    // After a false "done" the revert would leave the VM off.
+    // If the command wrongly reported success, the revert would leave the VM off.
     let failing = Failing::set(host, "checkpoint-delete");
     let failure = p.first().try_cli(advised.split_whitespace().skip(1).chain(["--timeout", "10s"])).unwrap_err();
     assert!(failure.message.contains("replication is paused"), "{failure}");

@@ -7,7 +7,7 @@ use crate::site::Host;
 use crate::stage::{LONG, MAIL};
 
 impl<'a> Machine<'a> {
-    /// After a save or a migration, QEMU takes the images of a paused VM back only when it is resumed.
+    /// After a save or a migration, QEMU reactivates the images of a paused VM only when it is resumed.
     fn activate_images(&self) {
         for verb in ["resume", "suspend"] {
             eventually(LONG, verb, || self.host.try_virsh(&[verb, MAIL]));
@@ -49,7 +49,7 @@ impl<'a> Machine<'a> {
         ]);
     }
 
-    /// Stops the VM, runs it on `other` for the time of `work`, and starts it here again.
+    /// Stops the VM, runs it on `other` while `work` executes, and starts it here again.
     pub fn stay_on(&mut self, other: &'a Host, work: impl FnOnce(&Self)) {
         let definition = self.file("elsewhere.xml", &self.host.virsh(&["dumpxml", "--inactive", MAIL]));
         let stop = |host: &Host| eventually(LONG, "the stop", || host.try_virsh(&["destroy", MAIL, "--graceful"]));

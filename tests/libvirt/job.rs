@@ -56,7 +56,7 @@ impl<'a> Job<'a> {
         Self { socket: Some(socket), ..self }
     }
 
-    /// Keeps what the guest overwrites in another folder than `scratch` beside the images.
+    /// Stores the data that the guest overwrites in this directory, instead of `scratch` beside the images.
     pub fn scratch(self, folder: PathBuf) -> Self {
         Self { scratch: Some(folder), ..self }
     }
@@ -93,10 +93,10 @@ impl<'a> Job<'a> {
 }
 
 impl Machine<'_> {
-    /// Begins a job.
+    /// Starts a job.
     #[track_caller]
     pub fn begin(&self, job: &Job<'_>) {
-        self.try_begin(job).unwrap_or_else(|said| panic!("no job of {}: {said}", self.name));
+        self.try_begin(job).unwrap_or_else(|said| panic!("cannot start a job for {}: {said}", self.name));
     }
 
     /// Starts a job, or returns libvirt's error.
@@ -104,14 +104,14 @@ impl Machine<'_> {
         self.begin_at(self.host, job)
     }
 
-    /// Begins a job at the host to which the VM has moved.
+    /// Starts a job on the host to which the VM has migrated.
     pub fn begin_at(&self, host: &Host, job: &Job<'_>) -> Result<String, String> {
         let scratch = job.scratch.clone().unwrap_or_else(|| self.folder.join("scratch"));
-        fs::create_dir_all(&scratch).expect("a folder of this test");
+        fs::create_dir_all(&scratch).expect("test directory I/O");
         let socket = job.socket.clone().unwrap_or_else(|| self.socket());
         // QEMU creates the socket itself.
         let sockets = self.folder.join(SOCKET_FOLDER);
-        fs::create_dir_all(&sockets).expect("a folder of this test");
+        fs::create_dir_all(&sockets).expect("test directory I/O");
         host.give_to_qemu(&sockets);
         let xml = self.file("backup.xml", &job.xml(&socket, &scratch));
         let checkpoint = job.checkpoint().map(|xml| self.file("checkpoint.xml", &xml));
@@ -119,13 +119,13 @@ impl Machine<'_> {
         host.try_virsh(&[&arguments[..], checkpoint.as_deref().map(path).as_slice()].concat())
     }
 
-    /// Ends the job and waits until nothing of it is left.
+    /// Stops the job and waits until it is cleaned up.
     #[track_caller]
     pub fn end(&self) {
         self.end_at(self.host);
     }
 
-    /// Ends the job at the host to which the VM has moved.
+    /// Stops the job on the host to which the VM has migrated.
     #[track_caller]
     pub fn end_at(&self, host: &Host) {
         host.virsh(&["domjobabort", &self.name]);
@@ -157,12 +157,12 @@ impl Machine<'_> {
         changed(&self.socket(), disk, "changed")
     }
 
-    /// Where the jobs' server is.
+    /// Returns the socket path of the job's NBD server.
     pub fn socket(&self) -> PathBuf {
         self.folder.join(SOCKET_FOLDER).join("nbd")
     }
 
-    /// Whether a disk has `pattern` at `place` at the job's instant.
+    /// Checks that a disk had `pattern` at `place` when the job started.
     pub fn reads(&self, disk: &str, pattern: u8, place: &str) -> Result<String, String> {
         let command = format!("read -P {pattern} {place}");
         outcome(Command::new("qemu-io").args(["-r", "-f", "raw", "-c", &command, &server(&self.socket(), disk)]))
@@ -191,7 +191,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Connects to a disk of the job that runs.
+    /// Connects to a disk of the running job.
     pub fn of(machine: &Machine<'_>, disk: &str) -> Self {
         let mut command = Command::new("qemu-io");
         command.args(["-r", "-f", "raw", &server(&machine.socket(), disk)]);
@@ -202,13 +202,13 @@ impl Reader {
         Self { qemu_io, commands, told }
     }
 
-    /// Reads 4 KiB at `offset`; whether that worked.
+    /// Reads 4 KiB at `offset`, and returns true on success.
     pub fn reads(&mut self, offset: &str) -> bool {
         writeln!(self.commands, "read {offset} 4k").expect("qemu-io listens");
         loop {
             let mut line = String::new();
             let read = self.told.read_line(&mut line).expect("qemu-io answers");
-            assert!(read > 0, "qemu-io has ended");
+            assert!(read > 0, "qemu-io has exited");
             if line.contains("read failed") {
                 return false;
             }

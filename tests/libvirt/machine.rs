@@ -9,11 +9,11 @@ use crate::site::{Host, Site, outcome};
 
 /// A VM of these tests.
 pub struct Machine<'a> {
-    /// Where it was defined.
+    /// The host on which the VM was defined.
     pub host: &'a Host,
-    /// Its name.
+    /// The domain name.
     pub name: String,
-    /// Where its images are, and whatever else a test puts there.
+    /// The directory for the VM's images and other test files.
     pub folder: PathBuf,
 }
 
@@ -22,12 +22,12 @@ pub struct Disk<'a> {
     pub target: &'a str,
     pub format: &'a str,
     pub file: &'a Path,
-    /// Further elements of the disk.
+    /// Additional XML elements of the disk.
     pub further: &'a str,
 }
 
 impl<'a> Machine<'a> {
-    /// A VM that a test defines itself.
+    /// Returns a VM that the test still has to define.
     pub fn at(site: &Site, host: &'a Host, name: &str) -> Self {
         Self { host, name: name.to_owned(), folder: site.shared(name) }
     }
@@ -49,7 +49,7 @@ impl<'a> Machine<'a> {
         file
     }
 
-    /// Defines it with these disks, and with further devices.
+    /// Defines the VM with these disks and additional devices.
     pub fn define(&self, disks: &[Disk<'_>], devices: &str) {
         let xml = xml(&self.name, disks, devices);
         self.host.virsh(&["define", path(&self.file("domain.xml", &xml))]);
@@ -64,7 +64,7 @@ impl<'a> Machine<'a> {
     /// Writes a file beside its images.
     pub fn file(&self, name: &str, text: &str) -> PathBuf {
         let file = self.folder.join(name);
-        fs::write(&file, text).expect("a folder of this test");
+        fs::write(&file, text).expect("test directory I/O");
         file
     }
 
@@ -124,7 +124,7 @@ impl<'a> Disk<'a> {
     }
 }
 
-/// A domain as small as QEMU makes one, always without KVM.
+/// Returns the XML of a minimal domain, which never uses KVM.
 pub fn xml(name: &str, disks: &[Disk<'_>], devices: &str) -> String {
     let disks: String = disks.iter().map(Disk::xml).collect();
     format!(
@@ -135,7 +135,7 @@ pub fn xml(name: &str, disks: &[Disk<'_>], devices: &str) -> String {
     )
 }
 
-/// The UUID of the VM called `name`, so that it can be defined again.
+/// Returns a fixed UUID for the VM `name`, so that it can be redefined.
 pub fn uuid(name: &str) -> String {
     let number = name.bytes().fold(0_u64, |number, byte| number.wrapping_mul(257).wrapping_add(byte.into()));
     format!("6f1c2a52-0b0f-4c6e-9f2e-{:012x}", number & 0xffff_ffff_ffff)
@@ -148,7 +148,7 @@ pub fn image(arguments: &[&str]) -> String {
         .unwrap_or_else(|said| panic!("qemu-img {}: {said}", arguments.join(" ")))
 }
 
-/// A path as an argument.
+/// Converts a path to a command-line argument.
 pub fn path(path: &Path) -> &str {
-    path.to_str().expect("a path of this test")
+    path.to_str().expect("a UTF-8 path")
 }

@@ -21,14 +21,14 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    /// A disk was added or has grown by zeroes; with 0, it was removed.
+    /// Records that a disk was added or extended with zeroes. A size of 0 means that it was removed.
     pub fn resize(&mut self, disk: &str, bytes: usize) {
         self.disks.entry(disk.to_owned()).or_default().resize(bytes, 0);
         self.disks.retain(|_, content| !content.is_empty());
         self.record();
     }
 
-    /// A disk was shrunk to `bytes` and enlarged again.
+    /// Records that a disk was shrunk to `bytes` and enlarged again.
     pub fn cut(&mut self, disk: &str, bytes: usize) {
         self.disks.get_mut(disk).expect("a disk")[bytes..].fill(0);
         self.record();
@@ -63,12 +63,12 @@ impl Oracle {
         self.record();
     }
 
-    /// The point that has arrived last, and the present content.
+    /// Returns the last checked point and the current disk contents.
     pub fn present(&self) -> (u64, BTreeMap<String, Vec<u8>>) {
         (self.checked, self.disks.clone())
     }
 
-    /// The VM was restored to an earlier content.
+    /// Records that the VM was restored to an earlier content.
     pub fn restored(&mut self, disks: BTreeMap<String, Vec<u8>>) {
         self.disks = disks;
         self.record();
@@ -78,7 +78,7 @@ impl Oracle {
         self.states.push(self.disks.iter().map(|(disk, content)| (disk.clone(), blake3::hash(content))).collect());
     }
 
-    /// Checks each new point until one has the present content. None may be older than the one before it.
+    /// Checks each new point until one matches the current content. No point may be older than its predecessor.
     #[track_caller]
     pub fn wait_for_matching_point(&mut self, at: &Cluster, after: &str) {
         eventually(LONG, &format!("the present content after {after}"), || {
@@ -87,8 +87,9 @@ impl Oracle {
             for point in numbers.filter(|point| *point > self.checked).collect::<Vec<_>>() {
                 let found = exported(at, point)?;
                 let place = self.states.iter().position(|state| *state == found);
-                self.states
-                    .drain(..place.unwrap_or_else(|| panic!("after {after}: point {point} is no state of the disks")));
+                self.states.drain(
+                    ..place.unwrap_or_else(|| panic!("after {after}: point {point} matches no recorded disk state")),
+                );
                 self.checked = point;
             }
             if self.states.len() == 1 { Ok(()) } else { Err(format!("point {}", self.checked)) }

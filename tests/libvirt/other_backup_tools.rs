@@ -40,7 +40,7 @@ fn virtnbdbackup_keeps_working_and_libvirt_lists_no_landfall_checkpoint() {
         while_paused(p1, || host.run("virtnbdbackup", &words));
     }
     oracle.wait_for_matching_point(&r, "the backups");
-    assert_eq!(p1.cli(["vm", "show", MAIL])["reading"]["read_whole"], read_whole, "the changes were known throughout");
+    assert_eq!(p1.cli(["vm", "show", MAIL])["reading"]["read_whole"], read_whole, "change tracking was lost");
     let restored = site.shared("restored");
     host.run("virtnbdrestore", &["-U", "qemu:///system", "-i", path(&backups), "-o", path(&restored)]);
     image(&["compare", "-U", path(&restored.join("vda.qcow2")), path(&disk)]);

@@ -32,7 +32,7 @@ fn is_sent_by(node: &Node, vm: &str, host: &str, state: &str) {
     });
 }
 
-/// For each boot that has committed rows, whether the row of its shutdown is there.
+/// Returns, for each boot that committed rows, whether its shutdown row exists.
 fn shutdowns(rows: &[Row]) -> Vec<bool> {
     rows.chunk_by(|one, next| one.boot == next.boot).map(|boot| boot.last().unwrap().is_last).collect()
 }
@@ -43,7 +43,7 @@ struct Scenario<'a> {
     r: Cluster,
     p: Cluster,
     volume: Volume,
-    /// What the database was last seen to have.
+    /// The database rows at the last check.
     rows: Vec<Row>,
 }
 
@@ -60,7 +60,7 @@ impl Scenario<'_> {
         Machine::at(self.site, host, "files").write("vda", pattern, &format!("-f {}k 4k", 4 * pattern));
     }
 
-    /// Pacemaker runs both from their own volumes, and that of `files` has the writes up to `last`.
+    /// Checks that Pacemaker runs both VMs from their original volumes, and that `files` has the writes up to `last`.
     fn are_home(&self, last: u8) {
         let first = &self.site.hosts()[0];
         for (vm, source) in VMS.into_iter().zip(["vms/db", &self.volume.device]) {
@@ -119,8 +119,9 @@ impl Scenario<'_> {
         self.has_every_row(first, 3);
     }
 
-    /// The link is cut, and both sites run the VMs. Then Pacemaker loses an old copy, and does not start it again.
-    fn run_twice_and_come_home(&self) {
+    /// Causes split brain: the link is cut, and both sites run the VMs. Then an old copy stops, and Pacemaker does not
+    /// restart it.
+    fn split_brain_and_fail_back(&self) {
         let [first, second, away] = self.site.hosts() else { panic!("three hosts") };
         let p1 = self.p.first();
         self.p.nodes().iter().for_each(Node::kill_agent);
@@ -167,7 +168,7 @@ fn pacemaker_vms_are_replicated_failed_over_and_failed_back_under_pacemaker() {
     let mut story = Scenario { site: &site, pacemaker, r, p, volume, rows: Vec::new() };
     story.protect_and_migrate();
     story.move_away_and_home();
-    story.run_twice_and_come_home();
+    story.split_brain_and_fail_back();
 }
 
 #[test]

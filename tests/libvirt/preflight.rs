@@ -8,7 +8,7 @@ use crate::machine::{Disk, Machine, path};
 use crate::site;
 use crate::stage::{LONG, MAIL, R_CAP, allow_return, clusters, enable_replication};
 
-/// What `virt-install --print-xml` writes, with `FOLDER` for that of the disk.
+/// The output of `virt-install --print-xml`, with `FOLDER` as a placeholder for the disk's directory.
 const DEFINITIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/virt-install");
 
 #[test]
@@ -56,7 +56,7 @@ fn virt_install_definitions_pass_preflight_and_start_after_failover() {
             fs::read_to_string(format!("{DEFINITIONS}/{name}.xml")).unwrap().replace("FOLDER", path(&machine.folder));
         // These hosts have no KVM.
         let xml = xml.replace("\"kvm\"", "\"qemu\"").replace("host-passthrough", "maximum");
-        // Home must be able to define it, also with Debian 12's QEMU.
+        // The home host must be able to define the VM, even with Debian 12's QEMU.
         let xml = xml.replace("pc-i440fx-10.0", "pc");
         machine.host.virsh(&["define", path(&machine.file("domain.xml", &xml))]);
         eventually(LONG, name, || p.first().try_cli(["vm", "enable", name, "--to", R_CAP, "--frequency", "30"]));

@@ -12,7 +12,7 @@ use crate::stage::{
 use crate::trap::{Trap, Victim};
 use crate::vm_lifecycle::small_vm;
 
-/// Five steps and six victims: thirty rounds have each pair once.
+/// With five steps and six victims, thirty rounds cover each pair once.
 fn pairs(steps: [&str; 5], short: u64) -> impl Iterator<Item = (&str, Victim)> {
     steps.into_iter().cycle().zip(Victim::ALL.into_iter().cycle()).take(rounds(short, 30) as usize)
 }

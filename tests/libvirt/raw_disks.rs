@@ -1,4 +1,5 @@
-//! Disks whose writes QEMU records in its memory: whatever happens, every point is a state that the disks have had.
+//! Disks whose dirty bitmaps exist only in QEMU's memory. Whatever happens, every point matches a past state of the
+//! disks.
 
 use std::fs;
 use std::path::Path;
@@ -51,7 +52,7 @@ pub fn is_idle(node: &Node) {
     });
 }
 
-/// How many of Landfall's bitmaps the raw disks have, and whether an export is left.
+/// Returns the number of Landfall's bitmaps on the raw disks, and whether an export remains.
 fn left(host: &Host) -> (usize, bool) {
     let ask = |command: &str| -> Vec<Value> {
         let answer = host.virsh(&["qemu-monitor-command", MAIL, &format!(r#"{{"execute":"{command}"}}"#)]);
@@ -59,7 +60,7 @@ fn left(host: &Host) -> (usize, bool) {
     };
     let nodes = ask("query-named-block-nodes");
     let bitmaps = nodes.iter().flat_map(|node| node["dirty-bitmaps"].as_array()).flatten();
-    // libvirt leaves one of its own after a copy or a commit.
+    // libvirt leaves its own bitmap behind after a block copy or commit.
     let is_ours = |bitmap: &&Value| bitmap["name"].as_str().is_some_and(|name| name.starts_with("landfall-"));
     (
         bitmaps.filter(is_ours).filter(|bitmap| bitmap["persistent"] == false).count(),
@@ -72,7 +73,7 @@ pub enum Step {
     Discard,
     /// The recovery site accepts nothing for some cycles, so they are retried.
     LoseLine,
-    /// A process dies just after a call that has this word.
+    /// A process is killed right after a call that contains this word.
     Kill(Victim, &'static str),
     Reboot,
     Grow,
@@ -120,7 +121,7 @@ pub struct History<'a> {
 }
 
 impl<'a> History<'a> {
-    /// A VM with three kinds of disk is replicated from the first host.
+    /// Starts replicating a VM with three kinds of disk from the first host.
     pub fn begin(test: &str, site: &'a Site) -> Option<Self> {
         let volume = Volume::new(test, 4 << 20)?;
         let (r, p) = clusters(site);
@@ -231,7 +232,7 @@ fn recovery_points_match_raw_disks_after_vm_operations_and_no_bitmap_or_nbd_expo
         history.write();
         history.oracle.wait_for_matching_point(&history.r, &format!("{step:?}"));
         let after = read_whole(history.p.first());
-        assert!(!is_tracked || after == before || after.is_null(), "the writes across {step:?} are known: {after}");
+        assert!(!is_tracked || after == before || after.is_null(), "change tracking was lost during {step:?}: {after}");
         eventually(LONG, "two bitmaps for each disk at most", || match left(history.machine.host) {
             (1..=4, false) => Ok(()),
             other => Err(format!("{other:?}")),

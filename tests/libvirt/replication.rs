@@ -51,7 +51,7 @@ fn running_guest_stays_replicated_through_live_migration_and_qemu_crash() {
         shown["reading"]["read_whole"]["code"] == "tracking_lost"
     });
 
-    // And back, to a node that has an index of an older point.
+    // Migrate back, to a node whose index describes an older point.
     migrate(second, first);
     wait_until_sent_by(p.first(), "p1");
     wait_for_new_points(r.first());

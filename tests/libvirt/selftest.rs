@@ -24,7 +24,7 @@ const UUID_PREFIX: &str = "1a9dfa11-5e1f";
 const MODEL: &str = "model";
 /// Provides libvirt's storage driver, and its backend for Ceph.
 const POOL_DRIVER: &str = "libvirt-daemon-driver-storage-rbd";
-/// A limit for each step that an overloaded machine meets.
+/// A timeout per step that is long enough for an overloaded machine.
 const PATIENT: [&str; 2] = ["--timeout", "8m"];
 
 /// Two paired sites of one host each.
@@ -114,7 +114,7 @@ impl<'a> Pair<'a> {
         });
     }
 
-    /// Starts a self-test, and returns it when `step` is under way.
+    /// Starts a self-test, and returns its process once `step` is in progress.
     fn start_until(&self, step: &str) -> Child {
         let file = self.p.folder().join("selftest.out");
         let output = File::create(&file).unwrap();

@@ -19,7 +19,7 @@ use crate::stage::{LANDFALL, LONG, MAC, P_CAP, R_CAP};
 use crate::whole_site::{AGENT, adapter, run_cli, sites, wait_for_output, wait_until_replicating};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/files/usr/share/doc/landfall/examples/steps");
-/// The guest's address at home, and at the other site. Its neighbour by the last bit is its subnet's broadcast address.
+/// The guest's address at home and at the other site. Flipping the last bit gives the subnet's broadcast address.
 const ADDRESSES: [&str; 2] = ["192.168.10.14", "192.168.90.14"];
 
 /// Two sites whose first host is the name server and the client.
@@ -64,7 +64,7 @@ impl<'a> Scenario<'a> {
         Self { site, r, p }
     }
 
-    /// Waits until a client gets the page by the guest's name, which has `address`.
+    /// Waits until the guest's name resolves to `address` and a client can fetch the page by that name.
     #[track_caller]
     fn is_reached_at(&self, address: &str) {
         let host = &self.site.hosts()[0];
@@ -118,7 +118,7 @@ impl<'a> Scenario<'a> {
         self.is_reached_at(ADDRESSES[0]);
     }
 
-    /// Fails over, reboots the guest, and brings it home. `check` gets the guest after each boot at the other site.
+    /// Fails over, reboots the guest, and fails back. Calls `check` after each boot at the other site.
     fn go_away_and_home(&self, check: impl Fn(&Host)) {
         let (r1, p1) = (self.r.first(), self.p.first());
         run_cli(r1, "site cancel");
@@ -143,7 +143,7 @@ impl<'a> Scenario<'a> {
     }
 }
 
-/// What a script prints in the guest.
+/// Runs a script in the guest, and returns its output.
 fn in_guest(host: &Host, script: &str) -> String {
     debian::run(host, "web", script)
 }
@@ -157,7 +157,7 @@ fn can_run(test: &str) -> bool {
     has_all
 }
 
-/// `site connect` at `node`, which may have the copy or not.
+/// Runs `site connect` on `node`, which need not host the test copy.
 fn connect(host: &Host, node: &Node) {
     let mut command = host.command(LANDFALL);
     command.env("LANDFALL_SOCKET", node.socket()).args(["site", "connect", "web", "80"]).stdout(Stdio::piped());
@@ -178,7 +178,7 @@ fn connect(host: &Host, node: &Node) {
     assert_eq!(node.try_cli(["site", "connect", "web", "81"]).unwrap_err().code, "port_closed");
 }
 
-/// With the copy off, its port of loopback is free for the next connection.
+/// Once the test copy is off, its loopback port accepts the next connection, which only QEMU's user may make.
 fn assert_only_qemu_user_can_connect(site: &Site) {
     let host = site.hosts()[1..].iter().find(|host| !host.domains(&["--uuid"]).is_empty()).unwrap();
     let copy = host.domains(&["--uuid"]).remove(0);
@@ -264,7 +264,10 @@ fn guests_whose_ip_address_cannot_be_changed_are_reported_before_any_failover() 
     wait_for_output(r1, "network show strict", |shown| {
         shown["adapters"][0]["ipv4"]["gateways"] == json!(["192.168.90.10"])
     });
-    assert!(!r1.call(["doctor"]).stdout.contains("no guest agent answers"), "nothing is planned for that one");
+    assert!(
+        !r1.call(["doctor"]).stdout.contains("no guest agent answers"),
+        "doctor warns about a VM that has no planned address change"
+    );
     run_cli(r1, "network set old --adapter net0 --ipv4 192.168.90.5/24");
     eventually(LONG, "both findings", || {
         let found = r1.call(["doctor"]).stdout;

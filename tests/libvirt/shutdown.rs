@@ -56,7 +56,7 @@ fn replication_waits_during_guest_shutdown_and_the_timeout_error_clears_once_the
     let trap = trap.wait_until_hit();
     let second_try = Trap::set(host, "shutdown");
     Victim::Service.kill(trap, p1, host);
-    // Counted now: a cycle logs its wait once, perhaps before the second try has asked the guest.
+    // Count now, because a cycle logs its wait only once, possibly before the second attempt has asked the guest.
     let waits = || p1.log().matches("waits for its shutdown").count();
     let before = waits();
     drop(second_try.wait_until_hit());
@@ -64,7 +64,7 @@ fn replication_waits_during_guest_shutdown_and_the_timeout_error_clears_once_the
     oracle.write(&machine, "vda");
     eventually(LONG, "a cycle to wait for the shutdown", || waits() > before);
 
-    // The last changes cannot arrive now, as if they were many.
+    // Block the transfer of the final changes, to simulate a large backlog.
     r.first().stop_agent();
     host.virsh(&["destroy", MAIL, "--graceful"]);
     wait_for_output(p1, &status, |shown| shown["step"] == "sending" && shown["fault"].is_null());

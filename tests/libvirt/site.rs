@@ -16,7 +16,7 @@ use landfall_kit::process::eventually;
 
 const SITE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/agent/cli/src/demo/libvirt/site.sh");
 const HOST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/agent/cli/src/demo/libvirt/host.sh");
-/// How long a daemon may take until it answers: the first one asks QEMU what it can do.
+/// The startup timeout of libvirtd, which probes QEMU's capabilities on its first start.
 const START_MAX: Duration = Duration::from_secs(90);
 
 /// The user that QEMU runs as.
@@ -28,7 +28,7 @@ pub enum Users {
     Root,
 }
 
-/// The hosts of a test, in one network and with one folder that all of them see.
+/// The hosts of a test, which share one network and one directory.
 pub struct Site {
     hosts: Vec<Host>,
     warden: Child,
@@ -49,7 +49,7 @@ impl Site {
     pub fn of(names: &[&str], users: Users) -> Self {
         let folder = tempfile::Builder::new().prefix("lf-").tempdir().expect("a temporary folder");
         // QEMU's user must be able to traverse the directory, but not to list it.
-        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o711)).expect("a folder of this test");
+        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o711)).expect("test directory I/O");
         let mut command = Command::new("unshare");
         command.args(["--net", "/bin/sh", SITE]).arg(folder.path());
         // A separate process group, so that Ctrl-C does not kill the script before it cleans up.
@@ -77,8 +77,8 @@ impl Site {
     /// Creates a directory that all hosts share and that QEMU's user can traverse.
     pub fn shared(&self, name: &str) -> PathBuf {
         let folder = self.folder.path().join(name);
-        fs::create_dir_all(&folder).expect("a folder of this test");
-        fs::set_permissions(&folder, fs::Permissions::from_mode(0o711)).expect("a folder of this test");
+        fs::create_dir_all(&folder).expect("test directory I/O");
+        fs::set_permissions(&folder, fs::Permissions::from_mode(0o711)).expect("test directory I/O");
         folder
     }
 
@@ -110,7 +110,7 @@ impl Drop for Site {
 impl Host {
     fn start(site: &Path, name: &str, number: u8, lan: u32, users: Users) -> Self {
         let folder = site.join(name);
-        fs::create_dir_all(&folder).expect("a folder of this test");
+        fs::create_dir_all(&folder).expect("test directory I/O");
         // QEMU's capabilities are cached between runs, separately for each user.
         let capabilities = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("libvirt/capabilities-{users:?}"));
 
@@ -122,29 +122,29 @@ impl Host {
             Users::Root => "root",
         });
         let log = log(&folder.join("host.log"));
-        command.stdin(Stdio::null()).stdout(log.try_clone().expect("a file can be shared")).stderr(log);
+        command.stdin(Stdio::null()).stdout(log.try_clone().expect("clone the log handle")).stderr(log);
         let holder = command.process_group(0).spawn().expect("unshare");
         let mut host = Self { name: name.to_owned(), number, folder, holder, daemon: Mutex::new(None) };
         eventually(Duration::from_secs(20), &format!("the namespaces of {name}"), || {
-            let ended = host.holder.try_wait().expect("a child of this test");
-            assert!(ended.is_none(), "{name} has no namespaces: {}", host.logs());
+            let ended = host.holder.try_wait().expect("child process");
+            assert!(ended.is_none(), "cannot create the namespaces of {name}: {}", host.logs());
             host.folder.join("ready").exists()
         });
         host.start_daemon();
         host
     }
 
-    /// Its name.
+    /// Returns the host name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its address in the network of all hosts.
+    /// Returns the host's address on the shared network.
     pub fn address(&self) -> String {
         format!("10.77.0.{}", self.number)
     }
 
-    /// The folder in which it has `run`, and `etc`, `lib`, `cache` and `log` of libvirt.
+    /// Returns the directory with the host's `run`, and with libvirt's `etc`, `lib`, `cache` and `log`.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
@@ -154,7 +154,7 @@ impl Host {
         format!("qemu+unix:///system?socket={}/run/libvirt/libvirt-sock", self.folder.display())
     }
 
-    /// The path by which the files of its mount namespace are reached from outside.
+    /// Returns the path of the host's root directory, as seen from outside its mount namespace.
     pub fn root(&self) -> PathBuf {
         format!("/proc/{}/root", self.holder.id()).into()
     }
@@ -164,9 +164,9 @@ impl Host {
         fs::metadata(self.folder.join("lib/qemu")).expect("libvirtd has started").uid()
     }
 
-    /// Makes QEMU's user the owner of something that libvirt does not give to it, such as the folder for a socket.
+    /// Makes QEMU's user the owner of a path that libvirt does not chown, such as a socket's directory.
     pub fn give_to_qemu(&self, path: &Path) {
-        chown(path, Some(self.qemu_uid()), None).expect("a file of this test");
+        chown(path, Some(self.qemu_uid()), None).expect("test file I/O");
     }
 
     /// Does the same for the external data file of a qcow2 image, if libvirt is too old to know of such files.
@@ -180,8 +180,8 @@ impl Host {
     /// Runs `mount` with `arguments` on `folder`, and gives the new file system the folder's owner and mode.
     #[track_caller]
     pub fn mount_over(&self, folder: &Path, arguments: &[&str]) {
-        let covered = fs::metadata(folder).expect("a folder of this test");
-        let folder = folder.to_str().expect("a path of this test");
+        let covered = fs::metadata(folder).expect("test directory I/O");
+        let folder = folder.to_str().expect("a UTF-8 path");
         self.run("mount", &[arguments, &[folder]].concat());
         self.run("chown", &[&format!("{}:{}", covered.uid(), covered.gid()), folder]);
         self.run("chmod", &[&format!("{:o}", covered.mode() & 0o777), folder]);
@@ -190,13 +190,13 @@ impl Host {
     /// A command that runs in this host's namespaces.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(self.entrance()).arg(program).env("LC_ALL", "C").stdin(Stdio::null());
+        command.args(self.nsenter_args()).arg(program).env("LC_ALL", "C").stdin(Stdio::null());
         command
     }
 
-    /// The arguments of `nsenter` that lead into this host's namespaces. With the root: where tests run in a changed root, a
-    /// mount namespace alone would lead to the machine's own files.
-    pub fn entrance(&self) -> [String; 6] {
+    /// Returns the `nsenter` arguments that enter this host's namespaces. They also set the root directory: if the
+    /// tests run in a chroot, entering only the mount namespace would expose the machine's real root.
+    pub fn nsenter_args(&self) -> [String; 6] {
         let holder = self.holder.id().to_string();
         ["--target", &holder, "--mount", "--root", "--uts", "--net"].map(str::to_owned)
     }
@@ -228,7 +228,7 @@ impl Host {
         Ok(lasting.filter(|line| !line.is_empty()).map(str::to_owned).collect())
     }
 
-    /// As [`Host::try_domains`], of a daemon that must answer.
+    /// As [`Host::try_domains`], but panics if libvirtd does not answer.
     #[track_caller]
     pub fn domains(&self, options: &[&str]) -> Vec<String> {
         self.try_domains(options).unwrap()
@@ -254,7 +254,7 @@ impl Host {
         let mut command = self.command("libvirtd");
         command.envs(environment.iter().copied());
         command.args(["--pid-file", "/run/libvirtd.pid"]).process_group(0);
-        command.stdout(log.try_clone().expect("a file can be shared")).stderr(log);
+        command.stdout(log.try_clone().expect("clone the log handle")).stderr(log);
         *self.daemon() = Some(command.spawn().expect("nsenter"));
     }
 
@@ -266,15 +266,15 @@ impl Host {
     /// Kills libvirtd. Its VMs keep running.
     pub fn kill_daemon(&self) {
         let mut daemon = self.daemon().take().expect("a libvirtd");
-        daemon.kill().expect("a child of this test");
-        daemon.wait().expect("a child of this test");
+        daemon.kill().expect("child process");
+        daemon.wait().expect("child process");
     }
 
     /// Restarts libvirtd as systemd does: it finishes the calls that it has begun.
     pub fn restart_daemon(&self) {
         let mut daemon = self.daemon().take().expect("a libvirtd");
         self.signal("TERM", &daemon.id().to_string());
-        daemon.wait().expect("a child of this test");
+        daemon.wait().expect("child process");
         self.start_daemon();
         self.wait_ready();
     }
@@ -285,7 +285,7 @@ impl Host {
         self.signal("HUP", &daemon.to_string());
     }
 
-    /// Kills the QEMU of a VM, as a crash or a power cut would, unless that has just ended.
+    /// Kills a VM's QEMU process, as a crash or a power cut would, unless it has already exited.
     pub fn kill_qemu(&self, vm: &str) {
         let (run, file) = (self.virsh(&["domid", vm]), self.folder.join(format!("run/libvirt/qemu/{vm}.pid")));
         if let Ok(process) = fs::read_to_string(file) {
@@ -304,7 +304,7 @@ impl Host {
         self.run("/bin/sh", &["-c", "kill -s \"$0\" \"$1\"", signal, process]);
     }
 
-    /// The end of what host, libvirtd and QEMU have logged.
+    /// Returns the last lines of the host, libvirtd and QEMU logs.
     fn logs(&self) -> String {
         let guests =
             fs::read_dir(self.folder.join("log/qemu")).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -331,5 +331,5 @@ pub fn outcome(command: &mut Command) -> Result<String, String> {
 }
 
 fn log(path: &Path) -> File {
-    OpenOptions::new().create(true).append(true).open(path).expect("a folder of this test")
+    OpenOptions::new().create(true).append(true).open(path).expect("test directory I/O")
 }

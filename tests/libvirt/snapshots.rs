@@ -46,7 +46,11 @@ fn failback_restores_libvirt_snapshots_and_checkpoints_or_dry_run_warns_of_their
     home.virsh(&["suspend", MAIL]);
     while_paused(p1, || {
         machine.begin(&Job::of(&["vda"]).since("theirs"));
-        assert_eq!(machine.changed("vda"), [(1024, 64)], "their next backup has what was written away");
+        assert_eq!(
+            machine.changed("vda"),
+            [(1024, 64)],
+            "the other program's next backup must include the writes made at the recovery site"
+        );
         machine.end();
     });
     home.virsh(&["resume", MAIL]);

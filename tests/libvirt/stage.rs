@@ -17,7 +17,7 @@ pub const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 pub const LONG: Duration = BOOT_MAX.saturating_mul(2);
 /// The name of the test VM.
 pub const MAIL: &str = "mail";
-/// Its adapter, which cloud-init would match by the address.
+/// The MAC address of the VM's adapter, by which cloud-init would match it.
 pub const MAC: &str = "52:54:00:aa:bb:01";
 /// Its address at home.
 pub const HOME: &str = "10.77.0.50";
@@ -32,8 +32,8 @@ const PORT: u16 = 7443;
 pub fn node(site: &Site, host: &Host) -> NodeSpec {
     let mut spec = NodeSpec::new(host.name()).with_testing("interval_ms = 1000\npoint_interval_ms = 0");
     // With the umask of the package's unit.
-    let entrance = ["/bin/sh", "-c", "umask 066; exec nsenter \"$@\"", "sh"].map(str::to_owned);
-    spec.within = [&entrance[..], &host.entrance()].concat();
+    let wrapper = ["/bin/sh", "-c", "umask 066; exec nsenter \"$@\"", "sh"].map(str::to_owned);
+    spec.within = [&wrapper[..], &host.nsenter_args()].concat();
     spec.has_installed_storage = true;
     let vms = site.vm_service_path(host);
     let mut service = toml::Table::new();
@@ -95,14 +95,14 @@ pub fn random_image(machine: &Machine<'_>, disk: &str) -> PathBuf {
     let raw = machine.folder.join(format!("{disk}.raw"));
     let mut bytes = vec![0; DISK_BYTES as usize];
     blake3::Hasher::new().update(disk.as_bytes()).finalize_xof().fill(&mut bytes[8 << 20..]);
-    std::fs::write(&raw, bytes).expect("a folder of this test");
+    std::fs::write(&raw, bytes).expect("test directory I/O");
     let file = machine.folder.join(format!("{disk}.qcow2"));
     image(&["convert", "-f", "raw", "-O", "qcow2", path(&raw), path(&file)]);
-    std::fs::remove_file(raw).expect("a folder of this test");
+    std::fs::remove_file(raw).expect("test directory I/O");
     file
 }
 
-/// Replicates the VM to the other cluster, and waits for points that follow each other.
+/// Replicates the VM to the other cluster, and waits for consecutive points.
 pub fn enable_replication(r: &Cluster, p: &Cluster) {
     wait_until_listed(p.first());
     p.first().cli(["vm", "enable", MAIL, "--to", R_CAP, "--frequency", "30", "--recovery-points", "24"]);
@@ -117,7 +117,7 @@ pub fn wait_until_listed(node: &Node) {
     });
 }
 
-/// Waits until the VM runs at `host` and is sent from there.
+/// Waits until the VM runs on `host` and is replicated from there.
 #[track_caller]
 pub fn wait_until_sent_by(node: &Node, host: &str) {
     node.wait_for(LONG, &format!("{MAIL} to be sent by {host}"), ["vm", "show", MAIL], |shown| {
@@ -132,7 +132,7 @@ pub fn wait_for_new_points(node: &Node) -> u64 {
     node.wait_for_new_points(LONG, MAIL)
 }
 
-/// The record that the guest was writing at the instant of the newest point, exported to a new folder `name`.
+/// Exports the newest point to a new directory `name`, and returns the record that the guest was writing at that time.
 pub fn exported_record(cluster: &Cluster, name: &str) -> u64 {
     let folder = cluster.folder().join(name);
     cluster.first().cli(["point", "export", MAIL, path(&folder)]);
@@ -155,7 +155,7 @@ pub fn wait_for_console_line(host: &Host, vm: &str, words: &str) -> String {
     let console = host.virsh(&["ttyconsole", vm]);
     let mut reader = host.command("timeout");
     reader.args([&LONG.as_secs().to_string(), "grep", "-a", "-m", "1", words, console.as_str()]);
-    crate::site::outcome(&mut reader).unwrap_or_else(|said| panic!("{vm} does not say {words:?}: {said}"))
+    crate::site::outcome(&mut reader).unwrap_or_else(|said| panic!("{vm} did not print {words:?}: {said}"))
 }
 
 /// Parses the number after `words` in a guest's output.
@@ -187,7 +187,7 @@ pub fn allow_return(p: &Cluster) {
     p.first().accept_replicas_from(R_CAP);
 }
 
-/// Does `work` while the replication is paused, and no job of the VM service is open or about to begin.
+/// Runs `work` while replication is paused and no backup job of the VM service is active or about to start.
 pub fn while_paused<T>(node: &Node, work: impl FnOnce() -> T) -> T {
     node.cli(["vm", "pause", MAIL, "--wait"]);
     let done = work();
@@ -195,12 +195,12 @@ pub fn while_paused<T>(node: &Node, work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// The present time, as `--before` takes it.
+/// Returns the current time in the format of `--before`.
 pub fn now() -> String {
     ago(Duration::ZERO)
 }
 
-/// The same for an earlier time.
+/// As [`now`], for an earlier time.
 pub fn ago(time: Duration) -> String {
     Utc(UnixMillis((UNIX_EPOCH.elapsed().expect("a clock") - time).as_millis() as u64)).to_string()
 }

@@ -9,8 +9,8 @@ use landfall_kit::process::{Node, eventually};
 use crate::site::Host;
 use crate::stage::{LONG, MAIL};
 
-/// Comes first in the node's PATH, and runs the real one. If that reads its commands, the line of the step is taken out
-/// and run apart; the service then waits for the answer to the next line.
+/// A `virsh` wrapper that comes first in the node's PATH. If `virsh` reads commands from its input, the trapped command
+/// is removed and run separately. The service then blocks on the reply to the next command.
 const VIRSH: &str = r#"#!/bin/bash
 here=${0%/*} PATH=${PATH#*:}
 is_step() {
@@ -54,7 +54,7 @@ impl Trap {
         fs::set_permissions(folder.join("virsh"), fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// For the next call at `host` that has `word`.
+    /// Sets a trap for the next call on `host` that contains `word`.
     pub fn set(host: &Host, word: &str) -> Self {
         let folder = host.folder().join("trap");
         fs::write(folder.join("set"), word).unwrap();
@@ -74,7 +74,7 @@ impl Drop for Trap {
     }
 }
 
-/// Until this is dropped, each `virsh` of the host fails a command, as if the daemon for that were down.
+/// Until this is dropped, every `virsh` on the host fails a given command, as if the responsible daemon were down.
 pub struct Failing(PathBuf);
 
 impl Failing {
@@ -91,7 +91,7 @@ impl Drop for Failing {
     }
 }
 
-/// What is killed.
+/// The process to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
     Agent,
@@ -106,7 +106,7 @@ impl Victim {
     pub const ALL: [Self; 6] =
         [Self::Agent, Self::Libvirtd, Self::Service, Self::Qemu, Self::Guard, Self::GuardAndService];
 
-    /// Kills it while `trap` holds the step, and starts again what an init system would.
+    /// Kills the process while `trap` blocks the step, and restarts what an init system would restart.
     pub fn kill(self, trap: Trap, node: &Node, host: &Host) {
         match self {
             Self::Agent => node.kill_agent(),

@@ -11,8 +11,8 @@ use crate::stage::{LANDFALL, MAIL, P_CAP, R_CAP, node, wait_until_listed};
 use crate::whole_site::wait_for_output;
 
 const MIB: usize = 1 << 20;
-/// An hour of the shortened day lasts 166 ms, so every pause between two cycles counts as hours of silence, which divide
-/// the data after them. With this floor the overwrite stays unusual after a pause of minutes.
+/// An hour of the shortened day lasts 166 ms, so every pause between two cycles counts as hours without data, and the
+/// next change is averaged over them. With this floor the overwrite is still unusual after a pause of minutes.
 const FLOOR_BYTES: usize = 1024;
 
 #[test]

@@ -101,7 +101,7 @@ fn replication_survives_snapshots_backups_and_power_loss_and_disabling_ends_chan
 
     let snapshot = ["snapshot-create-as", MAIL, "theirs", "--disk-only", "--no-metadata"];
     for theirs in [&snapshot[..], &["blockcommit", MAIL, "vda", "--active", "--pivot", "--wait"]] {
-        // At the worst moment: a cycle has looked at the disks, and has not yet begun its job.
+        // The worst moment: a cycle has inspected the disks, but has not yet started its job.
         let looked = Trap::set(host, "--security-info").wait_until_hit();
         oracle.write(&machine, "vda");
         host.virsh(theirs);
@@ -113,7 +113,7 @@ fn replication_survives_snapshots_backups_and_power_loss_and_disabling_ends_chan
     wait_for_vm_show(p1, "the other job to be named", |shown| shown["fault"]["code"] == "vm_busy");
     machine.end();
     write_and_check(&mut oracle, "another program's backup");
-    assert_eq!(read_whole(), before, "the changes were known throughout");
+    assert_eq!(read_whole(), before, "change tracking was lost");
 
     for power_cut in [false, true] {
         p1.lose();

@@ -17,7 +17,7 @@ struct Row {
     /// The shell commands that bring a running VM `$0` into the state, and what `domstate --reason` says then.
     enter: &'static str,
     state: &'static str,
-    /// The code with which `planned` is refused; the first command of its remedy then helps.
+    /// The error code with which `planned` is refused. The first command of its remedy must fix the problem.
     refused: Option<&'static str>,
     /// Whether `cancel` and `reverse` are also tested on a failed-over VM in this state.
     away: bool,
@@ -47,8 +47,7 @@ const TABLE: [Row; 9] = [
     },
 ];
 
-/// A guest that does nothing but switch itself off when its power button is pressed. The ports are ACPI's, where SeaBIOS
-/// puts them.
+/// A guest that only powers off when its power button is pressed. It uses the ACPI ports as SeaBIOS assigns them.
 const GUEST: &[&[u8]] = &[
     &[0xb8, 0x00, 0x01, 0xba, 0x02, 0x06, 0xef], // out 0x602, 0x100: enable the button
     &[0xb2, 0x00, 0xfb],                         // dx = 0x600; sti
@@ -128,7 +127,7 @@ impl Place<'_> {
         });
         let machine = Machine { host: self.host, name: vm.to_owned(), folder: self.folder.to_owned() };
         machine.write("vda", pattern, "-f 1M 4k");
-        // libvirt refuses some of it in the moment in which a point is read.
+        // libvirt refuses some of these commands while a point is being read.
         eventually(LONG, self.row.enter, || self.shell(self.row.enter));
         self.is(self.row.state);
     }
@@ -182,7 +181,7 @@ fn refused(home: Place<'_>, code: &str) {
     home.is(row.state);
     let command = remedy.split('`').nth(1).unwrap();
     assert!(command.contains(&uuid(row.vm)), "{remedy}");
-    // In place of an editor.
+    // A substitute for an interactive editor.
     home.shell(if remedy.contains("virsh edit") { "virsh define $1/live.xml" } else { command }).unwrap();
     home.node.wait_for(LONG, "the remedy to help", ["failover", "planned", row.vm, "--dry-run"], |plan| {
         plan["blockers"] == serde_json::json!([])

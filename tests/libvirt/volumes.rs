@@ -29,7 +29,7 @@ fn device(path: &str, format: &str, target: &str) -> String {
     format!("<disk type='block'>{driver}<source dev='{path}'/><target dev='{target}' bus='virtio'/></disk>")
 }
 
-/// A qcow2 image that has its data on `volume`, made as the refusal of an untracked volume advises.
+/// Creates a qcow2 image whose data file is `volume`, as the error for an untracked volume recommends.
 fn front_of(volume: &Volume, machine: &Machine<'_>) -> PathBuf {
     let front = machine.folder.join("front.qcow2");
     let options = format!("data_file={}.none,data_file_raw=on", front.display());
@@ -163,7 +163,7 @@ fn paused_vms_volume_keeps_change_tracking_when_qemu_has_a_private_mount_namespa
     oracle.wait_for_matching_point(&r, "a write");
     wait_for_vm_show(p.first(), "a point of a VM that runs", |shown| shown["freeze"] == "tracked");
 
-    // Restored while it is paused, it begins no job: its volume is read as that of a VM that is off.
+    // A VM that is restored in the paused state cannot start a job, so its volume is read as if the VM were off.
     oracle.write(&machine, "vda");
     eventually(LONG, "a moment without a job", || host.try_virsh(&["managedsave", MAIL]));
     host.virsh(&["start", MAIL]);
@@ -181,7 +181,7 @@ fn volume_written_by_another_host_is_not_read_from_the_stale_page_cache() {
     Machine::at(&site, &site.hosts()[0], MAIL).define(&[], &block(&volume, "raw"));
     let mut oracle = Oracle::default();
     oracle.resize("vda", 4 * MIB);
-    // The cache keeps this reading, because `volume` holds the device open.
+    // This read stays in the page cache, because `volume` holds the device open.
     fs::read(&volume.device).unwrap();
     oracle.write_image(path(volume.storage.path()), "vda");
     assert_eq!(fs::read(&volume.device).unwrap()[0], 0, "the cache has the old block");
@@ -222,7 +222,7 @@ fn paused_encrypted_vm_restored_from_managedsave_gets_recovery_points_and_resume
     let (machine, mut oracle) = encrypted(&site, &site.hosts()[..1], &r, &p);
     p.first().stop_agent();
     oracle.write(&machine, "vda");
-    // Its next boot is to have another image, of which no point may be made yet.
+    // The next boot will use another image, which must not be replicated yet.
     let next = host.virsh(&["dumpxml", "--inactive", MAIL]).replace("vdb.luks", "next.luks");
     Encrypted::new(&site.hosts()[..1], &machine.folder, "raw", "next").io("write -P 9 0 4k");
     host.virsh(&["define", path(&machine.file("next.xml", &next))]);

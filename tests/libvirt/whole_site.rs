@@ -104,7 +104,7 @@ fn protect(r: &Cluster, p: &Cluster, count: usize) {
     wait_until_replicating(r.first(), count);
 }
 
-/// How many tap devices a host has, and how many guests its bridge and its neighbour table know.
+/// Returns the number of tap devices on a host, and of guests in its bridge table and its neighbour table.
 fn traces(host: &Host) -> String {
     host.run(
         "/bin/sh",
@@ -259,7 +259,7 @@ fn lost_site_fails_over_and_fails_back_to_its_original_definitions() {
     assert_eq!(names.map(|vm| home.virsh(&["domstate", vm])), ["running", "running", "running", "shut off", "running"]);
     db.writes_past(crate::stage::number_after(&counted, "begun at"));
     assert_eq!(p1.cli(["vm", "show", "files"])["excluded_disks"], json!(["vdb"]));
-    // Landfall's record of what it has sent is no part of the VM.
+    // Landfall's replication metadata is not part of the VM's definition.
     let own = |definition: &String| {
         definition
             .split_once("  <metadata>")

@@ -23,7 +23,7 @@ pub fn has_debian_packages(test: &str, packages: &[&str]) -> bool {
     missing.inspect(|package| landfall_kit::say_skipped(test, &format!("it needs {package}"))).is_none()
 }
 
-/// Gives `hosts` the secret `name`, and returns its element.
+/// Defines the secret `name` on `hosts`, and returns its XML element.
 fn secret(hosts: &[Host], name: &str, (kind, usage): (&str, &str), value: &[&str]) -> String {
     for host in hosts {
         let file = host.folder().join("secret.xml");
@@ -42,7 +42,7 @@ pub fn disk(kind: &str, format: &str, source: &str, target: &str) -> String {
     )
 }
 
-/// A Ceph on the first of some hosts, which all have its key.
+/// A Ceph cluster on the first of the given hosts. All of them have its key.
 pub struct Ceph<'a> {
     host: &'a Host,
     settings: PathBuf,
@@ -66,7 +66,7 @@ impl<'a> Ceph<'a> {
         self.disk(name, target)
     }
 
-    /// The volume `name` as the disk `target`.
+    /// Returns the XML of the volume `name` as the disk `target`.
     pub fn disk(&self, name: &str, target: &str) -> String {
         let source = format!(
             "<source protocol='rbd' name='vms/{name}'><host name='{}'/><auth username='qemu'>{}</auth></source>",
@@ -176,7 +176,7 @@ impl<'a> Pacemaker<'a> {
         let this = Self(hosts);
         let set = |name, value| outcome(hosts[0].command("crm_attribute").args(["-n", name, "-v", value]));
         eventually(LONG, "its hosts", || this.status().matches(r#" online="true""#).count() == hosts.len());
-        // Not earlier: a host that is still joining may never receive the change.
+        // Wait until now, because a host that is still joining may never receive the change.
         eventually(LONG, "Pacemaker to take a setting", || set("stonith-enabled", "false"));
         this
     }

@@ -1,15 +1,16 @@
 //! Numbered records on a guest's disks. They are written to each disk in turn, so a copy of all disks shows whether it
 //! is crash-consistent, and whether it lacks a write.
 //!
-//! Record N is a block that holds nothing but N, in slot N modulo [`SLOTS`]. The guest's program and the tests share this.
+//! Record N is a block that contains only N, stored in slot N modulo [`SLOTS`]. The guest's program and the tests share
+//! this module.
 
 use std::io;
 
 /// How many records a disk keeps: the newest ones. A guest without KVM overwrites all of them within seconds.
 pub const SLOTS: u64 = 256;
-/// How long a record is.
+/// The size of a record.
 pub const BLOCK: usize = 4096;
-/// Where the first slot begins.
+/// The offset of the first slot.
 const START: u64 = 1 << 20;
 
 /// The offset of record `number`.
@@ -22,7 +23,7 @@ pub fn fill(block: &mut [u8; BLOCK], number: u64) {
     block.chunks_exact_mut(8).for_each(|word| word.copy_from_slice(&number.to_le_bytes()));
 }
 
-/// The newest record of a disk, 0 where there is none. Fails where an older one than that is missing or torn.
+/// Returns the newest record of a disk, or 0 if it has none. Fails if an older record is missing or torn.
 pub fn newest(mut read: impl FnMut(&mut [u8; BLOCK], u64) -> io::Result<()>) -> Result<u64, String> {
     let mut block = Box::new([0; BLOCK]);
     let mut found = Vec::new();
@@ -38,7 +39,7 @@ pub fn newest(mut read: impl FnMut(&mut [u8; BLOCK], u64) -> io::Result<()>) -> 
     }
     let newest = found.iter().copied().max().unwrap_or_default();
     for (slot, number) in (0..).zip(found) {
-        // The newest of those that belong here; nothing where there was none yet. There is no record 0.
+        // The newest record that maps to this slot, or 0 if the slot is still unused. Record numbers start at 1.
         let last = (newest + SLOTS - slot) / SLOTS * SLOTS + slot;
         let wanted = last.saturating_sub(SLOTS);
         if number != wanted {

@@ -33,7 +33,7 @@ fn main() -> Result<(), String> {
     let mut block = Aligned([0; records::BLOCK]);
     // The kernel passes this variable on from its command line.
     let pause = if std::env::var_os("WRITER_BUSY").is_some() { Duration::ZERO } else { PAUSE };
-    // The last one again: not every disk may have it.
+    // Write the last record again, because some disks may lack it.
     let (mut told, mut longest) = (Instant::now(), Duration::ZERO);
     for number in begun.max(1).. {
         let before = Instant::now();

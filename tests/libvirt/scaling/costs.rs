@@ -9,16 +9,16 @@ use landfall_kit::process::Node;
 
 use crate::site::Host;
 
-/// What one host has spent, in MiB.
+/// The resource usage of one host, in MiB.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Spent {
-    /// The most that the file system of `data_dir` has held beyond what it held before.
+    /// The peak growth of the used space on the file system of `data_dir`.
     pub root: u64,
     /// The same for the storage of replicas.
     pub storage: u64,
-    /// By the agent, and by the QEMU of each VM that runs. The helper that reads a VM which is off is not counted.
+    /// Counts the agent and the QEMU of each running VM, but not the helper domain that reads a stopped VM.
     pub read: u64,
-    /// By the agent.
+    /// Counts only the agent.
     pub written: u64,
 }
 
@@ -35,8 +35,8 @@ fn counted(process: &str, counter: &str) -> u64 {
 }
 
 fn used(folder: impl AsRef<Path>) -> u64 {
-    let room = rustix::fs::statvfs(folder.as_ref()).unwrap();
-    (room.f_blocks - room.f_bfree) * room.f_frsize
+    let stats = rustix::fs::statvfs(folder.as_ref()).unwrap();
+    (stats.f_blocks - stats.f_bfree) * stats.f_frsize
 }
 
 /// Ends the sampling, also if the flow fails.
@@ -49,7 +49,7 @@ impl Drop for Ending<'_> {
 }
 
 impl Metered<'_> {
-    /// Its `data_dir` and its storage, as this process reaches them.
+    /// Returns the paths of the host's `data_dir` and storage, as seen from this process.
     pub fn folders(&self) -> [PathBuf; 2] {
         [self.node.data_dir(), self.node.storage_path()]
             .map(|folder| self.host.root().join(folder.strip_prefix("/").unwrap()))

@@ -75,7 +75,7 @@ impl<'a> Guest<'a> {
         landfall_kit::process::eventually(crate::stage::LONG, command[0], || self.machine.host.try_virsh(command));
     }
 
-    /// Gives a check of whether the newest point in `storage` has the present content.
+    /// Returns a predicate that checks whether the newest point in `storage` has the current content.
     pub fn arrival(&self, storage: &Path) -> impl Fn() -> bool + use<> {
         let wanted: Vec<_> = self.disks.values().map(|data| blake3::hash(data)).collect();
         let manifest = storage.join(uuid(&self.machine.name)).join("manifest");

@@ -1,4 +1,5 @@
-//! A small cycle of a huge thin disk costs what it costs on a small one, and the disk fails over with the data at its end.
+//! A small cycle costs the same on a huge thin disk as on a small disk, and a failover preserves the data at the disk's
+//! end.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP};
 const TEST: &str = "a huge disk";
 const VM: &str = super::VMS[1];
 const GIB: u64 = 1 << 30;
-/// The cycles that are measured, and as many before them.
+/// The number of measured cycles. The same number of warm-up cycles precedes them.
 const CYCLES: u8 = 4;
 
 /// What a cycle has cost at home and at the other site, in MiB.

@@ -36,7 +36,7 @@ const LAST_ROUND: &str = "failback, VMs off";
 #[derive(Debug)]
 struct Cost {
     flow: &'static str,
-    /// What had to reach the other site, and what else had to be read to find that out.
+    /// The data that had to be sent to the other site, and the additional data that had to be read to find it.
     changed: u64,
     compared: u64,
     home: Spent,
@@ -93,7 +93,8 @@ impl Scenario<'_> {
         }
     }
 
-    /// Counts from `begin` until the other site has a point of each guest's content, and has merged the older ones.
+    /// Measures from `begin` until the other site has a point with each guest's content and has merged the older
+    /// points.
     fn measure(&mut self, flow: &'static str, changed: u64, compared: u64, begin: impl FnOnce(&mut Self)) {
         self.count(flow, changed, compared, |story| {
             begin(story);
@@ -154,7 +155,7 @@ impl Scenario<'_> {
         self.measure("grown disk", 0, NIGHT, |story| story.guests[1].grow("vdb", 2 * NIGHT));
     }
 
-    /// All that the move sends is sent while the VMs are off.
+    /// The planned failover sends all of its data while the VMs are off.
     fn move_away(&mut self, data: u64) {
         self.write_unsent(1);
         VMS.into_iter().for_each(|vm| drop(self.home.host.virsh(&["destroy", vm, "--graceful"])));
@@ -163,7 +164,7 @@ impl Scenario<'_> {
             story.type_for_each("vm resume VM");
             story.type_for_each("failover planned VM --yes");
         });
-        // The later points may all be home's, from before the handover.
+        // The later points may all come from the home site, from before the failover.
         for vm in VMS {
             let runs = || self.away.host.try_virsh(&["domstate", vm]).is_ok_and(|state| state == "running");
             eventually(LONG, "it to run at the other site", runs);
@@ -181,7 +182,7 @@ impl Scenario<'_> {
     }
 
     /// The image's log fits into the remaining space. The volume's log fits nowhere, so the volume is written in place.
-    fn come_home(&mut self, data: u64) {
+    fn fail_back(&mut self, data: u64) {
         let (home, away) = (self.home.node, self.away.node);
         self.count(FIRST_ROUND, 2 * NIGHT, 2 * data + NIGHT, |_| {
             away.cli(["site", "failback", "--yes", "--no-wait", "--in-place"]);
@@ -236,7 +237,7 @@ fn assert_proportional_cost(data: u64) {
     let costs = costs_of(data, |story| {
         story.at_home(data);
         story.move_away(data);
-        story.come_home(data);
+        story.fail_back(data);
     });
     for cost in costs.unwrap_or_default() {
         let Cost { flow, changed, compared, home, away, sent } = cost;

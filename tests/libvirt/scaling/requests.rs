@@ -13,7 +13,7 @@ use crate::stage::{LANDFALL, LONG, P_CAP, R_CAP, node};
 const TEST: &str = "a cycle takes few write requests";
 const VM: &str = "db";
 const CYCLES: u32 = 8;
-/// What one of 50 VMs that change 100 GiB a day writes in 30 s, in pieces of 16 KiB.
+/// The data that one of 50 VMs, which change 100 GiB a day, writes in 30 s, in writes of 16 KiB.
 const WRITES: u64 = 45;
 const DISK_PIECES: u64 = (1 << 30) / (16 << 10);
 
@@ -24,7 +24,8 @@ fn requests(device: &str) -> [f64; 2] {
     [counts[4], counts[15]]
 }
 
-/// Returns the [`requests`] of `work`, including those for data that it leaves in the page cache, and its seconds.
+/// Returns the [`requests`] of `work`, including those for data that it leaves in the page cache, and its duration in
+/// seconds.
 fn measure(device: &str, sync: &dyn Fn(), work: impl FnOnce()) -> ([f64; 2], f64) {
     sync();
     let (before, start) = (requests(device), Instant::now());
@@ -41,7 +42,7 @@ fn replication_cycle_needs_few_write_requests_and_syncs_on_the_replica_host() {
     let [home, away] = site.hosts() else { panic!("two hosts") };
     let program = std::env::var("LANDFALL_MEASURED").unwrap_or_else(|_| LANDFALL.to_owned());
     let [p, r] = [(home, P_CAP), (away, R_CAP)].map(|(host, cap)| {
-        // With long intervals, a cycle runs when the test resumes replication, and its point does not stay.
+        // With long intervals, a cycle runs when the test resumes replication, and its point is not retained.
         let spec = node(&site, host).with_testing("point_interval_ms = 900000");
         Cluster::of(program.clone(), host.name(), cap).spec(spec).create()
     });

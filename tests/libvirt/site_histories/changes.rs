@@ -16,11 +16,11 @@ use super::world::{HELPER, IMAGES, Image, Running};
 use crate::machine::{path, uuid, xml};
 use crate::stage::LONG;
 
-/// More would only take time.
+/// More VMs would only make the test slower.
 const VMS_MAX: usize = 4;
 
 impl History<'_> {
-    /// Most VMs that run write a block, wherever they run.
+    /// Writes a block in most running VMs, at either site.
     pub(super) fn write(&mut self) {
         let copies =
             |(number, vm): (usize, &Vm)| vm.running.clone().into_iter().flatten().map(move |copy| (number, copy));
@@ -37,8 +37,8 @@ impl History<'_> {
                 let device = format!("/machine/peripheral/virtio-disk{}/virtio-backend", u8::from(target == SECOND));
                 let command = format!("qemu-io -d {device} \"write -f -P {} {at} {BLOCK}\"", pattern(number));
                 let begun_at = self.now();
-                // Addresses the domain by ID, so the write fails if that run has ended. The image shows whether it
-                // happened.
+                // Addresses the domain by ID, so the write fails if the VM has stopped since. The image shows whether
+                // it happened.
                 _ = self.world.host(copy.host).try_virsh(&["qemu-monitor-command", &copy.run, "--hmp", &command]);
                 let image = eventually(LONG, "the disk to be readable", || self.world.read(copy.host, &image.file));
                 if image.content.contains(&number) {
@@ -51,7 +51,7 @@ impl History<'_> {
         self.record(&format!("write {}", written.join(", ")));
     }
 
-    /// The next write is on the disk `target`, which has `image` now.
+    /// Records the next write as made on the disk `target`, whose image is now `image`.
     fn wrote(&mut self, vm: usize, host: usize, target: &str, image: &Image, at: Duration) {
         let number = self.ledger.next_write();
         if let Some(own) = self.own.get_mut(&self.world.place(host, &image.file)) {
@@ -103,18 +103,18 @@ impl History<'_> {
         all.filter_map(|(number, vm)| Some((number, vm.running[vm.keeper].clone()?))).collect()
     }
 
-    /// A power cut.
+    /// Simulates a power cut.
     pub(super) fn lose(&mut self, side: usize) -> bool {
         self.record(&format!("{} is lost", self.world.clusters[side].name()));
         self.world.clusters[side].nodes().iter().for_each(|node| node.lose());
-        // What Landfall has stopped or started until now is not the power cut's doing.
+        // Starts and stops by Landfall up to now must not be attributed to the power cut.
         self.catch_up();
         let mut ran = Vec::new();
         for number in self.world.hosts_of(side) {
             let host = self.world.host(number);
             for name in &host.domains(&["--name"]) {
                 if name.starts_with(HELPER) {
-                    // It may just be ending with its VM service.
+                    // The helper domain may already be exiting with its VM service.
                     _ = host.try_virsh(&["destroy", name]);
                     continue;
                 }
@@ -182,7 +182,7 @@ impl History<'_> {
         self.stopped(vm, self.world.side_of(copy.host), Stopper::Other);
     }
 
-    /// From now on, an image of the user's must not be written.
+    /// Marks a user's image as one that must no longer be written.
     fn seal(&mut self, host: usize, file: &Path) {
         if let Some(own) = self.own.get_mut(&self.world.place(host, file)) {
             own.hash = Some(self.world.hash(host, file));
@@ -202,7 +202,7 @@ impl History<'_> {
         self.create(self.world.side_of(copy.host), Some((copy.host, base)), !self.random.one_in(4))
     }
 
-    /// Its images stay.
+    /// Deletes a VM but keeps its images.
     fn delete(&mut self, vm: usize, copy: &Running) -> bool {
         let (name, side) = (self.vms[vm].name.clone(), self.world.side_of(copy.host));
         if self.phases.of(side, &name) == "failed_over" || self.vms[vm].is_forked {
@@ -225,7 +225,7 @@ impl History<'_> {
         self.record(&format!("{} is deleted", self.vms[vm].name));
     }
 
-    /// An operator undefines an old copy that is off. Its images stay, and from then on belong to no VM.
+    /// An operator undefines a stopped old copy. Its images remain, and no longer belong to any VM.
     fn forget_old_copy(&mut self, side: usize) -> bool {
         let is_it = |vm: &&Vm| {
             let is_plain = vm.is_forked && vm.keeper != side && !vm.second.is_excluded() && !vm.is_template;
@@ -243,7 +243,8 @@ impl History<'_> {
         false
     }
 
-    /// Gives a VM a second disk: `moved`, or a new one. That is the stand-in if its own is excluded.
+    /// Attaches a second disk to a VM: `moved`, or a new one. If the VM's own second disk is excluded, this one
+    /// substitutes for it.
     fn attach(&mut self, vm: usize, copy: &Running, moved: Option<(PathBuf, Content)>) -> bool {
         let (file, content) = moved.unwrap_or_else(|| self.image(copy.host, None));
         let element = self.world.host(copy.host).folder().join("disk.xml");
@@ -255,7 +256,7 @@ impl History<'_> {
         true
     }
 
-    /// The VM that runs on `host` has another second disk from now on, or none.
+    /// Records that the second disk of the VM on `host` was replaced or removed.
     fn change_second_disk(&mut self, number: usize, host: usize, content: Option<Content>) {
         let now = self.now();
         let mut disks = self.ledger.disks_on(number, host).clone();
@@ -277,7 +278,7 @@ impl History<'_> {
         let host = self.world.host(copy.host);
         let content = self.ledger.disks_on(vm, copy.host)[SECOND].clone();
         self.change_second_disk(vm, copy.host, None);
-        // No guest lets go of the disk while it runs.
+        // These guests do not release a disk for hot-unplug.
         self.switch_off(vm, copy);
         host.virsh(&["detach-disk", &copy.uuid, SECOND, "--config"]);
         eventually(LONG, "the VM to run again", || {

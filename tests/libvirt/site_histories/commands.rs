@@ -9,8 +9,8 @@ use super::{History, PATIENCE};
 use crate::machine::uuid;
 use crate::stage::ago;
 
-/// How often it is drawn; the phases of a VM in which it makes sense, at the site where it is typed; its words; its options.
-/// Words in capitals are filled in. `abroad` fits a VM that is not at its home, at either site.
+/// A command's random weight, the VM phases in which it applies at the site that runs it, its arguments, and its
+/// options. Uppercase words are placeholders. `abroad` matches a VM that is away from its home site, at either site.
 type Verb = (usize, &'static str, &'static str, &'static [&'static str]);
 
 #[rustfmt::skip]
@@ -50,7 +50,7 @@ pub(super) enum Accident {
     FullStorage,
 }
 
-/// The command for an action that is due.
+/// Returns the command for a pending action.
 fn advised(action: &str) -> Option<&'static str> {
     let beginning = match action {
         "keep_here" => "failover resolve VM --keep here".to_owned(),
@@ -113,16 +113,16 @@ impl History<'_> {
         true
     }
 
-    /// A site abandons the home of the VMs that it has taken over, whether that home is lost or not.
+    /// A site abandons the home site of the VMs that it has taken over, whether or not that site is lost.
     pub(super) fn adopt(&mut self) {
         let abroad = self.vms.iter().filter(|vm| !vm.is_deleted && vm.keeper != vm.home);
         if let Some(side) = self.random.one_of(abroad.map(|vm| vm.keeper).filter(|side| self.up()[*side])) {
             self.type_at(side, "site adopt --yes", None);
-            self.come_to_rest();
+            self.wait_until_idle();
         }
     }
 
-    /// Frees disk space. The ledger permits no loss for this: a write that no disk has belongs to a branch, which must
+    /// Frees disk space. The ledger permits no loss here: a write that is on no disk belongs to a branch, which must
     /// remain.
     pub(super) fn remove_points(&mut self) {
         let places = (0..self.vms.len()).flat_map(|vm| [(vm, 0), (vm, 1)]).filter(|(_, side)| self.up()[*side]);
@@ -132,7 +132,7 @@ impl History<'_> {
         self.type_at(side, &format!("point remove {} {which} --yes", self.vms[vm].name), None);
     }
 
-    /// `None` if there is nothing that the word could stand for.
+    /// Fills in a placeholder. Returns `None` if no value is available for it.
     fn filled(&self, word: &str, vm: usize, side: usize) -> Option<String> {
         let (name, cluster) = (&self.vms[vm].name, &self.world.clusters[side]);
         let ask = |noun: &str, verb: &str| cluster.first().try_cli([noun, verb, &uuid(name)]).ok();

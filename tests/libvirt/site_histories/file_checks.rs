@@ -1,4 +1,4 @@
-//! What the files of a history must keep.
+//! Invariants for the files of a history.
 //!
 //! - The user's images change only by their VM, its failback or its restore.
 //! - Bases and images of deleted VMs keep their hash.
@@ -17,7 +17,7 @@ use super::{History, PATIENCE};
 /// A host, and a path there.
 pub type File = (usize, PathBuf);
 
-/// An image that the user has made.
+/// An image that the user created.
 #[derive(Default)]
 pub struct Own {
     pub content: Content,
@@ -26,7 +26,7 @@ pub struct Own {
 }
 
 impl History<'_> {
-    /// The images that VMs run from, and what they hold.
+    /// Returns the images of the running VMs, with their contents.
     fn open_images(&self) -> BTreeMap<File, Content> {
         let copies = self.vms.iter().flat_map(|vm| vm.running.iter().flatten());
         let images = copies.flat_map(|copy| copy.disks.values().map(move |image| (copy.host, image)));
@@ -35,7 +35,7 @@ impl History<'_> {
 
     pub(super) fn check_own_images(&mut self) {
         let open = self.open_images();
-        // A new image that a failback has made is the user's from then on.
+        // An image that a failback creates counts as the user's from then on.
         for file in open.keys().filter(|(_, file)| file.starts_with(IMAGES)) {
             self.own.entry(file.clone()).or_default();
         }
@@ -47,7 +47,7 @@ impl History<'_> {
                 own.content.clone_from(now);
             } else {
                 let side = self.world.side_of(*host);
-                let is_excluded = self.vms.iter().any(|vm| vm.second.owed_at(side) == Some(&own.content));
+                let is_excluded = self.vms.iter().any(|vm| vm.second.excluded_content_at(side) == Some(&own.content));
                 let may_change = self.is_homecoming && (own.content.is_empty() || !is_excluded);
                 let now = self.world.read(*host, file).map(|image| image.content);
                 let is_same = now.as_ref() == Ok(&own.content);
@@ -62,7 +62,7 @@ impl History<'_> {
         for found in self.open_images().values().chain(self.own.values().map(|own| &own.content)) {
             missing.retain(|number| !found.contains(number));
         }
-        // An image may be renamed or merged just when it is looked for.
+        // An image may be renamed or merged during the search.
         eventually(PATIENCE, "each write to be in a disk, a point or a branch", || {
             self.find_in_storages(&mut missing);
             if missing.is_empty() { Ok(()) } else { Err(format!("the writes {missing:?} are lost")) }
@@ -89,7 +89,7 @@ impl History<'_> {
         hosts.flat_map(|host| kept_images(self.world, host).into_iter().map(move |file| (host, file))).collect()
     }
 
-    /// All writes that `side` has in a file.
+    /// Returns all writes that are stored in a file at `side`.
     fn stored_at(&self, side: usize) -> Content {
         let own = self.own.iter().filter(|((host, _), _)| self.world.side_of(*host) == side);
         let kept = self.kept_on(self.world.hosts_of(side));
@@ -97,8 +97,8 @@ impl History<'_> {
         own.flat_map(|(_, own)| own.content.clone()).chain(kept.flat_map(|image| image.content)).collect()
     }
 
-    /// Destroys all that a lost `side` has stored. What the other site has must still be found.
-    pub(super) fn burn(&mut self, side: usize) {
+    /// Destroys all data at the lost `side`. The writes stored at the other site must still be found afterwards.
+    pub(super) fn destroy_site_data(&mut self, side: usize) {
         let only_there = &self.stored_at(side) - &self.stored_at(1 - side);
         self.ledger.destroyed(&only_there);
         self.world.hosts_of(side).for_each(|host| self.world.wipe(host));

@@ -1,4 +1,4 @@
-//! What the disks of a history hold, and the images in a storage that count as keeping it.
+//! The contents of a history's disks, and the images in replica storage that count as preserving them.
 //!
 //! Each write has a number, and a block on the disk that no other write has. So a disk's content is a set of numbers.
 
@@ -29,7 +29,7 @@ const GUEST: [u8; 43] = [
     0x83, 0xc2, 0x04, 0xb8, 0x00, 0x20, 0xef, 0xeb, 0xfe,
 ];
 
-/// A new disk, raw.
+/// Returns a blank raw disk.
 pub fn blank() -> Vec<u8> {
     let mut disk = vec![0; STRIPE];
     disk[..GUEST.len()].copy_from_slice(&GUEST);
@@ -42,7 +42,7 @@ pub fn pattern(number: usize) -> u8 {
     (number % 255 + 1) as u8
 }
 
-/// The writes in a raw image; an error if it has anything else.
+/// Returns the writes in a raw image, or an error if it contains other data.
 pub fn decode(raw: &Path) -> Result<Content, String> {
     let disk = fs::read(raw).map_err(|error| error.to_string())?;
     if disk.get(..BLOCK) != Some(&blank()[..BLOCK]) {
@@ -86,7 +86,7 @@ pub(super) fn kept_images(world: &World, host: usize) -> Vec<PathBuf> {
         points.extend(listed.filter(|disk| disk.file.starts_with("vd")).map(|disk| folder.join(&disk.file)));
         for entry in fs::read_dir(world.within(host, &folder)).into_iter().flatten().flatten() {
             let name = entry.file_name().into_string().unwrap();
-            // A name with a dot in front is being made or removed.
+            // A file whose name starts with a dot is being created or removed.
             if entry.path().is_dir() && !name.starts_with('.') {
                 folders.push(folder.join(name));
             } else if folder.ends_with("images") && name.starts_with("vd") {

@@ -1,8 +1,9 @@
 //! Random histories of two sites: no write is lost, whichever commands run, processes die or disks fill up.
 //!
 //! `commands` has the commands, `changes` the changes outside Landfall, and `outages` the long scenarios. The kit's
-//! ledger is checked after each step: `observation` tells it what runs, and `permits` what the commands allow.
-//! `file_checks` checks the files. A seed fixes the random choices, but not how far an agent gets before it is killed.
+//! ledger is checked after each step: `observation` reports the running VMs to it, and `permits` what the commands
+//! allow. `file_checks` checks the files. A seed fixes the random choices, but not how far an agent gets before it is
+//! killed.
 
 mod changes;
 mod commands;
@@ -48,28 +49,28 @@ struct History<'a> {
     /// In the ledger's order.
     vms: Vec<Vm>,
     own: BTreeMap<File, Own>,
-    /// The images in storages that had writes which no disk has. They are read first.
+    /// The images in replica storage that contained writes which are on no disk. They are searched first.
     useful_images: Vec<File>,
-    /// Whether a run may be bringing VMs home.
+    /// Whether a failback may be in progress.
     is_homecoming: bool,
     /// How often a VM has changed its site.
     arrivals: usize,
-    /// When the last accident was over.
+    /// When the last injected failure ended.
     repaired_at: Duration,
     storage: Storage<'a>,
     random: SeededRandom,
-    /// For kinds of disk and further steps, so that a seed draws the same commands whatever comes of these.
+    /// Chooses disk types and extra steps. It is separate so that these choices do not affect a seed's commands.
     second_random: SeededRandom,
-    /// Whether it has time for Ceph and for outages.
+    /// Whether the history is long enough to include Ceph and outages.
     is_whole: bool,
-    /// As they were after the last step.
+    /// The state after the last step.
     phases: Phases,
     /// For each site that is lost, the hosts and VMs that ran there.
     lost: [Option<Vec<(usize, String)>>; 2],
     seed: u64,
     steps: Vec<String>,
     begun: Instant,
-    /// The same as a date.
+    /// The start of the history in wall-clock time.
     begun_on: Duration,
 }
 
@@ -134,7 +135,7 @@ impl History<'_> {
     }
 
     /// Waits until no run or failover is in progress, or until the timeout.
-    fn come_to_rest(&mut self) {
+    fn wait_until_idle(&mut self) {
         let until = Instant::now() + PATIENCE;
         let is_at_rest = loop {
             let is_at_rest = self.world.is_at_rest(self.up());
@@ -152,7 +153,7 @@ impl History<'_> {
         }
     }
 
-    /// Waits until the site of `there` has a point with all that a VM wrote, which `side` sends.
+    /// Waits until the site of `there` has a point with all writes of a VM that `side` replicates.
     fn has_point(&self, number: usize, side: usize, there: &Node) {
         let name = &self.vms[number].name;
         let wanted = self.ledger.disks(number);
@@ -175,7 +176,7 @@ impl History<'_> {
         (0..2).filter(sends).filter(has_it).find(|side| !vm.is_deleted && vm.gone_at != Some(*side))
     }
 
-    /// Waits until each VM that is replicated has a point with all that it wrote.
+    /// Waits until each replicated VM has a point with all of its writes.
     fn arrive(&mut self) {
         for number in 0..self.vms.len() {
             let Some(side) = self.sender(&self.vms[number]) else { continue };
@@ -189,13 +190,13 @@ impl History<'_> {
     }
 
     /// Waits until each VM that Landfall has stopped runs again.
-    fn await_owed_starts(&mut self) {
+    fn wait_for_restarts(&mut self) {
         eventually(LONG, "each VM that Landfall has stopped to start", || {
             let owed = self.ledger.owed_a_start().join(", ");
             if owed.is_empty() {
                 return Ok(());
             }
-            self.come_to_rest();
+            self.wait_until_idle();
             Err(format!("{owed} is off, although no person has stopped it"))
         });
     }
@@ -212,7 +213,7 @@ impl History<'_> {
             self.rewind();
         }
         while !(if self.random.one_in(3) { self.change() } else { self.command() }) {}
-        self.come_to_rest();
+        self.wait_until_idle();
     }
 }
 
@@ -233,7 +234,7 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
     history.write();
     history.arrive();
     assert!(!has_trail || (0..3).any(|_| history.rewind()), "no restore succeeds");
-    // Seeds in a row begin with each outage in turn, and then with none.
+    // Consecutive seeds start with each outage in turn, and then with no outage.
     let first = seed as usize % (OUTAGES.len() + 1);
     let mut outages = OUTAGES.into_iter().cycle().skip(first).take(OUTAGES.len());
     for step in 0..2 * steps {
@@ -247,7 +248,7 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
         if step < steps || history.arrivals == 0 {
             history.step();
         }
-        // Not earlier, since it takes the failback out of the rest of the history.
+        // Do this late, because it rules out failback for the rest of the history.
         if (2 * FEW_STEPS..steps).contains(&step) && history.random.one_in(6) {
             history.adopt();
         }
@@ -255,12 +256,12 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
     // Fail back what has failed over, so that most histories write to the original images.
     (0..2).for_each(|side| _ = history.revive(side));
     for side in [1, 0] {
-        history.come_to_rest();
+        history.wait_until_idle();
         history.write();
         history.type_at(side, "site failback --yes", None);
     }
-    history.come_to_rest();
-    history.await_owed_starts();
+    history.wait_until_idle();
+    history.wait_for_restarts();
     history.arrive();
     history.record(&format!("the end: VMs have changed their site {} times", history.arrivals));
 }

@@ -11,7 +11,7 @@ use super::world::Running;
 use crate::machine::uuid;
 use crate::stage::LONG;
 
-/// How much later than its instant a point may be dated on a busy machine.
+/// How far a point's timestamp may lag behind its point-in-time view on a busy machine.
 const DATING: Duration = Duration::from_secs(10);
 /// How long a healthy site may take to learn where a VM has moved, and to lock its old copy.
 const LEARNING: Duration = Duration::from_secs(30);
@@ -20,7 +20,7 @@ impl History<'_> {
     /// Checks the running VMs and all files against the ledger.
     pub(super) fn check(&mut self) {
         assert!(self.world.panics().is_empty(), "an agent has panicked");
-        // Once more if a VM has moved on while it was looked at.
+        // Retry if a VM changed state during the inspection.
         let running = eventually(LONG, "the VMs to be readable", || {
             self.phases = self.world.phases(self.up());
             let running = self.look()?;
@@ -35,13 +35,13 @@ impl History<'_> {
         self.find_writes();
     }
 
-    /// Reports the starts and stops since the last look, without asking an agent.
+    /// Reports the starts and stops since the last check, without querying an agent.
     pub(super) fn catch_up(&mut self) {
         let running = eventually(LONG, "the VMs to be readable", || self.look());
         self.judge(&running);
     }
 
-    /// The VMs that run, if each holds a state that it has had. An image may be read just while it is merged.
+    /// Returns the running VMs if each has a known disk state. A read may race with a merge of the image.
     fn look(&self) -> Result<Vec<Running>, String> {
         let running = self.world.running()?;
         for (number, vm) in self.living() {
@@ -88,7 +88,7 @@ impl History<'_> {
         self.note_who_could_know(number);
     }
 
-    /// The run that was last seen at `side` has ended.
+    /// Records that the VM last seen running at `side` has stopped.
     pub(super) fn stopped(&mut self, number: usize, side: usize, by: Stopper) {
         if let Some(copy) = self.vms[number].running[side].take() {
             self.ledger.stopped(number, copy.host, by);
@@ -101,7 +101,7 @@ impl History<'_> {
         let vm = &mut self.vms[number];
         let disks = vm.second.replicated(copy.contents());
         let step = format!("{} starts on {} with {}", vm.name, self.world.host(copy.host).name(), shown(&disks));
-        // Given only now: a failover that is seen late would use up the permit of the cancel that has followed it.
+        // Grant the permit only now: a failover that is observed late would consume the permit of the following cancel.
         if vm.may_return || vm.is_disabled {
             self.ledger.permit(number, Permit::Return);
         }
@@ -139,7 +139,8 @@ impl History<'_> {
         }
     }
 
-    /// A choice of the other site's version needs no start: that may be off, or have run all the time.
+    /// Records that the other site's version was chosen. No start is needed: that version may be off, or already
+    /// running.
     fn follow_choice(&mut self, number: usize) {
         let now = self.now();
         let vm = &mut self.vms[number];

@@ -37,7 +37,7 @@ impl History<'_> {
         [vm.home, vm.keeper] == [HOME; 2] && vm.running[HOME].is_some() && phases == ["sending", "receiving"]
     }
 
-    /// Whether all VMs run at home and are protected. Only then is it certain how an outage must end.
+    /// Returns true if all VMs run at home and are protected. Only then is the outcome of an outage predictable.
     pub(super) fn is_calm(&self) -> bool {
         self.living().count() > 0
             && self.living().all(|(_, vm)| self.is_protected_at_home(vm))
@@ -62,7 +62,7 @@ impl History<'_> {
     fn carry_out(&mut self, side: usize, line: &str) {
         let answer = self.type_within(2 * LONG, side, line, None);
         assert_eq!(answer.code, Some(0), "{answer}");
-        self.come_to_rest();
+        self.wait_until_idle();
         self.write();
     }
 
@@ -84,7 +84,8 @@ impl History<'_> {
         self.write();
     }
 
-    /// Afterwards every VM runs at home and is protected, and none of those that have moved runs from a replica's folder.
+    /// Fails back. Afterwards every VM runs at home and is protected, and no VM that moved runs from a replica's
+    /// directory.
     fn fail_back(&mut self, side: usize) {
         let has_left = |(number, vm): (usize, &Vm)| (!self.is_protected_at_home(vm)).then_some(number);
         let moved: Vec<usize> = self.living().filter_map(has_left).collect();
@@ -109,7 +110,7 @@ impl History<'_> {
     fn fire(&mut self) {
         let [home, away] = &self.world.clusters;
         self.disaster(HOME);
-        self.burn(HOME);
+        self.destroy_site_data(HOME);
         self.carry_out(AWAY, &format!("peer remove {} --yes", home.cap()));
         home.start_and_form();
         pair(home, away);
@@ -131,7 +132,7 @@ impl History<'_> {
         let releases = || away.iter().map(|node| node.log().matches("failover_merged").count()).sum::<usize>();
         let before = releases();
         self.fail_back(HOME);
-        assert_eq!(releases(), before, "an old copy was free to start while its VM moved in");
+        assert_eq!(releases(), before, "an old copy was unlocked while its images were being updated");
     }
 
     fn adoption(&mut self) {
@@ -141,7 +142,7 @@ impl History<'_> {
         self.power_returns(HOME);
         self.old_copies_are_known(HOME);
         self.type_at(HOME, "site failback --yes", None);
-        self.come_to_rest();
+        self.wait_until_idle();
         self.all_run_at(AWAY);
     }
 

@@ -21,9 +21,9 @@ pub struct Typed<'a> {
     /// The VMs that it may start from a point.
     set_back: Vec<usize>,
     permit: Permit,
-    /// The VMs whose old copies it is the first to free.
+    /// The VMs whose old copies this command is the first to unlock.
     returning: Vec<usize>,
-    /// What the branch has that it discards.
+    /// The content of the branch that the command discards.
     branch: Option<Disks>,
 }
 
@@ -78,7 +78,7 @@ impl History<'_> {
         returning
     }
 
-    /// The time of the history that a date means.
+    /// Converts a date to the history's clock.
     fn time_of(&self, date: &str) -> Option<Duration> {
         let Utc(date) = date.parse().ok()?;
         Some(Duration::from_millis(date.0).saturating_sub(self.begun_on))
@@ -144,7 +144,7 @@ impl History<'_> {
         let up = self.up();
         for (number, vm) in self.vms.iter_mut().enumerate() {
             let phases = [0, 1].map(|side| self.phases.of(side, &vm.name));
-            // A VM that is failed over and off starts from its point whenever somebody starts it.
+            // A failed-over VM that is off starts from its recovery point, whenever it is started.
             let is_open = [0, 1].map(|side| match phases[side] {
                 "failed_over" | "sending" => vm.running[side].is_none(),
                 phase => phase == "returning" || !up[side],

@@ -42,13 +42,13 @@ impl History<'_> {
         let present = self.ledger.disks(number).clone();
         let Some(undo) = self.restore(number, &format!("--before {time}"), &then) else { return false };
         if self.aside(2) == 0 || self.restore(number, &format!("--point {undo}"), &present).is_none() {
-            // The ledger has just found them in the point that undoes it, which anybody may remove.
+            // The ledger has just found these writes in the undo point, which may be removed at any time.
             self.ledger.discard(number, &present);
         }
         true
     }
 
-    /// The VM reads what is `wanted` if this succeeds, and else what it wrote. Returns the point that undoes it.
+    /// On success the VM's disks must match `wanted`, and otherwise be unchanged. Returns the undo point.
     fn restore(&mut self, number: usize, which: &str, wanted: &Disks) -> Option<u64> {
         let (name, side) = (self.vms[number].name.clone(), self.vms[number].keeper);
         let (node, line) = (self.world.clusters[side].first(), format!("vm restore {name} {which} --yes --no-wait"));
@@ -66,7 +66,7 @@ impl History<'_> {
             self.ledger.retain_permits(number, |permit| !matches!(permit, Permit::Restore { .. }));
         }
         self.type_at(side, &format!("vm start {name}"), None);
-        self.come_to_rest();
+        self.wait_until_idle();
         if undo.is_some() {
             assert_eq!(self.ledger.disks(number), wanted, "{name} is not restored");
         }

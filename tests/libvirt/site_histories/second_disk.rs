@@ -1,6 +1,7 @@
-//! A VM's second disk, the only one that is excluded or moved. While it is excluded the ledger does not get it.
+//! A VM's second disk, the only one that is excluded or moved. The ledger does not track it while it is excluded.
 //!
-//! The site that has excluded it gives it back whenever the VM starts there. The other site may have a stand-in.
+//! The site that excluded the disk reattaches it whenever the VM starts there. The other site may have a substitute
+//! disk.
 
 use landfall_kit::ledger::{Arrival, Content, Disks, Permit};
 
@@ -11,14 +12,14 @@ enum Replication {
     #[default]
     Included,
     ExcludedAt(usize),
-    /// The domain that had it is gone, and with that its claim to the disk.
+    /// The domain that had the disk was removed, so no VM owns it.
     Orphaned,
 }
 
 #[derive(Debug, Default)]
 pub struct SecondDisk {
     replication: Replication,
-    /// What it held at each site when the VM last ran there.
+    /// The disk's content at each site when the VM last ran there.
     held: [Option<Content>; 2],
 }
 
@@ -27,34 +28,34 @@ impl SecondDisk {
         self.replication != Replication::Included
     }
 
-    /// The replication has begun anew: without the disk if `side` has excluded it.
+    /// Records that replication has restarted, without the disk if `side` has excluded it.
     pub fn exclude_at(&mut self, side: Option<usize>) {
         self.replication = side.map_or(Replication::Included, Replication::ExcludedAt);
     }
 
-    /// The VM has no domain at `side` any more.
+    /// Records that the VM no longer has a domain at `side`.
     pub fn orphan(&mut self, side: usize) {
         if self.replication == Replication::ExcludedAt(side) {
             self.replication = Replication::Orphaned;
         }
     }
 
-    /// What the disk holds, if `side` has excluded it.
-    pub fn owed_at(&self, side: usize) -> Option<&Content> {
+    /// Returns the disk's expected content if `side` has excluded it.
+    pub fn excluded_content_at(&self, side: usize) -> Option<&Content> {
         self.held[side].as_ref().filter(|_| self.replication == Replication::ExcludedAt(side))
     }
 
-    /// What the VM's version at `side` has on it from now on.
+    /// Sets the disk's expected content at `side`.
     pub fn hold(&mut self, side: usize, content: Option<Content>) {
         self.held[side] = content;
     }
 
-    /// The VM has made the write `number` on it at `side`.
+    /// Records the write `number` to the disk at `side`.
     pub fn add(&mut self, side: usize, number: usize) {
         self.held[side].get_or_insert_default().insert(number);
     }
 
-    /// Those of the VM's `disks` that the ledger gets.
+    /// Returns the subset of the VM's `disks` that the ledger tracks.
     pub fn replicated(&self, mut disks: Disks) -> Disks {
         disks.retain(|target, _| !self.is_excluded() || target != SECOND);
         disks

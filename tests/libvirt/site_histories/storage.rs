@@ -40,15 +40,15 @@ impl Kind {
 
 #[derive(Default)]
 pub struct Storage<'a> {
-    /// How many disks were made.
+    /// The number of disks created so far.
     count: usize,
     volumes: Vec<Volume>,
-    /// That of the first site, once a disk needs it.
+    /// The first site's Ceph cluster, started when a disk first needs it.
     ceph: Option<Ceph<'a>>,
 }
 
 impl Storage<'_> {
-    /// `file` as the disk `target` of a domain.
+    /// Returns the XML element for `file` as the disk `target`.
     pub fn element(&self, file: &Path, target: &str) -> String {
         match Kind::of(file) {
             Kind::Ceph => self.ceph.as_ref().unwrap().disk(path(file).split(['/', ':']).nth(2).unwrap(), target),
@@ -59,7 +59,7 @@ impl Storage<'_> {
 }
 
 impl History<'_> {
-    /// A new disk of the user's: blank, or over a base with its content.
+    /// Creates a user's disk: blank, or an overlay with the content of its base.
     pub(super) fn image(&mut self, host: usize, base: Option<&Path>) -> (PathBuf, Content) {
         self.storage.count += 1;
         let name = self.storage.count.to_string();

@@ -1,4 +1,4 @@
-//! What a history knows of a VM beside the ledger: how it was last seen, and what commands have begun for it.
+//! Per-VM state that the ledger does not track: the last observation, and the pending commands.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::world::Running;
 pub struct Failover {
     pub side: usize,
     pub typed_at: Duration,
-    /// When the point that it must take had all that the VM wrote, if that is known.
+    /// When the point that the command must use was known to contain all of the VM's writes, if ever.
     pub complete_at: Option<Duration>,
 }
 
@@ -18,7 +18,7 @@ pub struct Failover {
 #[derive(Clone, Copy, Debug)]
 pub struct Loss {
     pub by: Failover,
-    /// When the first write was made that the VM lacks.
+    /// The time of the first lost write.
     pub since: Duration,
 }
 
@@ -28,12 +28,12 @@ pub struct Vm {
     pub home: usize,
     /// The site whose version is authoritative in the ledger.
     pub keeper: usize,
-    /// As it was last seen at each site.
+    /// The last observed state at each site.
     pub running: [Option<Running>; 2],
     pub second: SecondDisk,
-    /// When it last got writes that it has not made there: with a disk, or with another version.
+    /// When the VM last received writes made elsewhere, through an attached disk or another version.
     pub disks_since: Duration,
-    /// When a point last had all that it wrote.
+    /// When a point last contained all of the VM's writes.
     pub complete_at: Option<Duration>,
     /// The commands that have yet to start it, oldest first.
     pub failovers: Vec<Failover>,
@@ -41,23 +41,23 @@ pub struct Vm {
     pub loss: Option<Loss>,
     /// Whether the other site has a version of its own.
     pub is_forked: bool,
-    /// Whether each site has had the time to learn that the other one's version counts.
+    /// Whether each site has had time to learn that the other site's version is authoritative.
     pub could_know: [bool; 2],
     /// Whether an operator has chosen the other site's version, by `cancel` or `resolve`.
     pub may_return: bool,
-    /// Whether an operator has ended its replication, which frees an old copy.
+    /// Whether an operator has disabled replication, which unlocks an old copy.
     pub is_disabled: bool,
     /// The site at which an operator has run `vm stop`.
     pub stopping_at: Option<usize>,
     pub is_template: bool,
-    /// The site at which it has no domain any more.
+    /// The site at which the VM's domain was removed.
     pub gone_at: Option<usize>,
-    /// Whether it has no replica either.
+    /// Whether the VM's replica was removed too.
     pub is_deleted: bool,
 }
 
 impl Vm {
-    /// Its domain at `side` is gone.
+    /// Records that the VM's domain at `side` was removed.
     pub fn vanish(&mut self, side: usize) {
         self.gone_at = Some(side);
         self.second.orphan(side);

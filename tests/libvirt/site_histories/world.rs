@@ -17,12 +17,12 @@ use crate::stage::{LONG, P_CAP, R_CAP, cluster_builder};
 
 /// Each host has its own.
 pub const IMAGES: &str = "/var/lib/libvirt/images";
-/// How the names of the domains begin through which Landfall opens a volume.
+/// The name prefix of the helper domains through which Landfall opens a volume.
 pub const HELPER: &str = "landfall-helper-";
 /// The size of a storage location that is not full. Only written data uses memory.
 const ROOM: &str = "size=8G";
 
-/// The sites are numbered: the VMs begin at 0. So are the hosts, through both sites.
+/// Sites are numbered, and the VMs start at site 0. Hosts are numbered consecutively across both sites.
 pub struct World {
     pub clusters: [Cluster; 2],
     pub site: Site,
@@ -33,7 +33,7 @@ pub struct World {
 pub struct Running {
     pub uuid: String,
     pub host: usize,
-    /// libvirt's number for this run.
+    /// libvirt's domain ID, which changes at each start.
     pub run: String,
     pub disks: BTreeMap<String, Image>,
 }
@@ -55,7 +55,7 @@ pub struct Image {
     pub content: Content,
 }
 
-/// What each site says of each VM, by its UUID: the phase, and the action that is due.
+/// The phase and the pending action that each site reports for each VM, by UUID.
 #[derive(Debug, Default, PartialEq)]
 pub struct Phases([BTreeMap<String, (String, Option<String>)>; 2]);
 
@@ -70,7 +70,7 @@ impl Phases {
     }
 }
 
-/// What a command prints, once the node has a quorum again.
+/// Returns a command's output, once the node has a quorum again.
 fn asked(node: &Node, line: &str) -> Value {
     eventually(LONG, line, || node.try_cli(line.split(' ')))
 }
@@ -127,7 +127,7 @@ impl World {
         self.host(host).root().join(file.strip_prefix("/").unwrap())
     }
 
-    /// The one name for a disk of `host`. All hosts of a site share a volume.
+    /// Returns the canonical name of a disk of `host`. All hosts of a site share a volume.
     pub fn place(&self, host: usize, file: &Path) -> File {
         let is_shared = [Kind::Block, Kind::Ceph].contains(&Kind::of(file));
         (if is_shared { self.hosts_of(self.side_of(host)).next().unwrap() } else { host }, file.to_owned())
@@ -147,7 +147,7 @@ impl World {
         self.hash(host, &copy)
     }
 
-    /// Leaves a lost host without domains, images and anything of Landfall's.
+    /// Removes all domains, images and Landfall state from a lost host.
     pub fn wipe(&self, number: usize) {
         let host = self.host(number);
         let node = self.node(number);
@@ -160,7 +160,7 @@ impl World {
         }
     }
 
-    /// What the element of a disk names as its top image.
+    /// Returns the top image that a disk's XML element names.
     fn source(&self, disk: &str) -> Option<PathBuf> {
         let source = between(disk, "<source", ">")?;
         let local = between(source, " file='", "'").or_else(|| between(source, " dev='", "'"));
@@ -175,7 +175,7 @@ impl World {
         Ok(Image { file: file.to_owned(), bytes: raw.metadata().unwrap().len(), content })
     }
 
-    /// Every domain that runs, with what its disks hold.
+    /// Returns every running domain with the contents of its disks.
     pub fn running(&self) -> Result<Vec<Running>, String> {
         let mut all = Vec::new();
         for host in self.hosts() {
@@ -194,7 +194,7 @@ impl World {
                 all.push(Running { uuid: uuid.to_owned(), host, run, disks });
             }
         }
-        // Otherwise a VM that has moved on meanwhile would seem to run twice.
+        // Otherwise a VM that has moved in the meantime would appear to run on two hosts.
         for copy in &all {
             if self.host(copy.host).try_virsh(&["domid", &copy.uuid])? != copy.run {
                 return Err(format!("{} has just ended", copy.uuid));
@@ -215,7 +215,7 @@ impl World {
         }))
     }
 
-    /// Whether nothing is under way at the sites that are `up`.
+    /// Returns true if no operation is in progress at the sites that are `up`.
     pub fn is_at_rest(&self, up: [bool; 2]) -> bool {
         let has_run = |side: usize| {
             let last = self.clusters[side].first().try_cli(["site", "status", "last"]);
@@ -238,7 +238,7 @@ impl World {
         });
     }
 
-    /// The first panic of each agent that had one. The end of its log may show only what came of that.
+    /// Returns the first panic of each agent that panicked. The end of a log may show only the consequences.
     pub fn panics(&self) -> Vec<String> {
         let first = |host| {
             let log = self.node(host).log();
