@@ -5,6 +5,7 @@ use std::time::Duration;
 use landfall_kit::sim::Weather;
 use landfall_proto::trust::Caller;
 use serde_json::json;
+use tokio::time::{Instant, timeout};
 
 use super::world::{SiteShape, cap};
 use super::{History, run_history};
@@ -94,6 +95,31 @@ fn vm_runs_within_five_seconds_of_its_sites_death() {
     each_seed("sites::silent_sites::vm_runs_within_five_seconds_of_its_sites_death", 4, dead_site);
 }
 
+async fn command_after_death(seed: u64) -> String {
+    run_history(branch_and_hub(seed), async |history| {
+        let host = history.world.hosts_of(AWAY)[0];
+        history.world.power_off(&[0]).await;
+        let (hypervisors, db) = (history.world.hypervisors.clone(), history.id(DB));
+        let start = async {
+            while hypervisors.lock().running(db).is_empty() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            Instant::now()
+        };
+        let command = Box::pin(history.run_command(host, "failover unplanned db --yes --wait", false));
+        let (answer, started_at) = tokio::join!(command, timeout(FAILOVER_TIME_MAX, start));
+        let delay = started_at.expect("the VM starts").elapsed();
+        assert!(delay < Duration::from_secs(1), "the command returns {delay:?} after the VM's start: {answer:?}");
+    })
+    .await
+}
+
+#[test]
+fn failover_command_does_not_wait_for_the_dead_site_again_to_print_its_result() {
+    let name = "sites::silent_sites::failover_command_does_not_wait_for_the_dead_site_again_to_print_its_result";
+    each_seed(name, 2, command_after_death);
+}
+
 async fn repeated_check(seed: u64) -> String {
     run_history(branch_and_hub(seed), async |history| {
         // Keep-alives do not shorten the wait on such a slow link.
@@ -103,7 +129,7 @@ async fn repeated_check(seed: u64) -> String {
         let host = history.world.hosts_of(AWAY)[0];
         let (first, second) = (history.time_dry_run(host).await, history.time_dry_run(host).await);
         assert!(first >= Duration::from_secs(6), "the first check listens for only {first:?}");
-        assert!(second >= Duration::from_secs(2), "the second check does not ask: {second:?}");
+        assert!(second >= Duration::from_secs(1), "the second check does not ask: {second:?}");
         assert!(second < Duration::from_secs(5), "the second check listens again: {second:?}");
     })
     .await

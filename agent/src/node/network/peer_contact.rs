@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::decide::operations::signs_of_life::{KeepAlives, Liveness, Observations, judge};
-use crate::decide::operations::unreachable_peer::IN_FLIGHT_TIME;
+use crate::decide::operations::unreachable_peer::{IN_FLIGHT_TIME, UNREACHABLE_AFTER};
 use crate::node::{Node, members::member_view, network::keep_alives, network::rpc};
 
 /// How long another member may take to report its last contact with a site.
@@ -117,6 +117,16 @@ async fn is_peer_alive(node: &Node, peer: &Fqdn, asked_at: Instant, keep_alives:
             Liveness::Undecided(remaining) => sleep(remaining).await,
         }
     }
+}
+
+/// Returns true if a failover has just found `peer` silent, which the site's monitor takes longer to notice, and this
+/// node has not heard from it since.
+pub fn was_just_silent(node: &Node, peer: &Fqdn) -> bool {
+    let checked_ago = node.last_contacts.silent_checks.lock().get(peer).map(Instant::elapsed);
+    checked_ago.is_some_and(|checked_ago| {
+        checked_ago < UNREACHABLE_AFTER
+            && elapsed_on_node(node, peer).is_none_or(|ago| ago.saturating_add(IN_FLIGHT_TIME) >= checked_ago)
+    })
 }
 
 /// Awaits `check`. If that takes longer than a live site needs to answer, also runs `work` and returns its result.

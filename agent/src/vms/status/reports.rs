@@ -19,7 +19,7 @@ use crate::decide::vms::reversal_status::{ReversalStatus, find_dispute};
 use crate::decide::vms::view::Reports;
 use crate::failover::request_reverse_replica;
 use crate::failover::split_brain::divergence::is_active_branch;
-use crate::node::{Node, members::member_view, network::peers, vm_service::vm_locations};
+use crate::node::{Node, members::member_view, network::peer_contact, network::peers, vm_service::vm_locations};
 use crate::vms::actions::verification::background_percent;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::{answer_is_running, failover_progress};
@@ -34,13 +34,15 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Collects the reports about a VM's failover. Sends no requests during normal operation.
 pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Reports {
     let silent_since = vm.peer().and_then(|peer| context.monitor.unreachable_since(peer));
+    // Otherwise the failover command would wait for the dead site once more, just to print its result.
+    let peer = vm.peer().filter(|peer| !peer_contact::was_just_silent(&context.node, peer));
     let run = async {
         let departing = || vm.departure.and(vm.primary)?.sender;
         let member = vm.promotion.map(|promotion| promotion.holder).or_else(departing)?;
         failover_progress(context, state, member, vm.id).await.ok()?
     };
     let reversal = async {
-        let promotion = vm.promotion?;
+        let promotion = peer.and(vm.promotion)?;
         // A site still counts as unreachable for a few seconds after it returns, so ask anyway with a short timeout.
         let may_answer = silent_since.is_none() || ReversalStatus::is_relevant(vm);
         let deadline = if silent_since.is_some() { FAILBACK_CHECK_TIMEOUT / 3 } else { FAILBACK_CHECK_TIMEOUT };
@@ -48,7 +50,7 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
         timeout(deadline, request.filter(|_| !promotion.state.is_over())?).await.ok()
     };
     let runs_at_home = async {
-        let home = vm.peer().filter(|_| silent_since.is_none() && vm.promotion.is_some_and(is_active_branch))?;
+        let home = peer.filter(|_| silent_since.is_none() && vm.promotion.is_some_and(is_active_branch))?;
         timeout(FAILBACK_CHECK_TIMEOUT / 3, peers::query_vm_state(&context.node, home, vm.id)).await.ok()
     };
     let old_copy_runs = async {
