@@ -286,7 +286,9 @@ impl ChangeSetWriter {
         self.append_record(
             &RecordHeader { kind: KIND_IN_IMAGE, payload_len: 0, ..RecordHeader::for_extent(extent) },
             &[],
-        )
+        )?;
+        // The buffer could hold the records of a whole batch, all of which a killed process would have to receive again.
+        self.flush()
     }
 
     /// Appends an extent in its wire form, which may be compressed.

@@ -35,7 +35,7 @@ fn append_all(store: &mut ReplicaStore, extents: &[Extent]) {
 
 /// Returns the size of the staged log's records.
 fn logged_bytes(store: &ReplicaStore) -> u64 {
-    fs::metadata(store.folder().join(STAGED)).unwrap().len() - HEADER_BYTES
+    fs::metadata(store.folder().join(STAGED)).unwrap().len().saturating_sub(HEADER_BYTES)
 }
 
 fn data_bytes(extents: &[Extent]) -> u64 {
@@ -107,6 +107,12 @@ fn interrupted_batch_resumes_at_the_first_extent_that_did_not_reach_the_base() {
     store.finish(&epochs(), extents.len() as u64).and_then(|_| store.commit()).unwrap();
     assert!(!faults::names().contains(&"create index.tmp".to_owned()), "the whole disk was hashed again");
     finish_replication(&mut primary, &mut store, &mut sender);
+}
+
+#[test]
+fn extents_written_into_the_base_are_logged_at_once_so_that_a_killed_process_keeps_them() {
+    let (_folder, _, store, _, (_, extents)) = interrupt_second_batch();
+    assert_eq!(logged_bytes(&store), 64 * extents.len() as u64);
 }
 
 #[test]
