@@ -278,7 +278,12 @@ impl Departures {
                 return Ok(None);
             }
             self.ensure_can_finish(vm)?;
-            match self.sender_error(vm) {
+            let fault = self.sender_error(vm);
+            // The VM is off, so say what it waits for. A site run would give up at the first error instead.
+            if state.site.run_of(vm).is_none() {
+                self.tasks.set_error(vm, Task::Depart, fault.clone());
+            }
+            match fault {
                 Some(fault) if last_healthy.elapsed() >= error_timeout => return Err(fault),
                 Some(_) => {}
                 None => last_healthy = Instant::now(),

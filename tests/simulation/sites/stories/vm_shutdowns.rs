@@ -90,8 +90,11 @@ fn planned_failover_does_not_leave_vm_off_if_changes_cannot_be_sent() {
             assert!(history.wait_until(2 * A_WHILE, |history| domain(history).shutdown.is_some()).await);
             history.world.kill_agent(1).await;
             history.hypervisors().hosts[0].holds_shutdowns = false;
+            history.pass(MINUTE).await;
+            let status = history.world.read(0, "failover status db").await;
+            assert!(status["step"] == "sending" && !status["fault"].is_null(), "the delay is not explained: {status}");
             let runs_again = |history: &History| domain(history).is_running && domain(history).run != run;
-            assert!(history.wait_until(7 * MINUTE + A_WHILE, runs_again).await);
+            assert!(history.wait_until(6 * MINUTE + A_WHILE, runs_again).await);
         })
         .await
     });
