@@ -335,7 +335,10 @@ fn import_picks_the_newer_of_two_replica_copies_and_replication_leaves_their_met
     let outdated = [("db", r1), ("web", r2)];
     for (vm, host) in outdated {
         p1.cli(["vm", "pause", vm, "--wait"]);
+        // The host may still be applying the last change set, which renames files.
+        host.freeze();
         let copied = Command::new("cp").arg("-a").arg(folder(host, vm)).arg(r.folder().join(vm)).status();
+        host.thaw();
         assert!(copied.unwrap().success());
         p1.cli(["vm", "resume", vm]);
         wait_for_cycles(host, vm, 3);
