@@ -126,29 +126,31 @@ pub const fn index_bytes(disk_bytes: u64, data_bytes: u64) -> u64 {
     TABLE_OFFSET + table_bytes(disk_bytes) + data_bytes.div_ceil(BLOCK_BYTES) * HASH_BYTES
 }
 
-/// Returns an offset from which a replica host's `index` records only zeroes. Reads the hashes of two regions at most.
+/// Returns an offset from which a replica host's `index` records only zeroes. Skips the index's holes, and reads the
+/// hashes of a few regions.
 pub(crate) fn data_end(index: &HashIndex) -> Result<u64, Refusal> {
-    let data_end_in = |region: u64| {
+    /// Zeroes that are stored as data are no holes. Even an empty base image has some.
+    const REGIONS_READ_MAX: usize = 64;
+    // Start with the blocks after the last full region. All regions after `region` are known to be zero.
+    let mut region = count(index.disk_bytes());
+    for _ in 0..REGIONS_READ_MAX {
         let first = region * REGION_BLOCKS;
         let hashes = index.read_stored(first, REGION_BLOCKS)?;
-        let last = (0..hashes.len()).rfind(|at| !index.matches_data(first + *at as u64, hashes[*at], None));
-        Ok::<_, Refusal>(last.map(|last| index.disk_bytes().min((first + last as u64 + 1) * BLOCK_BYTES)))
-    };
-    // The blocks after the last full region are not covered by the search below.
-    let regions = count(index.disk_bytes());
-    if let Some(end) = data_end_in(regions)? {
-        return Ok(end);
-    }
-    let (mut low, mut zero_from) = (0, regions);
-    while low < zero_from {
-        let middle = low.midpoint(zero_from);
-        match index.has_only_zeroes(middle * REGION_BLOCKS..regions * REGION_BLOCKS)? {
-            true => zero_from = middle,
-            false => low = middle + 1,
+        if let Some(last) = (0..hashes.len()).rfind(|at| !index.matches_data(first + *at as u64, hashes[*at], None)) {
+            return Ok(index.disk_bytes().min((first + last as u64 + 1) * BLOCK_BYTES));
         }
+        let (mut low, mut hole_start) = (0, region);
+        while low < hole_start {
+            let middle = low.midpoint(hole_start);
+            match index.has_only_zeroes(middle * REGION_BLOCKS..first)? {
+                true => hole_start = middle,
+                false => low = middle + 1,
+            }
+        }
+        let Some(previous) = hole_start.checked_sub(1) else { return Ok(0) };
+        region = previous;
     }
-    let end = zero_from.checked_sub(1).map_or(Ok(None), data_end_in)?;
-    Ok(end.unwrap_or(zero_from * REGION_BYTES))
+    Ok((region + 1) * REGION_BYTES)
 }
 
 /// Returns the total size of the regions of `content` that are not entirely holes. Performs blocking I/O to find them.

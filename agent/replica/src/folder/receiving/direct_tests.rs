@@ -163,6 +163,14 @@ fn tail_of_a_base_starts_right_after_its_last_block_of_data() {
     }
 }
 
+#[test]
+fn whole_base_of_a_large_disk_takes_direct_writes_although_it_was_created_with_stored_zeroes() {
+    let (_folder, primary, mut store) = setup(&[4096], 0);
+    let spec = landfall_proto::model::DiskSpec { bytes: (2 << 30) + (20 << 20), ..primary.specs().remove(0) };
+    store.admit(&epochs(), std::slice::from_ref(&spec), &[]).unwrap();
+    assert_eq!(regions::data_end(&store.content_index(&spec.target).unwrap()), Ok(0));
+}
+
 /// Sends batches of a disk that changes meanwhile. Each may be cut short, meet a disk error, resume or be abandoned.
 fn run_history(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
