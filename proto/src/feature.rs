@@ -142,3 +142,5 @@ pub const SELFTESTS: Level = Level(9);
 pub const SUMMED_DEPARTURES: Level = Level(9);
 /// Members watch a paired site's connections for keep-alives before an unplanned failover.
 pub const KEEP_ALIVES: Level = Level(9);
+/// A replica site forwards its recovery points to a third site, and `site protect` can move replicas to another site.
+pub const EXTENSIONS: Level = Level(9);

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncRead;
 
 use crate::codec;
+pub use crate::extension::*;
 use crate::frame::{self, FrameError};
 use crate::id::{DiskTarget, Epoch, MemberId, Root, StorageName, UnixMillis, VmId};
 use crate::level::Form;
@@ -205,6 +206,8 @@ pub enum SecondVersion {
     RanThrough,
     /// The old copy has run for more than a day since the failover.
     RanLong,
+    /// An operator has chosen this version over the failover, whose site did not follow that choice.
+    Chosen,
 }
 
 /// What a site knows about the version of a VM that an unplanned failover left behind.

@@ -19,6 +19,7 @@ pub mod codes;
 mod compat;
 mod congestion;
 pub mod endpoint;
+mod extension;
 pub mod feature;
 pub mod frame;
 pub mod id;

@@ -241,6 +241,20 @@ bugs! {
     PartOverwritesPoint,
     /// Initial data is written straight into a base image without a record of where.
     TailsNotRecorded,
+    /// A site ignores the claims of a VM's other sites.
+    ClaimIgnored,
+    /// A chain is active before Near has a new point.
+    EarlyActivation,
+    /// A marked Far follows Home's chain.
+    MarkIgnored,
+    /// An overruled failover counts as over.
+    OverruledDropped,
+    /// A failover report from Far redirects Home.
+    FarRedirectsHome,
+    /// Near gives Far its own failover as the lineage.
+    ForwardedUnderFailover,
+    /// Forwarded data counts as contact with Home.
+    ForwardedDataIsContact,
     /// Writes during a batched transfer are not sent.
     RoundForgetsWrites,
     /// The missing images of a failed-over VM are recreated from its starting point.

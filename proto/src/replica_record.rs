@@ -43,6 +43,9 @@ pub struct ReplicaRecord {
     pub lineage: LineageRecord,
     /// The VM's failover to the site, if any.
     pub failover: Option<FailoverRecord>,
+    /// The VM's three sites, if it has a third one.
+    #[serde(default)]
+    pub extension: Option<crate::extension::ExtensionRecord>,
 }
 
 /// Whether a replica's folder is up to date, or why not.

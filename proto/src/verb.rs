@@ -232,7 +232,11 @@ impl Verb {
     /// Returns the verb of a data session.
     pub fn of_session(hello: &Hello) -> Self {
         match hello {
-            Hello::Send { .. } | Hello::Fetch(..) | Hello::FetchFrom(..) | Hello::Rounds(..) => Self::Send,
+            Hello::Send { .. }
+            | Hello::Forward { .. }
+            | Hello::Fetch(..)
+            | Hello::FetchFrom(..)
+            | Hello::Rounds(..) => Self::Send,
             Hello::Copy { .. } => Self::Copy,
             Hello::Pass(_) | Hello::SendOwn { .. } | Hello::Branch(..) => Self::Pass,
             Hello::Leaves { .. } => Self::Leaves,

@@ -67,6 +67,21 @@ pub enum Hello {
     /// The replica host forwards the upload of a VM's old copy (its images at the home site, saved before a failback)
     /// to the host of the second copy.
     Branch(Form<8>, VmId),
+    /// A replica host sends its recovery points to a third site, on behalf of the VM's primary site.
+    Forward {
+        /// Marks this variant as added in format level 9.
+        form: Form<9>,
+        /// The VM.
+        vm: VmId,
+        /// The epoch of the replica's assignment at the third site.
+        epoch: Epoch,
+        /// The position in the sender's log at which it began to forward.
+        sender_epoch: SenderEpoch,
+        /// The VM's disks.
+        disks: Vec<DiskSpec>,
+        /// The failover at the sender's site that has created the points, if any.
+        failover: Option<crate::model::PromotionId>,
+    },
 }
 
 /// The answer to [`Hello`].

@@ -88,6 +88,8 @@ pub enum SiteRequest {
     Activity(Form<9>, VmId),
     /// Like `Admit` without `overcommit`, but the listed VMs are already on their way and get their memory first.
     AdmitAfter(Form<9>, VmId, Vec<VmId>),
+    /// A request about VMs that have a third site.
+    Extension(Form<9>, crate::internal::ExtensionRequest),
 }
 
 /// The plan of a run, with the warnings and blockers to show to the operator beforehand.
@@ -129,6 +131,8 @@ pub enum SiteAnswer {
     SecondVersion(Form<9>, Option<crate::internal::SecondVersion>),
     /// The response to `Activity`, and the same verdict as in `SecondVersion`.
     Activity(Form<9>, crate::internal::VersionActivity, Option<crate::internal::SecondVersion>),
+    /// The response to `Extension`.
+    Extension(Form<9>, crate::internal::ExtensionAnswer),
 }
 
 /// A request from a member of the same cluster, mostly on behalf of a run or the web page.
@@ -216,6 +220,8 @@ pub enum MemberRequest {
     Import(Form<9>, Box<crate::internal::ImportRequest>),
     /// Watches the given site's connections to the node for keep-alives, which takes a few seconds.
     Listen(Form<9>, Fqdn),
+    /// Asks for the status of the node's forwarder of a VM, which sends its points to a third site.
+    Forwarder(Form<9>, VmId),
 }
 
 /// The progress of a running export or seed operation.
@@ -425,4 +431,6 @@ pub enum MemberAnswer {
     /// The response to `Listen`: whether anything arrived, and the site's hosts that would have been heard, or `None`
     /// if the link is too slow to tell.
     Listened(Form<9>, bool, Option<Vec<MemberId>>),
+    /// The response to `Forwarder`, or `None` if the node does not forward the VM.
+    Forwarder(Form<9>, Option<Box<super::statistics::SenderFigures>>),
 }

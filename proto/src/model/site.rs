@@ -435,4 +435,8 @@ pub enum SiteChange {
     Import(Form<9>, VmId, crate::internal::ImportStep),
     /// Records how much a replica's VM changes, or a step of the warning about an unusual amount.
     Changes(Form<9>, VmId, crate::internal::ChangeStep),
+    /// Changes what this site knows about a VM's third site.
+    Extension(Form<9>, VmId, Box<crate::internal::ExtensionStep>),
+    /// Sets or removes the third site of the protection rule.
+    ExtendAll(Form<9>, Option<Fqdn>),
 }

@@ -138,6 +138,7 @@ fn record() -> ReplicaRecord {
             last_handover: Some(Position::from_number(50)),
         },
         failover: Some(failover()),
+        extension: None,
     }
 }
 
