@@ -3,6 +3,7 @@
 pub use landfall_proto::codes::*;
 
 landfall_proto::declare_codes! {
+    ALREADY_EXTENDED = "already_extended", Stays, "The VM already has another third site.";
     ALREADY_HERE = "already_here", Stays, "The site already has the VM or a replica of it, which an import never replaces.";
     ALREADY_ENABLED = "already_enabled", Stays, "The VM is already replicated.";
     ALREADY_FOUNDED = "already_founded", Stays, "The agent already belongs to a site.";
@@ -13,6 +14,7 @@ landfall_proto::declare_codes! {
     CA_IN_USE = "ca_in_use", Stays, "That CA is pinned to another site.";
     CA_NOT_FOLLOWED = "ca_not_followed", Stays, "This host does not accept a new CA's key now.";
     CAP_IN_USE = "cap_in_use", Stays, "That CAP is pinned to another CA.";
+    CHOICE_NEEDED = "choice_needed", Stays, "A third site has a version of the VM, so `site resolve` must first be run at its home site.";
     COMPLETED = "completed", Stays, "The failover is final and cannot be cancelled.";
     DEPARTED = "departed", Stays, "The other site has already taken over the VM.";
     DISKS_IN_USE = "disks_in_use", Stays, "The excluded disks of a VM cannot be changed during a failover, failback or restore, or away from its home site.";
@@ -33,6 +35,7 @@ landfall_proto::declare_codes! {
     MEMBERSHIP = "membership", Stays, "The set of voters cannot be changed in that way.";
     MOVING = "moving", Stays, "The replica is being moved or rebuilt.";
     NAME_TAKEN = "name_taken", Stays, "The name belongs to another host or VM.";
+    NOT_EXTENDED = "not_extended", Stays, "The VM has no third site, or the sites do not agree on it yet.";
     NO_BRANCH = "no_branch", Stays, "No reachable host has that branch.";
     NO_DISKS = "no_disks", Stays, "No host has the VM's old copy.";
     NO_FAILOVER = "no_failover", Stays, "The VM has no failover.";
@@ -64,6 +67,8 @@ landfall_proto::declare_codes! {
     OTHER_NODE = "other_node", Stays, "The branch is not stored on the host that would start it.";
     OTHER_PEER = "other_peer", Stays, "The VM replicates with another site.";
     OTHER_PROMOTION = "other_promotion", Stays, "The other site has a different failover of the VM on record.";
+    OTHER_SENDER = "other_sender", Stays, "The third site receives the VM from another site.";
+    OUTAGE_MARKED = "outage_marked", Stays, "The third site has recovery points of a failover, which may be newer than the data that it is offered.";
     OWN_VM = "own_vm", Stays, "The VM has belonged to this site since a failover.";
     RELEASED = "released", Stays, "The VMs have already been handed over.";
     RESOLVED = "resolved", Stays, "The VM's split brain is already resolved.";
@@ -96,6 +101,7 @@ landfall_proto::declare_codes! {
     TICKET_USED = "ticket_used", Stays, "The token or code has already been used.";
     TOO_FEW_RENEWED = "too_few_renewed", Stays, "Too few hosts have a certificate from the new CA.";
     TOO_LARGE = "too_large", Stays, "A message or log entry is over its limit.";
+    TOO_MANY_HOLDS = "too_many_holds", Stays, "The third site holds too many replaced recovery points to accept an older one.";
     TOO_MANY_LABELS = "too_many_labels", Stays, "The VM has reached the limit of labelled recovery points.";
     TOO_MANY_LIVES = "too_many_lives", Stays, "The site cannot be recovered again.";
     UNKNOWN_SETTING = "unknown_setting", Stays, "There is no setting of that name. `landfall settings show` lists them.";

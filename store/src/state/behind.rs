@@ -24,6 +24,7 @@ impl State {
     pub(super) fn record_behind(&mut self, vm: VmId, report: Option<BehindReport>) -> Result<(), Refusal> {
         self.require_replica(vm)?;
         self.site.behind.set(vm, report);
+        self.break_forwarded_history(vm, 0);
         Ok(())
     }
 }

@@ -133,6 +133,11 @@ impl State {
         if self.refuse_torn(vm).is_err() {
             inbound.content = HomeContent::Torn;
         }
+        if self.take_foreign_rounds(vm) {
+            // The host's record names another site's points and branch, so it must read the disks again.
+            let content = if inbound.content.is_whole() { HomeContent::Old } else { HomeContent::Torn };
+            inbound = Inbound { content, ..initial };
+        }
         self.save_home_adapters(&primary.vm);
         self.site.inbound.put(vm, Inbound { token: run.token, host, ..inbound });
     }

@@ -136,6 +136,7 @@ impl State {
         }
         self.site.debts.take(&vm);
         self.forget_promotion(vm);
+        self.end_forwarding_after_failback(entry, vm);
         self.remove_failed_over(vm);
     }
 }

@@ -130,6 +130,7 @@ impl State {
             self.site.cancelled.put(vm, ranges);
         }
         self.fork_stay(entry, vm, new.from.sequence, new.number);
+        self.break_forwarded_history(vm, new.from.sequence);
         self.site.forks.put(vm, Fork { first, ..new });
         Ok(())
     }
@@ -161,6 +162,7 @@ impl State {
     pub(super) fn forget_forks(&mut self, vm: VmId) {
         self.site.forks.take(&vm);
         self.site.cancelled.take(&vm);
+        self.break_forwarded_history(vm, 0);
     }
 }
 

@@ -54,6 +54,7 @@ impl State {
                 format!("{here} has a newer or different version of {name} than the one that was failed over");
             blockers.push(vm_error(codes::OTHER_PROMOTION, message, COMPARE_STATUS_REMEDY));
         }
+        blockers.extend(self.refuse_other_bar(vm).err());
         if let Err(blocker) = self.check_right_given_up(vm, id, name.as_str(), from) {
             blockers.push(blocker);
         }
@@ -214,6 +215,7 @@ impl State {
         self.site.half_restored.take(&vm);
         self.site.inbound.take(&vm);
         self.record_leaving(vm, id);
+        self.deactivate_chain(entry, vm);
         self.forget_lineage(vm);
         self.replicas.put(vm, new_replica(entry, primary.vm, from.clone(), permit, schedule, holder));
         self.lineages.put(vm, id);

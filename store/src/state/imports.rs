@@ -90,7 +90,12 @@ pub fn is_definition_trusted(state: &State, replica: &Replica) -> bool {
     let point = start.map(|point| point.sequence).or_else(newest);
     match imported(state, vm) {
         Some(import) if point.is_none_or(|point| point <= import.newest) => import.is_trusted,
-        _ => state.is_trusted(&replica.primary),
+        // At a third site, the definition has passed through the site that forwards it.
+        _ => {
+            let row = super::extension::extension(state, vm).filter(|row| row.may_be_forwarded(point));
+            let forwarder = row.map(|row| &row.chain.near);
+            state.is_trusted(&replica.primary) && forwarder.is_none_or(|near| state.is_trusted(near))
+        }
     }
 }
 

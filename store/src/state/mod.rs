@@ -24,6 +24,7 @@ pub(crate) mod disks;
 pub(crate) mod downtime;
 mod ended_runs;
 pub(crate) mod exclusions;
+pub(crate) mod extension;
 mod failback_inbound;
 mod failback_outbound;
 mod failed_over;

@@ -12,6 +12,8 @@ use landfall_proto::model::{Answer, OldCopy, Outcome, Peer, PromotionId, Promoti
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use super::extension::home::is_other_replica_site;
+use super::extension::{extension, live_chain};
 use super::{Entry, State};
 use crate::codes;
 use crate::limits;
@@ -182,7 +184,8 @@ impl State {
         let Some(primary) = self.primaries.get(&vm).filter(|primary| primary.to != *site) else { return false };
         let shares_trust_group =
             self.level >= feature::ORIGINS && group(site).is_some() && group(site) == group(&primary.to);
-        shares_trust_group || self.has_idle_replica(vm, site)
+        // A site of the VM's chain has a bar of its own, and never redirects the replication.
+        (shares_trust_group || self.has_idle_replica(vm, site)) && !is_other_replica_site(self, vm, site)
     }
 
     /// Returns true if `site` may have a replica of the primary `vm` that no longer receives changes.
@@ -190,7 +193,7 @@ impl State {
         let names_site =
             |origin: &Origin| [&origin.home, &origin.spare].iter().any(|named_site| named_site.as_ref() == Some(site));
         self.primaries.get(&vm).is_some_and(|primary| primary.to != *site)
-            && self.site.origins.get(&vm).is_some_and(names_site)
+            && (self.site.origins.get(&vm).is_some_and(names_site) || is_other_replica_site(self, vm, site))
     }
 
     /// Returns true if enabling replication would make this site the home of `vm`.
@@ -257,6 +260,7 @@ impl State {
         let mut spare = None;
         self.change_origin(vm, |origin| spare = origin.spare.take());
         let spare = spare.filter(|spare| Some(spare) != except && Some(spare) != self.home_of(vm));
+        let spare = spare.filter(|spare| live_chain(self, vm).is_none_or(|chain| !chain.has_replica_site(spare)));
         if let Some((to, primary)) = spare.zip(self.primaries.get(&vm).cloned()) {
             self.queue_disable_notice(entry, &primary.vm, &to);
         }
@@ -290,6 +294,9 @@ impl State {
             return Ok(Outcome::Done);
         };
         self.change_origin(vm, |origin| origin.destination = Some((id, to.clone())));
+        if extension(self, vm).is_some_and(|row| row.chain.home != *to) {
+            self.leave_chain(entry, vm);
+        }
         self.resume_failed_over(vm);
         self.set_promotion(vm, PromotionState::Reversing)
     }
@@ -322,6 +329,7 @@ impl State {
             primary.resync = Some(entry.position);
         }
         self.site.proven.take(&vm);
+        self.deactivate_chain(entry, vm);
         self.reconcile_stops();
     }
 

@@ -112,6 +112,7 @@ impl State {
         self.drop_disable_notices(cap);
         self.forget_old_copies_at(cap);
         self.site.unprotected.take(cap);
+        self.site.extension_rule.take_if(|far| far == cap);
         if self.site.protection.as_ref().is_some_and(|rule| rule.to == *cap) {
             self.site.protection = None;
         }

@@ -179,7 +179,8 @@ impl State {
         // If no host has the VM, a pending failover or split brain can never finish, so it must not block this.
         if has_sender {
             self.refuse_departing(vm)?;
-            if self.rivals.get(&vm).is_none_or(|rival| !rival.yielded)
+            self.refuse_related_bar(vm)?;
+            if self.rivals.get(&vm).is_some_and(|rival| !rival.yielded)
                 && !(self.level >= feature::SUSPECT_SITES && self.overrules_rival(vm))
             {
                 self.refuse_branched(vm)?;
@@ -187,6 +188,8 @@ impl State {
         }
         self.retain_options(vm);
         self.prepare_primary_removal(entry, vm, None);
+        self.release_chain(entry, vm);
+        self.site.extensions.take(&vm);
         self.retain_lineage(vm);
         self.departures.take(&vm);
         if self.level >= feature::HISTORY {

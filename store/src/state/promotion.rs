@@ -207,6 +207,7 @@ impl State {
         let (parent, state) = (self.lineage(vm), PromotionState::Running);
         let promotion = Promotion { id, parent, kind, point, holder, order, state, started_at: entry.at, loss };
         self.promotions.put(vm, promotion);
+        self.note_failover(vm, id);
         self.begin_stay(entry, vm, point.sequence);
         self.reset_failed_over(vm, false);
         self.forget_undecided_run(vm);

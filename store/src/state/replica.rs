@@ -9,6 +9,8 @@ use landfall_proto::model::{Answer, Frequency, Outcome, PromotionId, Replica, Vm
 use landfall_proto::{Class, Code, Refusal};
 
 use super::authorization::Permit;
+use super::extension::extension;
+use super::extension::forwarding::replaced_holds;
 use super::holder::cancel_transfers;
 use super::selftest::check_selftest_size;
 use super::unusual_change::change_holds;
@@ -18,7 +20,7 @@ use crate::codes;
 use crate::limits;
 
 /// The maximum number of former primaries' points that a replica retains. Each lengthens its overlay chains.
-const MAX_REPLACED_POINTS: usize = 4;
+pub(super) const MAX_REPLACED_POINTS: usize = 4;
 
 /// A primary site's request to create or update a replica.
 pub(super) struct PlaceRequest<'a> {
@@ -191,8 +193,9 @@ impl State {
         self.refuse_returning(request.vm.id)?;
         let replica = self.require_replica(request.vm.id)?;
         Self::check_trust(replica, request.primary, &permit)?;
+        let has_new_primary = replica.primary != *request.primary;
         let kept = replica.recovery_points;
-        if replica.primary != *request.primary && request.recovery_points < kept {
+        if has_new_primary && request.recovery_points < kept {
             let message = format!(
                 "the replica of {} keeps {kept} older recovery points, more than you requested",
                 replica.vm.name
@@ -204,7 +207,10 @@ impl State {
                 ),
             ));
         }
-        if let Some(sequence) = retains {
+        if has_new_primary && extension(self, request.vm.id).is_some() {
+            self.change_sender(entry, request.vm.id, retains)?;
+            self.leave_chain(entry, request.vm.id);
+        } else if let Some(sequence) = retains {
             let mut points = self.replaced.get(&request.vm.id).cloned().unwrap_or_default();
             points.retain(|(retained_sequence, _)| *retained_sequence != sequence);
             points.drain(..points.len().saturating_sub(MAX_REPLACED_POINTS - 1));
@@ -271,11 +277,16 @@ impl State {
                 .remedy("manage the VM's replication at that site"));
         }
         self.refuse_promoted(vm)?;
+        if primary.is_some() {
+            self.refuse_marked(vm)?;
+        }
         // A primary may not delete kept or held points, labels or the rewind journal. A later `Place` reuses the replica.
         let has_journal = self.rewind_span().is_some() && self.replicas.get(&vm).is_some_and(|row| row.acknowledged);
         let has_label = self.site.labels_of(vm, entry.at).next().is_some();
         let has_kept = self.site.kept_of(vm).next().is_some() || self.has_imported_history(vm, entry.at);
-        let has_hold = !change_holds(self, vm, entry.at).is_empty();
+        let has_hold = !change_holds(self, vm, entry.at).is_empty()
+            || (extension(self, vm).is_some() && !replaced_holds(self, vm, entry.at).is_empty());
+        self.leave_chain(entry, vm);
         if primary.is_some() && (has_journal || has_label || has_kept || has_hold) {
             self.site.ended.put(vm, entry.at);
             return Ok(Outcome::Done);
@@ -283,6 +294,7 @@ impl State {
         self.tests.take(&vm);
         self.retain_records(vm);
         self.replicas.take(&vm);
+        self.site.extensions.take(&vm);
         self.forget_forks(vm);
         self.clean_up_unreplicated(entry, vm);
         self.forget_lineage(vm);

@@ -66,6 +66,7 @@ pub fn replica_record(state: &State, vm: VmId, now: UnixMillis, day_ms: u64) -> 
         points: points(state, replica, now, day_ms),
         lineage,
         failover: failover(state, replica),
+        extension: super::extension::extension_record(state, vm),
     })
 }
 

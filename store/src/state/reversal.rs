@@ -9,11 +9,12 @@
 //! same parent promotion; timestamps are never compared.
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::model::{
-    Answer, Goal, HomeContent, Outcome, Primary, Promotion, PromotionId, PromotionState, Rival, Side,
-};
+use landfall_proto::model::{Answer, Goal, Outcome, Primary, Promotion, PromotionId, PromotionState, Rival, Side};
+use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 
+use super::extension::extension;
+use super::extension::home::is_other_replica_site;
 use super::primary::new_primary;
 use super::second_version::diverging_failover;
 use super::site::SavedSendOptions;
@@ -68,7 +69,7 @@ impl State {
     /// Fails if `vm` is in a split brain.
     pub(super) fn refuse_branched(&self, vm: VmId) -> Result<(), Refusal> {
         match self.rivals.get(&vm) {
-            None => Ok(()),
+            None => self.refuse_other_bar(vm),
             Some(rival) => Err(vm_error(
                 codes::BRANCHED,
                 format!("{} is running its own version of VM {vm} (split brain)", rival.from),
@@ -134,6 +135,7 @@ impl State {
         self.replicas.take(&vm);
         self.remove_failed_over(vm);
         self.forget_lineage(vm);
+        self.deactivate_chain(entry, vm);
         self.primaries.put(vm, primary);
         self.site.consents.take(&vm);
         self.record_return(vm);
@@ -165,6 +167,7 @@ impl State {
         self.remove_failed_over(vm);
         self.forget_lineage(vm);
         self.lineages.put(vm, id);
+        self.leave_chain(entry, vm);
         self.clean_up_unreplicated(entry, vm);
         Ok(Outcome::Done)
     }
@@ -182,6 +185,9 @@ impl State {
 
     /// Records a split brain at the primary site. Fails unless the parent of `rival` is the VM's lineage.
     pub(super) fn record_rival(&mut self, entry: Entry, vm: VmId, rival: &Rival) -> Answer {
+        if is_other_replica_site(self, vm, &rival.from) && !planted::is(Bug::FarRedirectsHome) {
+            return self.record_other_bar(entry, vm, rival).map(|()| Outcome::Done);
+        }
         if let Some(recorded) = self.rivals.get(&vm).filter(|recorded| recorded.id == rival.id).cloned() {
             // A third site that claims the branch repeats the recorded `since`. A delayed notification does not.
             if rival.since == recorded.since && self.may_claim_branch(vm, &rival.from) {
@@ -191,7 +197,7 @@ impl State {
             return Ok(Outcome::Done);
         }
         let primary = self.require_primary(vm)?;
-        let is_third = self.may_have_branch(vm, &rival.from);
+        let is_third = self.may_have_branch(vm, &rival.from) || is_other_replica_site(self, vm, &rival.from);
         // Reject a branch that its site has dropped: choosing it would leave the VM with no version.
         let was_dropped = self.dropped.get(&vm).is_some_and(|ids| ids.contains(&rival.id));
         let has_other_history = self.lineage(vm) != rival.parent || self.lineage(vm) == Some(rival.id);
@@ -211,6 +217,7 @@ impl State {
         }
         let new_rival = Rival { since: entry.at, keep: None, yielded: false, ..rival.clone() };
         self.rivals.put(vm, new_rival);
+        self.note_rival(vm, rival.id);
         self.clear_inbound_refusal(vm);
         Ok(Outcome::Done)
     }
@@ -227,18 +234,8 @@ impl State {
     /// branch.
     pub(super) fn resolve_split_brain(&mut self, vm: VmId, id: PromotionId, keep: Side) -> Answer {
         let rival = self.require_rival(vm, id)?;
-        let is_overwritten = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
-        if keep == Side::Here && is_overwritten && !self.site.takeovers.contains(&vm) {
-            let message = format!(
-                "a failback overwrote the old copy of VM {vm} at this site; the previous disks are saved as a \
-                 branch at {}",
-                rival.from
-            );
-            let remedy = format!(
-                "run `landfall site failback` to fail back with the current data, or `landfall failover status \
-                 {vm}` at the other site to find the branch"
-            );
-            return Err(vm_error(codes::OLD_COPY_OVERWRITTEN, message, &remedy));
+        if keep == Side::Here {
+            self.refuse_overwritten_copy(vm)?;
         }
         let is_resolved = rival.yielded || rival.keep == Some(Side::Here);
         if is_resolved && rival.keep != Some(keep) {
@@ -277,29 +274,38 @@ impl State {
     /// the site has received a failback round.
     pub(super) fn drop_rival(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.rivals.take_if(&vm, |rival| rival.id == id).is_some() {
-            self.site.takeovers.take(&vm);
-            self.site.diverged.take(&vm);
-            self.site.consents.take(&vm);
             let mut dropped = self.dropped.get(&vm).cloned().unwrap_or_default();
             dropped.push(id);
             dropped.drain(..dropped.len().saturating_sub(limits::DROPPED_BRANCHES));
             self.dropped.put(vm, dropped);
-            // After a failback round the host knows the content of the disks, so no resync is needed.
-            let has_round = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content.round().is_some());
-            if let Some(primary) = self.primaries.edit(&vm).filter(|_| !has_round) {
-                primary.resync = Some(entry.position);
-            }
+            self.forget_rival(entry, vm);
         }
         Ok(Outcome::Done)
+    }
+
+    /// Deletes what belonged to the rival of `vm`, and resumes its replication.
+    pub(super) fn forget_rival(&mut self, entry: Entry, vm: VmId) {
+        self.site.takeovers.take(&vm);
+        self.site.diverged.take(&vm);
+        self.site.consents.take(&vm);
+        // After a failback round the host knows the content of the disks, so no resync is needed.
+        let has_round = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content.round().is_some());
+        if let Some(primary) = self.primaries.edit(&vm).filter(|_| !has_round) {
+            primary.resync = Some(entry.position);
+        }
     }
 
     /// Abandons an unplanned failover at the recovery site; its writes are saved as a branch. During a reversal only
     /// the other site may decide this, because it may already have become the replica site.
     pub(super) fn abandon_failover(&mut self, vm: VmId, id: PromotionId, decided_there: bool) -> Answer {
         let Some(promotion) = self.promotions.get(&vm).filter(|promotion| promotion.id == id) else {
+            if decided_there && extension(self, vm).and_then(|row| row.yielded).is_some_and(|lost| lost.id == id) {
+                self.forget_yielded(vm);
+            }
             return Ok(Outcome::Done);
         };
-        if promotion.order.is_some() {
+        // With a third site, Home may have overruled its departure.
+        if promotion.order.is_some() && extension(self, vm).is_none() {
             let message =
                 format!("VM {vm} was moved here by a planned failover, so there is no split brain to resolve");
             let remedy = "use `landfall failover cancel VM` or `landfall failover reverse VM` instead";

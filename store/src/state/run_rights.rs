@@ -12,6 +12,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Refusal};
 
+use super::extension::home::is_other_replica_site;
 use super::promotion::NewPromotion;
 use super::{Entry, State};
 use crate::codes;
@@ -92,6 +93,10 @@ impl State {
                     None => Right::Branch { id, parent, point },
                 },
             };
+        }
+        if is_other_replica_site(self, vm, from) {
+            // The right is only ever released to the destination.
+            return Right::Kept { at: self.applied };
         }
         if self.primaries.get(&vm).is_none_or(|primary| primary.to != *from) {
             return Right::Unknown;

@@ -13,6 +13,7 @@ use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
 
 use super::ended_runs::EndedRun;
+use super::extension::Extension;
 use super::failback_inbound::Inbound;
 use super::failback_outbound::Outbound;
 use super::failed_over::FailedOver;
@@ -155,6 +156,10 @@ site_tables! {
     58, level 9: pub(super) chosen_locations: Table<VmId, StorageName>,
     /// How much each replica's VM usually changes, and the points that are held because it changed much more.
     59, level 9: pub(super) changes: Table<VmId, ChangeHistory>,
+    /// The three sites of each VM that has a third one, and this site's part in protecting its versions.
+    60, level 9: pub(super) extensions: Table<VmId, Extension>,
+    /// The third site of the protection rule.
+    61, level 9: pub(super) extension_rule: Option<Fqdn>,
 }
 
 /// The options of a primary that a replica record cannot store.
@@ -290,6 +295,8 @@ impl State {
             SiteChange::Rebuild(_, vm, epoch) => self.rebuild_replica(entry, *vm, *epoch)?,
             SiteChange::Import(_, vm, step) => self.apply_import_step(entry, *vm, step)?,
             SiteChange::Changes(_, vm, step) => self.apply_change_step(entry, *vm, step)?,
+            SiteChange::Extension(_, vm, step) => self.apply_extension_step(entry, *vm, step)?,
+            SiteChange::ExtendAll(_, far) => self.set_rule_extension(far.as_ref())?,
             SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),
@@ -339,6 +346,7 @@ impl State {
             self.require_peer(&rule.to)?;
         }
         self.site.protection = rule.cloned();
+        self.site.extension_rule.take_if(|far| rule.is_none_or(|rule| rule.to == *far));
         Ok(())
     }
 

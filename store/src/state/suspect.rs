@@ -8,6 +8,7 @@ use landfall_proto::model::{Answer, FailoverStep, Goal, Outcome, PromotionId, Ri
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
+use super::extension::home::other_bars;
 use super::second_version::second_version;
 use super::{Entry, State};
 use crate::codes;
@@ -75,6 +76,7 @@ impl State {
     pub fn is_locked(&self, vm: VmId) -> bool {
         let record = self.vm(vm);
         let is_disputed = record.is_right_unknown() || (record.rival.is_some() && !self.overrules_rival(vm));
+        let is_disputed = is_disputed || !other_bars(self, vm).is_empty();
         record.departure.is_some() || is_disputed || self.site.is_locked_for_restore(vm)
     }
 

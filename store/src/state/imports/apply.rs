@@ -83,6 +83,7 @@ impl State {
         self.import_start(vm, &record.start)?;
         self.import_points(entry, *host, &record.vm, &record.points);
         self.import_lineage(vm, &record.home, &record.lineage)?;
+        self.import_extension(entry, vm, record.extension.as_ref());
         if let Some((failover, resumption)) = record.failover.as_ref().zip(import.resumption) {
             self.import_failover(entry, import, failover, resumption)?;
         }
