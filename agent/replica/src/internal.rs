@@ -19,7 +19,7 @@ pub use crate::folder::relocation::{Relocation, RelocationStep, clean_up, has_ar
 pub use crate::folder::removal::VmFolder;
 use crate::folder::run::{partial_name, tests_in};
 pub use crate::home::restore::Recovering;
-pub use crate::home::sources::{RoundSource, differing_blocks, index_hashes, offer_renamed};
+pub use crate::home::sources::{RoundSource, differing_blocks, differing_leaves, index_hashes, offer_renamed};
 use crate::image::ChangeSetWriter;
 pub use crate::image::allocation::allocation_unit;
 pub use crate::image::compressed::{uncompressed_file_bytes, uncompressed_layer_bytes};

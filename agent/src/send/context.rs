@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::model::Primary;
-use landfall_store::State;
 
 use crate::node::Node;
 use crate::send::destination::Destination;
@@ -20,12 +19,12 @@ pub(crate) struct SenderContext {
 }
 
 impl SenderContext {
-    pub(super) fn new(node: &Node, state: &State, primary: &Primary) -> Self {
+    pub(super) fn new(node: &Node, primary: &Primary, destination: Destination) -> Self {
         let configured = || Duration::from_secs(u32::from(primary.frequency).into());
         Self {
             node: node.clone(),
             primary: Arc::new(primary.clone()),
-            destination: Destination::from_primary(state, primary),
+            destination,
             interval: node.config.testing.interval.unwrap_or_else(configured),
         }
     }

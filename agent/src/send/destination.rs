@@ -2,6 +2,7 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId};
+use landfall_proto::internal::OutageMark;
 use landfall_proto::level::Level;
 use landfall_proto::model::{Compression, Member, Primary};
 use landfall_store::State;
@@ -10,10 +11,12 @@ use landfall_store::State;
 ///
 /// It is fixed for the life of a sender: a site never changes its name, and a sender is restarted when its VM gets
 /// another destination.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Destination {
     /// A paired site. This is ordinary replication.
     Peer(Fqdn),
+    /// The third site of a VM whose replica is on this host, with the outage mark that its points need.
+    ThirdSite(Fqdn, Option<OutageMark>),
     /// The replica on this host from which a failed-over VM was started.
     LocalReplica,
 }
@@ -26,13 +29,15 @@ impl Destination {
 
     /// Returns true if the destination is another site.
     pub(super) fn is_peer(&self) -> bool {
-        matches!(self, Self::Peer(_))
+        !matches!(self, Self::LocalReplica)
     }
 
     /// Returns the protocol level that all hosts of the destination site support.
     pub(super) fn level(&self, state: &State) -> Level {
         match self {
-            Self::Peer(site) => state.peers.get(site).map(|peer| peer.list.level.0).unwrap_or_default(),
+            Self::Peer(site) | Self::ThirdSite(site, _) => {
+                state.peers.get(site).map(|peer| peer.list.level.0).unwrap_or_default()
+            }
             Self::LocalReplica => state.level,
         }
     }
@@ -40,7 +45,7 @@ impl Destination {
     /// Looks up a host of the destination site.
     pub(super) fn member<'a>(&self, state: &'a State, id: MemberId) -> Option<&'a Member> {
         match self {
-            Self::Peer(site) => state.peers.get(site).and_then(|peer| peer.list.by_id(id)),
+            Self::Peer(site) | Self::ThirdSite(site, _) => state.peers.get(site).and_then(|peer| peer.list.by_id(id)),
             Self::LocalReplica => state.members.get(&id),
         }
     }
@@ -48,7 +53,7 @@ impl Destination {
     /// Returns the compression for change sets. Data that stays on this host is not compressed.
     pub(super) fn compression(&self, state: &State) -> Compression {
         match self {
-            Self::Peer(_) => state.resolved_settings().compression,
+            Self::Peer(_) | Self::ThirdSite(..) => state.resolved_settings().compression,
             Self::LocalReplica => Compression::Off,
         }
     }

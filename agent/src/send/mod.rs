@@ -21,7 +21,7 @@
 //! | `spool` | `Spool` | stores the change set in flight, the backlog, the indexes and the acknowledged points |
 //! | `statistics` | `Reporter` | publishes status, progress and counters |
 //! | `context` | `SenderContext` | the fixed parameters from which the stages are built |
-//! | `destination` | `Destination` | another site, or the local replica of a failed-over VM |
+//! | `destination` | `Destination` | another site, a VM's third site, or the local replica of a failed-over VM |
 //!
 //! A failed attempt leaves its change set in the spool, and the next attempt resumes at the holder's position. Changes
 //! that do not fit into one spool become a *backlog*, which is sent in batches called *parts*. An *instant* is a

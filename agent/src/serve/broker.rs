@@ -16,6 +16,7 @@ use landfall_proto::model::{Command, Outcome, Replica, VmSpec};
 use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::permit_for;
+use landfall_store::internal::{extension, forwarding_site, refuse_direct};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::codes;
@@ -77,6 +78,11 @@ pub(super) async fn answer_with_replicas(
         node.events.refuse("primary_refused", primary.as_str(), &refusal.message);
         return BrokerAnswer::Refused(refusal);
     }
+    let state = node.state();
+    let primary = match acting_primary(&state, primary, &request) {
+        Ok(primary) => primary,
+        Err(refusal) => return BrokerAnswer::Refused(refusal),
+    };
     let answered = match request {
         BrokerRequest::Probe => probe(node, primary),
         BrokerRequest::Place(place) => place_or_forward(node, primary, *place).await,
@@ -97,6 +103,23 @@ pub(super) async fn answer_with_replicas(
         }
         BrokerAnswer::Refused(refusal)
     })
+}
+
+/// Returns the site on whose behalf `caller` acts. A site that forwards a VM may place and locate its replica for the
+/// primary site, which then may not change that replica itself.
+fn acting_primary<'a>(state: &'a State, caller: &'a Fqdn, request: &BrokerRequest) -> Result<&'a Fqdn, Refusal> {
+    let (vm, is_forwardable, is_change) = match request {
+        BrokerRequest::Locate { vm, .. } => (*vm, true, false),
+        BrokerRequest::Place(place) => (place.vm.id, true, true),
+        BrokerRequest::TakeOver(_, place) => (place.vm.id, false, true),
+        BrokerRequest::Respecify { vm, .. } => (vm.id, false, true),
+        BrokerRequest::Probe | BrokerRequest::Remove { .. } => return Ok(caller),
+    };
+    match extension(state, vm).map(|row| &row.chain.home) {
+        Some(home) if is_forwardable && forwarding_site(state, vm) == Some(caller) => Ok(home),
+        Some(home) if is_change && home == caller => refuse_direct(state, vm).map(|()| caller),
+        _ => Ok(caller),
+    }
 }
 
 fn probe(node: &Node, primary: &Fqdn) -> Result<BrokerAnswer, Refusal> {
@@ -135,7 +158,12 @@ async fn take_over(
         let holder = fetch_holder_status(node, local, replica).await?;
         let local_site = state.cap().ok_or_else(no_quorum_error)?;
         let since_contact = peer_contact::elapsed_in_cluster(node, &replica.primary).await;
-        take_over::check_takeover(replica, &holder, since_contact, local_site, node.outside.clock.wall())?;
+        // The points are recent, but they come from a failover at the caller and not from the primary site.
+        let is_marked =
+            extension(&state, replica.vm.id).is_some_and(|row| row.mark.is_some() && row.chain.near == *primary);
+        if !is_marked {
+            take_over::check_takeover(replica, &holder, since_contact, local_site, node.outside.clock.wall())?;
+        }
         retained =
             holder.points.last().map(|newest| newest.sequence).filter(|_| state.level >= feature::RETAINED_POINTS);
     }

@@ -128,6 +128,7 @@ fn default_record(
         points: PointsRecord { rewind_seconds: facts.journal_seconds, ..PointsRecord::default() },
         lineage: LineageRecord::default(),
         failover: None,
+        extension: None,
     })
 }
 

@@ -10,17 +10,15 @@ use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::message::control::HolderFigures;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
+use landfall_store::internal::REPLACED_POINT_MS;
 
 use crate::codes;
 use crate::operations::unreachable_peer::UNREACHABLE_AFTER;
 use crate::vms::health_rules::age_if_late;
 
-/// How long a replaced primary's newest point is retained. Its operator should notice within a week, and it uses space.
-const RETAINED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
-
 /// Returns when the retained point of a primary that was replaced at `replaced_at` expires.
 pub fn retained_until(replaced_at: UnixMillis) -> UnixMillis {
-    UnixMillis(replaced_at.0.saturating_add(RETAINED_FOR.as_millis() as u64))
+    UnixMillis(replaced_at.0.saturating_add(REPLACED_POINT_MS))
 }
 
 /// Returns true if a primary is still replicating. `is_late` tells whether its newest point is overdue, and is `None`

@@ -9,6 +9,7 @@ use std::time::Duration;
 use landfall_proto::model::Primary;
 use landfall_proto::seam::Time;
 use landfall_store::State;
+use landfall_store::internal::{extensions, forwarding_target};
 
 use crate::failover::own_points::next_destination;
 
@@ -55,7 +56,7 @@ pub fn node_rate(rate: Option<u64>, senders: usize) -> Option<u64> {
 }
 
 /// Returns the number of shares of the limit: one per node that replicates VMs, plus one per node that sends
-/// failed-over VMs for a failback or reversal.
+/// failed-over VMs for a failback or reversal, or forwards replicas to a third site.
 pub fn sending_nodes(state: &State) -> usize {
     let is_sending =
         |primary: &&Primary| primary.rivals.is_empty() && primary.stopped.is_none() && primary.paused.is_none();
@@ -63,6 +64,8 @@ pub fn sending_nodes(state: &State) -> usize {
         state.primaries.values().filter(is_sending).filter_map(|primary| primary.sender).collect();
     let outbound_vms =
         state.failovers().filter(|vm| state.outbound(vm.id).is_some() || next_destination(state, vm.id).is_some());
+    let forwarded_vms = extensions(state).filter(|(vm, _)| forwarding_target(state, *vm).is_some());
+    let outbound_vms = outbound_vms.chain(forwarded_vms.map(|(vm, _)| state.vm(vm)));
     senders.len() + outbound_vms.filter_map(|vm| Some(vm.replica?.holder)).collect::<BTreeSet<_>>().len()
 }
 

@@ -4,10 +4,13 @@ use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::message::data::Extent;
 use landfall_proto::message::rounds::{HASHES, KnownLeaf, LEAVES_MAX};
+use landfall_proto::message::rounds::{RoundAnswer, RoundRequest};
 
+use super::leaf_comparison::{DiskComparison, Holder, protocol_error};
 use crate::folder::Offer;
 use crate::folder::changes::blocks_to_extents;
 use crate::folder::export::PinnedPoint;
+use crate::image::Blocks;
 use crate::image::entry::Entry;
 use crate::image::tree::{Hash, LEAF_BYTES};
 use crate::image::{HashIndex, block_hashes, tree};
@@ -65,4 +68,32 @@ pub fn differing_blocks(
         extents.extend(blocks_to_extents(number, offset, &data, &blocks));
     }
     Ok(extents)
+}
+
+/// Answers a comparison's requests for hashes from a point on this host.
+struct LocalHashes<'a>(&'a Offer);
+
+impl Holder for LocalHashes<'_> {
+    fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal> {
+        let answer = |request| match request {
+            RoundRequest::Hashes { disk, node_bytes, first } => {
+                self.0.hashes(&disk, node_bytes, first).map(RoundAnswer::Hashes)
+            }
+            _ => Err(protocol_error()),
+        };
+        requests.into_iter().map(answer).collect()
+    }
+}
+
+/// Returns the leaves in which the disk `target` of `point` differs from `index`. Reads only the hashes below the
+/// summaries that differ, so the cost is proportional to the difference.
+pub fn differing_leaves(point: &Offer, target: &DiskTarget, index: &HashIndex) -> Result<Blocks, Refusal> {
+    let mut blocks = Blocks::default();
+    DiskComparison::whole_disk(target, index).run(&mut LocalHashes(point), &mut |_, leaves| {
+        for leaf in leaves {
+            blocks.insert(leaf * LEAF_BYTES..index.disk_bytes().min((leaf + 1) * LEAF_BYTES));
+        }
+        Ok(true)
+    })?;
+    Ok(blocks)
 }

@@ -7,10 +7,12 @@ use landfall_proto::Refusal;
 use landfall_proto::client::BrokerClient;
 use landfall_proto::id::{Fqdn, Position, VmId};
 use landfall_proto::model::Command;
+use landfall_store::internal::is_moving_from;
 
 use crate::codes;
 use crate::decide::cluster::disable_notice::{self, PeerNotice};
 use crate::node::Node;
+use crate::node::network::rpc;
 use crate::node::workers::Wake;
 use landfall_api::events::Happening;
 
@@ -30,10 +32,24 @@ async fn notify_peers(node: &Node) {
     let mut unreachable = BTreeSet::new();
     let pending: Vec<(VmId, Fqdn)> = node.state().farewells.keys().cloned().collect();
     for (vm, cap) in pending {
-        if !unreachable.contains(&cap) && notify_peer(node, vm, &cap).await == PeerNotice::Again {
+        if !unreachable.contains(&cap)
+            && !awaits_first_point(node, vm, &cap).await
+            && notify_peer(node, vm, &cap).await == PeerNotice::Again
+        {
             unreachable.insert(cap);
         }
     }
+}
+
+/// Returns true if `vm` has moved from the replica site `cap` to one that is not known to have a new point yet. Until
+/// then, a failover still needs the old replica (invariant R21).
+async fn awaits_first_point(node: &Node, vm: VmId, cap: &Fqdn) -> bool {
+    let state = node.state();
+    let Some(primary) = state.primaries.get(&vm).filter(|_| is_moving_from(&state, vm, cap)) else { return false };
+    let Some(sender) = primary.sender else { return true };
+    let figures = rpc::figures(vm).try_ask_member(node, sender, CHECK_INTERVAL).await;
+    let sending = figures.and_then(|figures| figures.sender).filter(|sending| sending.epoch == primary.sender_epoch);
+    sending.and_then(|sending| sending.acknowledged).is_none_or(|point| point.taken_at < primary.created_at)
 }
 
 /// Tells the cluster `cap` that `vm` is no longer replicated. Aborts if replication to that cluster is enabled again.

@@ -248,7 +248,7 @@ async fn reassign_replica(
     node.events.record(Happening::warning("replica_rehomed", message).vm(vm).node(&location.node));
     if !node.config.testing.drop_moved_notices {
         // Notify in the background. An unreachable peer would delay this loop, which suspends failure detection.
-        let (node, primary) = (node.clone(), replica.primary.clone());
+        let (node, primary) = (node.clone(), assignment::sending_site(&state, replica).clone());
         let is_queued = notices.send(async move {
             peers::notify_primary(&node, &state, &primary, rpc::moved(vm, location)).await;
         });

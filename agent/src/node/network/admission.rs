@@ -8,6 +8,7 @@ use landfall_proto::trust::Caller;
 use landfall_proto::verb::{Party, Verb};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::{choice_needed_error, forwarding_target, is_other_replica_site};
 
 use crate::codes;
 use crate::decide::failover::own_points::next_destination;
@@ -46,6 +47,8 @@ pub fn caller_roles(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Par
 pub fn authorize(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Result<(), Refusal> {
     let state = node.state();
     let is_involved = |(vm, cap)| match verb {
+        Verb::Branch | Verb::Runs | Verb::Rights if is_other_replica_site(&state, vm, cap) => true,
+        Verb::Moved | Verb::Resumed if forwarding_target(&state, vm) == Some(cap) => true,
         // After a second failover, the VM runs at a third site, to which this site has never replicated it.
         Verb::Branch => state.may_have_branch(vm, cap) || state.may_claim_branch(vm, cap),
         Verb::Return => state.may_claim_branch(vm, cap),
@@ -56,6 +59,9 @@ pub fn authorize(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> 
     let site = if let Caller::PeerNode { cap, .. } = caller { Some(cap) } else { None };
     if verb.is_allowed(&caller_roles(&state, caller, vm)) || vm.zip(site).is_some_and(is_involved) {
         return Ok(());
+    }
+    if let Some((vm, cap)) = vm.zip(site).filter(|(vm, cap)| is_other_replica_site(&state, *vm, cap)) {
+        return Err(choice_needed_error(&state, vm, cap));
     }
     let refusal = not_allowed_error(caller, verb)
         .remedy("only hosts of this site, or of the VM's primary or replica site, may send this request");

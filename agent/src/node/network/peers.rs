@@ -239,7 +239,9 @@ pub async fn notify_primary(node: &Node, state: &State, primary: &Fqdn, notice: 
 /// If this site has a replica of `vm`, notifies all hosts of its primary site that they may resume sending.
 pub(crate) fn announce_resumed(node: &Node, vm: VmId) {
     let state = node.state();
-    let Some(primary) = state.replicas.get(&vm).map(|replica| replica.primary.clone()) else { return };
+    let Some(primary) = state.replicas.get(&vm).map(|replica| assignment::sending_site(&state, replica).clone()) else {
+        return;
+    };
     let task_node = node.clone();
     node.tasks.spawn(async move { notify_primary(&task_node, &state, &primary, rpc::resumed(vm)).await });
 }
@@ -368,7 +370,7 @@ pub async fn announce_holder(node: Node, vm: VmId, epoch: Epoch) {
     if let Some(replica) = state.replicas.get(&vm)
         && let Ok(location) = assignment::receiver_location(&state, replica)
     {
-        notify_primary(&node, &state, &replica.primary, rpc::moved(vm, location)).await;
+        notify_primary(&node, &state, assignment::sending_site(&state, replica), rpc::moved(vm, location)).await;
     }
 }
 

@@ -49,7 +49,10 @@ impl Receiver {
         .await?;
         let fork = state.fork_of(vm).map(|fork| fork.number);
         let welcome = self.build_welcome(vm, epoch, guard, prepared).await?;
-        Ok((AdmittedSession { vm, primary: site, key, epochs, store, local_fork: fork }, welcome))
+        Ok((
+            AdmittedSession { vm, source: super::Source::Primary(site), key, epochs, store, local_fork: fork },
+            welcome,
+        ))
     }
 
     /// Returns the replica of a local session. Fails if the failover has ended or the VM was restarted from another

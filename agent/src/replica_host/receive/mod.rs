@@ -12,11 +12,13 @@ mod redirects;
 pub(crate) mod rejections;
 mod requests;
 mod rounds;
+mod sources;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::sources::Source;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, SenderEpoch, VmId};
@@ -29,7 +31,7 @@ use landfall_proto::message::rewind::FetchUse;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::Verb;
-use landfall_proto::{Class, Code, Refusal, feature, frame};
+use landfall_proto::{Refusal, feature, frame};
 use landfall_replica::folder::{Epochs, ReplicaState, ReplicaStore};
 use landfall_vm::aside::aside;
 use parking_lot::Mutex;
@@ -41,7 +43,6 @@ use tokio::time::{Instant, timeout};
 use self::compat::restore_fetch::FetchRequest;
 use self::keepalive::Keepalive;
 use self::rejections::{failed_over_error, stopped_error};
-use crate::codes;
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::admission, network::peers, quorum::confirm, replication::assignment};
 use crate::replica_host::copies::forwarding::Forwarder;
@@ -75,7 +76,7 @@ pub struct Receiver {
 
 /// A sender's identity and the parameters of the session that it requests.
 struct SessionRequest<'a> {
-    cap: &'a Fqdn,
+    source: &'a Source,
     key: Fingerprint,
     vm: VmId,
     epoch: Epoch,
@@ -87,7 +88,7 @@ struct SessionRequest<'a> {
 /// The context of an admitted replication session.
 struct AdmittedSession {
     vm: VmId,
-    primary: Fqdn,
+    source: Source,
     key: Fingerprint,
     epochs: Epochs,
     store: SharedStore,
@@ -153,9 +154,16 @@ impl Receiver {
         let is_allowed = verb.is_allowed(&admission::caller_roles(&self.node.state(), &caller, None));
         match (hello, caller.as_ref()) {
             (Hello::Send { vm, epoch, sender_epoch, disks, known }, Caller::PeerNode { cap, member }) if is_allowed => {
-                let request =
-                    SessionRequest { cap, key: member.key, vm, epoch, sender: sender_epoch, level: link.level() };
+                let (source, level) = (&Source::Primary(cap.clone()), link.level());
+                let request = SessionRequest { source, key: member.key, vm, epoch, sender: sender_epoch, level };
                 self.serve_sender(link, (vm, cap), self.admit(request, disks, known), send, receive).await
+            }
+            (Hello::Forward { vm, epoch, sender_epoch, disks, failover, .. }, Caller::PeerNode { cap, member })
+                if is_allowed =>
+            {
+                let (source, level) = (&Source::Forwarder(cap.clone(), failover), link.level());
+                let request = SessionRequest { source, key: member.key, vm, epoch, sender: sender_epoch, level };
+                self.serve_sender(link, (vm, cap), self.admit(request, disks, Vec::new()), send, receive).await
             }
             (Hello::SendOwn { vm, epoch, disks, .. }, Caller::Member { member }) if member.id == self.node.me => {
                 let admitting =
@@ -235,12 +243,13 @@ impl Receiver {
         disks: Vec<DiskSpec>,
         sender_points: Vec<Point>,
     ) -> Result<(AdmittedSession, Welcome), Welcome> {
-        let SessionRequest { cap: primary, key, vm, epoch, sender, level } = request;
-        if let Some(refusal) = peers::expired_list_error(&self.node, primary) {
+        let SessionRequest { source, key, vm, epoch, sender, level } = request;
+        if let Some(refusal) = peers::expired_list_error(&self.node, source.site()) {
             return Err(Welcome::Refused(refusal));
         }
         let wait_result = self.node.proposer.wait_applied(epoch.0, Instant::now() + CATCH_UP_TIMEOUT).await;
         let state = wait_result.unwrap_or_else(|_| self.node.state());
+        let primary = source.primary_site(&state, vm).map_err(Welcome::Refused)?;
         let Ok(replica) = assignment::replica_visible_to(&state, primary, vm) else { return Err(Welcome::NotHere) };
         if replica.receiver() != self.node.me {
             return Err(self.redirect_location(&state, replica).map_or(Welcome::NotHere, Welcome::Moved));
@@ -253,7 +262,7 @@ impl Receiver {
             return Err(Welcome::NotHere);
         }
         // TLS may accept a peer that the committed state does not list. The sender retries on `NotHere`.
-        let cluster = assignment::peer_ca_fingerprint(&state, primary, &key).ok_or(Welcome::NotHere)?;
+        let cluster = assignment::peer_ca_fingerprint(&state, source.site(), &key).ok_or(Welcome::NotHere)?;
         let replica = assignment::replica_sent_by(&state, primary, vm).map_err(Welcome::Refused)?;
         if let Some(refusal) = stopped_error(replica).or_else(|| failed_over_error(&state, replica, &self.node)) {
             return Err(Welcome::Refused(refusal));
@@ -261,7 +270,7 @@ impl Receiver {
         let store = self.replicas.store(replica).await.map_err(Welcome::Refused)?;
         let points = replica.recovery_points;
         let mut guard = Arc::clone(&store).lock_owned().await;
-        let sender = redirects::sender_epoch(&state, primary, sender, guard.manifest().seen_of(&cluster));
+        let sender = redirects::sender_epoch(&state, source.site(), sender, guard.manifest().seen_of(&cluster));
         let epochs = Epochs { assignment: epoch, cluster, sender };
         let (this, replica) = (self.clone(), replica.clone());
         let prepared = blocking(move || {
@@ -279,7 +288,8 @@ impl Receiver {
         .await;
         let (guard, state) = prepared.map_err(Welcome::Refused)?;
         let welcome = self.build_welcome(vm, epoch, guard, state).await.map_err(Welcome::Refused)?;
-        Ok((AdmittedSession { vm, primary: primary.clone(), key, epochs, store, local_fork: None }, welcome))
+        self.hold_forwarded_point(source, vm, &welcome).await.map_err(Welcome::Refused)?;
+        Ok((AdmittedSession { vm, source: source.clone(), key, epochs, store, local_fork: None }, welcome))
     }
 
     /// Builds the reply that tells an admitted sender the replica's `state` and recovery points.
@@ -338,7 +348,7 @@ impl Receiver {
         mut receive: RecvStream,
     ) -> Result<(), frame::FrameError> {
         let frame_max = Alpn::Data.frame_max();
-        let (vm, primary) = (admitted.vm, admitted.primary.clone());
+        let (vm, sender_site) = (admitted.vm, admitted.source.contact(&self.node.state(), admitted.vm));
         let mut replaced = self.begin_session(vm);
         let (requests, incoming) = mpsc::channel(FRAME_QUEUE_LEN);
         let (outgoing, mut answers) = mpsc::channel(FRAME_QUEUE_LEN);
@@ -350,9 +360,9 @@ impl Receiver {
                 match receive_reusing::<DataRequest, _>(&mut receive, &mut buffer, frame_max).await? {
                     Some((DataRequest::Bye, _)) | None => return Ok(()),
                     Some((request, wire_bytes)) => {
-                        // Only `Begin` counts as contact with the primary. Extents may have been buffered for a while.
+                        // Only `Begin` counts as contact with the sender. Extents may have been buffered for a while.
                         if matches!(request, DataRequest::Begin(_)) {
-                            crate::node::network::peer_contact::record(&self.node, &primary);
+                            crate::node::network::peer_contact::record(&self.node, &sender_site);
                         } else if matches!(request, DataRequest::End { .. }) {
                             buffer = Vec::new(); // An idle session needs no memory.
                         }
@@ -398,49 +408,5 @@ impl Receiver {
             earlier.send_replace(true);
         }
         replaced
-    }
-
-    /// Returns the session's replica from the cluster's committed state.
-    fn session_replica(&self, admitted: &AdmittedSession) -> Result<Replica, Refusal> {
-        if admitted.local_fork.is_some() {
-            return self.check_local_session(admitted);
-        }
-        let state = self.node.state();
-        assignment::replica_sent_by(&state, &admitted.primary, admitted.vm).cloned()
-    }
-
-    /// Fails unless the replica is still assigned to this node at the session's epoch and the sender is still
-    /// authorized. Paused replication is an error only with `fail_if_paused`.
-    fn check_session(&self, admitted: &AdmittedSession, fail_if_paused: bool) -> Result<(), Refusal> {
-        if admitted.local_fork.is_some() {
-            return self.check_local_session(admitted).map(drop);
-        }
-        if let Some(refusal) = peers::expired_list_error(&self.node, &admitted.primary) {
-            return Err(refusal);
-        }
-        let state = self.node.state();
-        let replica = assignment::replica_sent_by(&state, &admitted.primary, admitted.vm)?;
-        let stop = stopped_error(replica).filter(|_| fail_if_paused || replica.stopped.is_some());
-        if let Some(refusal) = stop.or_else(|| failed_over_error(&state, replica, &self.node)) {
-            return Err(refusal);
-        }
-        if assignment::peer_ca_fingerprint(&state, &admitted.primary, &admitted.key) != Some(admitted.epochs.cluster) {
-            let message = format!("the source host does not belong to the paired site {}", admitted.primary);
-            return Err(Refusal::new(Class::Refused, codes::OTHER_CLUSTER, message)
-                .remedy("check the pairing with `landfall peer list` at both sites")
-                .field("primary"));
-        }
-        if replica.receiver() != self.node.me || replica.epoch != admitted.epochs.assignment {
-            return Err(Refusal::new(
-                Class::Refused,
-                Code::StaleEpoch.word(),
-                format!(
-                    "the replica's host assignment changed during the transfer (now epoch {}, was {})",
-                    replica.epoch, admitted.epochs.assignment
-                ),
-            )
-            .field("epoch"));
-        }
-        Ok(())
     }
 }

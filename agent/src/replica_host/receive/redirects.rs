@@ -61,7 +61,7 @@ impl Receiver {
         match new_location {
             Some(to) => DataAnswer::Moved(to),
             None => {
-                self.report_rejection(&admitted.primary, admitted.vm, &refusal);
+                self.report_rejection(admitted.source.site(), admitted.vm, &refusal);
                 DataAnswer::Refused(refusal)
             }
         }

@@ -61,7 +61,7 @@ impl Receiver {
 
     /// Records the event for the first disk data of a session, when the replica starts to catch up with its primary.
     fn report_receiving(&self, admitted: &AdmittedSession) {
-        let AdmittedSession { vm, epochs, primary, .. } = admitted;
+        let (AdmittedSession { vm, epochs, .. }, primary) = (admitted, admitted.source.site());
         let message = format!("{} is receiving replication data for {vm} from {primary}", self.node.name);
         let event = Happening::info("replica_receiving", message).vm(*vm).node(&self.node.name);
         self.node.events.record(event.with("epoch", &epochs.assignment));

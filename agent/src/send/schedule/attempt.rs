@@ -36,6 +36,11 @@ impl Sender {
         if self.spool.in_flight.is_none() {
             self.source.spool_next_change_set(&mut self.spool, &mut session).await?;
         }
+        if self.spool.in_flight.is_none() {
+            // The third site already has the newest point.
+            self.transport.keep_session(session);
+            return Ok(Delivered::Point);
+        }
         self.spool.publish_in_flight().await;
         let slot = self.transport.acquire_transfer_slot().await;
         let is_part = self.spool.in_flight.as_ref().is_some_and(|change_set| change_set.tip.is_part());

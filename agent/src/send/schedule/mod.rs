@@ -2,6 +2,7 @@
 
 mod attempt;
 pub(crate) mod demand;
+mod forwarding;
 mod holds;
 mod next_destination;
 mod retries;
@@ -90,6 +91,7 @@ impl Sender {
                 None => self.run_cycle().await,
             }
             schedule.record_end(self.node.outside.clock.now());
+            self.activate_chain().await;
             self.reporter.record_cycle(cycle_start, &schedule).await;
             self.transport.measure_clock_skew().await;
             self.reporter.status.send_modify(|status| {

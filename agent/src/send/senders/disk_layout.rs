@@ -66,7 +66,9 @@ impl Senders {
             Destination::LocalReplica => {
                 failed_over::oversized_new_disks(&state, &primary, &report).into_values().next()
             }
-            Destination::Peer(_) => self.layout_errors.disk_size_error(vm).filter(|_| has_new),
+            Destination::Peer(_) | Destination::ThirdSite(..) => {
+                self.layout_errors.disk_size_error(vm).filter(|_| has_new)
+            }
         };
         unsupported_disks::skip_reason(&primary, &report).or(too_large)
     }

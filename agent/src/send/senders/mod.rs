@@ -4,6 +4,7 @@ mod bitmap_cleanup;
 pub(crate) mod disk_layout;
 mod exclusions;
 mod failed_over;
+mod forwarders;
 mod index_requests;
 mod layout_errors;
 mod live_rounds;
@@ -42,8 +43,8 @@ use crate::node::{Node, vm_service::vm_locations};
 use crate::replica_host::replicas::Replicas;
 use crate::send::destination::Destination;
 use crate::send::schedule::demand::PointRequest;
+use crate::send::source::ReadQueues;
 use crate::send::source::live_disks::SharedDisks;
-use crate::send::source::{ReadQueues, SourceKind};
 use crate::send::spool::folder::SenderFolder;
 use crate::send::statistics::counters::CounterRegistry;
 use crate::send::transport::bandwidth::{BandwidthLimits, Throttle};
@@ -64,6 +65,7 @@ pub struct Senders {
     running: Arc<Mutex<BTreeMap<VmId, SenderHandle>>>,
     /// The pre-copy senders, which send failed-over VMs' recovery points to their next destination.
     precopies: Arc<Mutex<BTreeMap<VmId, SenderHandle>>>,
+    forwarders: forwarders::Forwarders,
     committing: Arc<Mutex<BTreeSet<VmId>>>,
     rejected_hosts: Arc<Mutex<BTreeMap<VmId, Vec<PassedOver>>>>,
     layout_errors: LayoutErrors,
@@ -104,6 +106,7 @@ impl Senders {
             replicas,
             running: Arc::default(),
             precopies: Arc::default(),
+            forwarders: forwarders::Forwarders::new(&settings),
             live_disks: Arc::default(),
             committing: Arc::default(),
             rejected_hosts: Arc::default(),
@@ -145,6 +148,7 @@ impl Senders {
         self.reconcile_roles(&state);
         self.reconcile_precopies(&state);
         self.reconcile_senders(&state);
+        self.reconcile_forwarders(&state);
         self.wake_for_undo_points(&state);
         self.reconcile_exclusions(&state);
         self.reconcile_layouts(&state);
@@ -244,7 +248,7 @@ impl Senders {
                     || matches!(self.node.vms.presence(vm), Some(Some(_)))
             };
             if !running.contains_key(&vm) && is_local() {
-                match self.start_sender(state, primary, stopped.remove(&vm), SourceKind::Vm) {
+                match self.start_sender(state, primary, stopped.remove(&vm), &startup::Purpose::Replication) {
                     Ok(sender) => drop(running.insert(vm, sender)),
                     Err(refusal) => tracing::warn!(%vm, %refusal, "failed to start replicating a VM"),
                 }
@@ -267,6 +271,7 @@ impl Senders {
 
     /// Records a peer's notice of a replica's new location. It is only a hint: the receiver checks epochs.
     pub fn handle_replica_moved(&self, from: &Fqdn, vm: VmId, to: Location) {
+        self.forwarders.handle_replica_moved(from, vm, &to);
         let running = self.running.lock();
         if let Some(sender) = running.get(&vm).filter(|sender| sender.primary.to == *from) {
             let message =
@@ -299,6 +304,7 @@ impl Senders {
 
     /// Makes the senders of `vm` retry now, because the site `from` has resumed the replica or imported its old disks.
     pub fn handle_replica_resumed(&self, from: &Fqdn, vm: VmId) {
+        self.forwarders.retry(from, vm);
         if let Some(sender) = self.precopies.lock().get(&vm).filter(|sender| sender.primary.to == *from) {
             sender.retry_now.notify_one();
         }

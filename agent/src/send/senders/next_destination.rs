@@ -10,10 +10,10 @@ use landfall_proto::model::Primary;
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 
+use super::startup::Purpose;
 use super::{Senders, disk_layout};
 use crate::decide::failover::own_points::next_destination;
 use crate::latest::Latest;
-use crate::send::source::SourceKind;
 
 impl Senders {
     /// Returns the settings for pre-copying `vm` from this host. The caller sets the sender epoch.
@@ -38,7 +38,7 @@ impl Senders {
         *self.sender_folder(vm).precopied_root.lock() = None;
         // This epoch is higher than that of every earlier sender at this site, and lower than the next sender's.
         let primary = Primary { sender_epoch: SenderEpoch(state.applied), ..primary };
-        let handle = self.start_sender(&state, &primary, None, SourceKind::Points)?;
+        let handle = self.start_sender(&state, &primary, None, &Purpose::Precopy)?;
         self.precopies.lock().insert(vm, handle);
         Ok(())
     }

@@ -43,7 +43,7 @@ type ReplacedDisks = BTreeMap<DiskTarget, bool>;
 
 /// Returns true if the replica's `newest` content matches `known_tip`. A fork, which lists an earlier point again as
 /// the newest, raises the sequence number but keeps the root hash.
-fn is_same_content(known_tip: Option<Tip>, newest: Option<Tip>) -> bool {
+pub(super) fn is_same_content(known_tip: Option<Tip>, newest: Option<Tip>) -> bool {
     known_tip
         .zip(newest)
         .is_some_and(|(known_tip, newest)| known_tip.root == newest.root && known_tip.sequence <= newest.sequence)
@@ -110,7 +110,7 @@ impl SourceReader {
 
     /// Returns the empty backlog of an ordinary cycle if `newest` is the last acknowledged point. If `newest` was
     /// pre-copied before a reversal, returns a backlog whose indexes only need aligning. Otherwise returns `None`.
-    fn backlog_from_last_point(&self, spool: &Spool, newest: Option<Tip>) -> Option<Backlog> {
+    pub(super) fn backlog_from_last_point(&self, spool: &Spool, newest: Option<Tip>) -> Option<Backlog> {
         let point = spool.record.acknowledged.as_ref()?;
         let is_aligned = is_same_content(Some(point.tip), newest);
         let precopied_root = self.sender_folder.precopied_root.lock().filter(|_| spool.record.points.is_empty());
@@ -132,7 +132,7 @@ impl SourceReader {
     }
 
     /// Keeps only the disks of `backlog` that the VM still has and whose indexes are usable, in the VM's disk order.
-    async fn with_usable_indexes(&self, mut backlog: Backlog) -> Result<(Backlog, IndexState), Refusal> {
+    pub(super) async fn with_usable_indexes(&self, mut backlog: Backlog) -> Result<(Backlog, IndexState), Refusal> {
         let specs = self.primary.vm.disks.clone();
         let state = self.node.state();
         let vm = self.primary.vm.id;

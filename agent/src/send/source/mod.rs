@@ -6,6 +6,7 @@
 
 pub(super) mod baseline;
 pub(super) mod disk;
+mod forwarded_points;
 mod index_fetch;
 pub(crate) mod instant;
 pub(super) mod live_disks;
@@ -20,7 +21,6 @@ use std::time::Duration;
 
 use landfall_proto::id::Root;
 use landfall_proto::model::Primary;
-use landfall_replica::folder::PinnedPoint;
 use landfall_vm::service::Frozen;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
@@ -104,7 +104,7 @@ pub(crate) struct SourceReader {
     /// Decides the pauses between slices.
     slice_history: Arc<Mutex<DutyCycle>>,
     /// The point that is being read, for [`SourceKind::Points`].
-    point: Option<Arc<PinnedPoint>>,
+    point: Option<points::SourcePoint>,
 }
 
 impl SourceReader {
@@ -151,6 +151,8 @@ impl SourceReader {
     /// Releases the resources of an attempt that failed with `error`.
     pub(super) fn reset_after_failure(&mut self, error: &SessionError) {
         self.initial_slot = None;
+        // The destination may be down for days, and a pin delays merges.
+        self.point = None;
         if matches!(error, SessionError::Here(_)) {
             self.clear_read_state();
         }

@@ -48,6 +48,16 @@ impl SourceReader {
         if backlog.unread_bytes() > 0 {
             backlog = self.scan_unread_disks(spool, backlog).await?;
         }
+        self.align_disks(spool, session, backlog).await
+    }
+
+    /// Updates each index of `backlog` that may not match the replica.
+    pub(super) async fn align_disks(
+        &self,
+        spool: &Spool,
+        session: &mut Session,
+        mut backlog: Backlog,
+    ) -> Result<Backlog, SessionError> {
         while let Some(position) = backlog.disks.iter().position(|disk| !disk.is_aligned) {
             self.reporter.set_activity(Activity::Comparing);
             backlog = self.align_index(spool, session, backlog, position).await?;

@@ -129,7 +129,7 @@ impl SourceReader {
 
     /// Returns true if the next part may be read while another is sent through `session`.
     pub(crate) fn may_read_ahead(&self, session: &Session) -> bool {
-        session.is_prepared && session.supports_parts(&self.node.state(), &self.destination)
+        session.is_prepared && session.supports_parts(&self.node.state(), &self.destination) && !self.is_pin_outdated()
     }
 
     /// Spools the part that follows the one in flight, if there is disk space for both.

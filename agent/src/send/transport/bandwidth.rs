@@ -64,6 +64,11 @@ impl BandwidthLimits {
         Throttle { node: Arc::clone(&self.node), vm }
     }
 
+    /// Returns a throttle with only the node-wide limit. A VM's own limit applies to its first hop.
+    pub(crate) fn node_throttle(&self) -> Throttle {
+        Throttle { node: Arc::clone(&self.node), vm: Arc::default() }
+    }
+
     /// Returns the current limit for `vm` in bytes per second, or `None` if there is no limit.
     pub fn current_rate(&self, vm: VmId) -> Option<u64> {
         let vm_rate = self.vms.lock().get(&vm).and_then(|limiter| limiter.lock().rate);

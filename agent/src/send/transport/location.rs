@@ -44,7 +44,7 @@ impl Transport {
 
     /// Returns the cached location of the replica, or looks it up.
     pub(crate) async fn locate(&mut self, spool: &Spool) -> Result<Location, SessionError> {
-        if let Some(location) = &self.location {
+        if let Some(location) = self.location.as_ref().filter(|_| !self.must_place()) {
             return Ok(location.clone());
         }
         self.reporter.set_activity(Activity::Locating);
@@ -58,6 +58,9 @@ impl Transport {
             self.broker.set_agents(&agents);
         }
         let vm = self.primary.vm.id;
+        if self.must_place() {
+            self.place_again(None).await?;
+        }
         let located = match self.is_holder_unconfirmed {
             true => self.broker.locate_newest(vm, BROKER_DEADLINE).await,
             false => self.broker.locate(vm, self.broker.position(), BROKER_DEADLINE).await,
@@ -91,9 +94,10 @@ impl Transport {
             frequency: *frequency,
             recovery_points: *recovery_points,
             instead_of,
-            lineage: self.node.state().lineage_for(vm.id, &self.primary.to),
+            lineage: self.lineage(),
         };
         let placed = self.broker.place(request, BROKER_DEADLINE).await;
+        self.has_placed |= placed.is_ok();
         placed.map(|(location, _)| location).map_err(SessionError::Refused)
     }
 

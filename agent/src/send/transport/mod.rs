@@ -8,6 +8,7 @@ pub(super) mod frames;
 pub(super) mod location;
 pub(super) mod session;
 pub(super) mod session_slots;
+pub(super) mod third_site;
 pub(super) mod transfer_slots;
 mod upload;
 
@@ -67,6 +68,8 @@ pub(crate) struct Transport {
     unreachable_epoch: Option<Epoch>,
     /// When the replica host's clock was last queried.
     last_clock_poll: Option<Time>,
+    /// Whether this sender has placed the replica.
+    has_placed: bool,
     /// Whether the last attempt failed to open a session.
     connect_failed: bool,
     /// Whether the replica host accepted the last change set without confirming its role. If so, the replica is located
@@ -95,6 +98,7 @@ impl Transport {
             session: None,
             unreachable_epoch: None,
             last_clock_poll: None,
+            has_placed: false,
             connect_failed: false,
             is_holder_unconfirmed: false,
         }
@@ -104,6 +108,9 @@ impl Transport {
     pub(super) async fn connect(&mut self, spool: &mut Spool) -> Result<(Location, Session), SessionError> {
         let had_failed = std::mem::replace(&mut self.connect_failed, true);
         self.apply_move_notice();
+        if had_failed || !self.has_placed {
+            self.mark_third_site().await?;
+        }
         let location = self.locate(spool).await?;
         // A sender that is behind starts afresh, because the restore that let it run may have been cancelled.
         let session = match self.session.take().filter(|_| spool.continuity.newer.is_none()) {
@@ -139,6 +146,13 @@ impl Transport {
         self.session = None;
     }
 
+    /// Closes the idle session, which frees its slot.
+    pub(super) async fn close_session(&mut self) {
+        if let Some(session) = self.session.take() {
+            session.close().await;
+        }
+    }
+
     /// Waits for one of this host's transfer slots.
     pub(super) async fn acquire_transfer_slot(&self) -> TransferSlot {
         self.limits.transfer_slots.acquire_time_sliced(Arc::clone(&self.node.outside.clock)).await
@@ -150,15 +164,17 @@ impl Transport {
             Some(session) => session.wait_for_slot_contention().await,
             None => std::future::pending().await,
         }
-        if let Some(session) = self.session.take() {
-            session.close().await;
-        }
+        self.close_session().await;
     }
 
     pub(super) async fn open_session(&self, spool: &Spool, location: &Location) -> Result<Session, SessionError> {
         let (vm, epoch, disks) = (self.primary.vm.id, location.epoch, self.primary.vm.disks.clone());
         let hello = match self.destination {
             Destination::LocalReplica => Hello::SendOwn { form: Form, vm, epoch, disks },
+            Destination::ThirdSite(_, mark) => {
+                let (sender_epoch, failover) = (self.primary.sender_epoch, mark.map(|mark| mark.failover));
+                Hello::Forward { form: Form, vm, epoch, sender_epoch, disks, failover }
+            }
             Destination::Peer(_) => Hello::Send {
                 vm,
                 epoch,

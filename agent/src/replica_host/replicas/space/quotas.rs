@@ -35,6 +35,11 @@ pub(super) const STEP_DIVISOR: u64 = 16;
 const SHORTAGE_TTL: Duration = Duration::from_secs(3600);
 
 impl Space {
+    /// Returns true if a replica on this host has had a change set rejected for lack of disk space, and none stored since.
+    pub(crate) fn has_shortage(&self) -> bool {
+        !self.shortages().is_empty()
+    }
+
     /// Fails if the change set that was last rejected for lack of disk space still does not fit.
     pub(crate) fn check_shortage(&self, vm: VmId) -> Result<(), Refusal> {
         let Some(shortage) = self.shortages().get(&vm).cloned() else { return Ok(()) };

@@ -69,7 +69,7 @@ impl SourceReader {
     pub(crate) async fn disk_source(&self, pass: &DirectReadPass, disk: &DiskSpec) -> Result<DiskSource, Refusal> {
         // A recovery point needs no VM report, so it can be sent even after the VM has migrated away.
         if let Some(point) = &self.point {
-            let method = ReadMethod::Point(Arc::clone(point), disk.target.clone());
+            let method = ReadMethod::Point(Arc::clone(&point.pinned), disk.target.clone());
             return Ok(DiskSource { method, run: Default::default(), stopped: false });
         }
         let report = self.vm_report()?;
