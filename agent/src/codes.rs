@@ -64,7 +64,6 @@ landfall_proto::declare_codes! {
     POINT_UNREACHABLE = "point_unreachable", Stays, "The recovery point is on an unreachable host.";
     PORT_CLOSED = "port_closed", Stays, "The test VM refuses connections on that port.";
     PORT_SILENT = "port_silent", Stays, "The test VM does not answer on that port.";
-    PRIMARY_HEARD = "primary_heard", Stays, "The VM's primary site cannot be queried, but it sent data a moment ago.";
     PROGRAM_REPLACED = "program_replaced", Stays, "Landfall was upgraded, but the old version is still running.";
     RECORD = "record", Stays, "The replication state on the source host cannot be read or written.";
     REPLICA_NOT_STARTABLE = "replica_not_startable", Stays, "The VM could not be started from its replica, or from the second copy.";

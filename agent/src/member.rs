@@ -347,6 +347,7 @@ async fn start_workers_when_caught_up(context: AgentContext, receiver: Receiver)
     senders.start_workers();
     failover.start_workers();
     crate::vms::versions::start(&context);
+    crate::vms::extension::claims::start(&context);
     crate::site::start_workers(context).await;
 }
 

@@ -42,6 +42,7 @@ landfall_proto::declare_codes! {
     CAP_ADDRESS_UNHELD = "cap_address_unheld", Stays, "The leader does not have the site's floating (CAP) address.";
     CAP_ADDRESS_UNREACHABLE = "cap_address_unreachable", Stays, "No agent answers at the site's floating (CAP) address.";
     CERTIFICATE_EXPIRES = "certificate_expires", Stays, "The host's certificate was not renewed, and expires soon.", Alerts;
+    CLAIMED_ELSEWHERE = "claimed_elsewhere", Stays, "Another of the VM's three sites runs it or has failed it over.";
     CLOCK_SKEW = "clock_skew", Stays, "Two clocks differ so much that the ages of recovery points are inaccurate.";
     CONNECTION_LOST = "connection_lost", Stays, "A connection was lost. Landfall retries automatically.";
     CONSENT_NEEDED = "consent_needed", Stays, "A failback would remove a disk's encryption, or overwrite an image whose use is unknown. Run `landfall failover allow` at the VM's primary site to permit this.";
@@ -113,6 +114,7 @@ landfall_proto::declare_codes! {
     POINT_DAMAGED = "point_damaged", Stays, "A recovery point is damaged on every host that has it.", AlertsAtOnce;
     POINT_LATE = "point_late", Stays, "The newest recovery point is older than it should be.", Alerts;
     POINT_UNCONFIRMED = "point_unconfirmed", Stays, "The recovery point was acknowledged while the replica host had no quorum.";
+    PRIMARY_HEARD = "primary_heard", Stays, "The VM's primary site cannot be queried, but it sent data a moment ago.";
     PRIMARY_REFUSES = "primary_refuses", Stays, "The VM's primary site is up, but refuses to tell this site whether the VM is running.", Alerts;
     PRIMARY_RUNS = "primary_runs", Stays, "The VM is still running at its primary site.";
     PRIMARY_SILENT = "primary_silent", Stays, "The VM's primary site is unreachable.";

@@ -36,6 +36,7 @@ use landfall_api::shapes::site::{
 use landfall_api::shapes::storage::{StoragePurge, StoragePurged, StorageSpace};
 use landfall_api::shapes::storage_import::{StorageImport, StorageImported};
 use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
+use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet, VmExtend, VmExtended};
 use landfall_api::shapes::unusual_change::VmAcknowledged;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::vm_summary::VmSummary;
@@ -55,7 +56,7 @@ use crate::decide::site::run_view::{self, run_state};
 use crate::decide::vms::verb::no_failover_error;
 use crate::failover::test_vm_id;
 use crate::node::network::answers::unexpected_response_error;
-use crate::site::protection::{rule, vm_profiles};
+use crate::site::protection::vm_profiles;
 use crate::site::report::{free_space, overview, runs};
 use crate::site::run::screenshots;
 use crate::site::{ask_node, commands};
@@ -153,7 +154,17 @@ impl SiteOperations for Agent {
     }
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
-        rule::protect(&self.context()?, request).await
+        let mut sites = ReplicaSites::default();
+        sites.protect = request;
+        Ok(self.site_set_replica_sites(sites).await?.protected)
+    }
+
+    async fn site_set_replica_sites(&self, request: ReplicaSites) -> Result<ReplicaSitesSet, Refusal> {
+        Box::pin(site::protection::replica_sites::protect(&self.context()?, request)).await
+    }
+
+    async fn vm_extend(&self, vm: VmSelector, request: VmExtend) -> Result<VmExtended, Refusal> {
+        Box::pin(site::protection::third_site::set_for_vm(&self.context()?, &vm, &request.extend_to)).await
     }
 
     async fn site_estimate(&self, request: EstimateRequest) -> Result<SiteEstimate, Refusal> {

@@ -23,6 +23,7 @@ use crate::node::network::peers;
 use crate::node::workers::blocking::blocking;
 use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;
+use crate::vms::extension::answers;
 use crate::vms::versions;
 
 fn unsupported_error() -> Refusal {
@@ -103,6 +104,9 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::Folders(_, first, last) => Box::pin(find_folders(context, first, last)).await?,
         MemberRequest::Import(_, request) => Box::pin(import_folder(context, *request)).await?,
         MemberRequest::Listen(_, peer) => crate::node::network::keep_alives::answer_query(&context.node, &peer).await,
+        MemberRequest::Forwarder(_, vm) => {
+            MemberAnswer::Forwarder(Form, context.senders.forwarder_status(vm).map(Box::new))
+        }
         _ => return Err(unsupported_error()),
     }))
 }
@@ -212,6 +216,12 @@ pub async fn handle_peer(
             return Box::pin(versions::handle_failed_over(context, from, vm, id, age)).await.map(Some);
         }
         SiteRequest::Activity(_, vm) => return Box::pin(versions::handle_activity(context, from, vm)).await.map(Some),
+        SiteRequest::Extension(_, request) => {
+            return Ok(Some(SiteAnswer::Extension(
+                Form,
+                Box::pin(answers::handle_request(context, from, request)).await?,
+            )));
+        }
         SiteRequest::Half(token) => {
             return Ok(Some(SiteAnswer::Half(
                 half(token).map(|(_, run)| super::plan::failback_rounds::half_for_peer(&state, run)),

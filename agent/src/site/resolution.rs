@@ -1,5 +1,7 @@
 //! Implements `site resolve`, which runs `failover resolve` for the VMs of a site.
 
+mod three_sites;
+
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::resolution::{ResolvedVm, SiteResolve, SiteResolved};
 use landfall_api::shapes::vm::VmSelector;
@@ -67,24 +69,20 @@ pub async fn resolve(context: &AgentContext, request: SiteResolve) -> Result<Sit
         Refusal::invalid("keep", &request.keep, &format!("specify the site whose versions are in production: {sites}"))
     })?;
     let mut result = SiteResolved::new(keep.clone());
-    let mut choices = select(context, &state, &request, keep).await?;
-    let is_listed = !request.vms.is_empty();
-    let old_copies: Vec<Choice<'_>> =
-        choices.extract_if(.., |choice| !is_listed && choice.keeps_old_copy(&state)).collect();
-    if let Some(first) = old_copies.first() {
-        let names: Vec<String> = old_copies.iter().map(|choice| choice.name.clone()).collect();
-        let message = format!(
-            "as far as {keep} knows, it has only an old copy of {}, which is kept only if you name it",
-            summarize_names(&names)
-        );
-        if choices.is_empty() {
-            return Err(Refusal::new(Class::Refused, codes::NO_BRANCH, message).field("keep").remedy(format!(
-                "run `landfall site failback` to move the VMs there with their current data; to return to an old copy \
-                 instead, see `landfall site resolve --keep {keep} {} --dry-run`",
-                first.vm.id
-            )));
-        }
-        result.warnings.push(message);
+    let (only, except) =
+        (resolve_all(&context.node, &request.vms).await?, resolve_all(&context.node, &request.except).await?);
+    let is_selected = |vm: VmId| !except.contains(&vm) && ((only.is_empty() && !is_selftest(vm)) || only.contains(&vm));
+    let extended = Box::pin(three_sites::plan(context, keep, &is_selected, !only.is_empty())).await?;
+    let state = context.node.state();
+    let named: Vec<_> = request.vms.iter().zip(only.iter().copied()).filter(|(_, vm)| !extended.covers(*vm)).collect();
+    let mut choices = select(context, &state, &named, &|vm| is_selected(vm) && !extended.covers(vm), keep).await?;
+    if choices.is_empty() && extended.is_empty() {
+        return Err(extended.nothing_to_keep_error().unwrap_or_else(|| {
+            no_split_brain_error("this site knows of no split brain, so there is nothing to resolve")
+        }));
+    }
+    if request.vms.is_empty() {
+        result.warnings.extend(skip_old_copies(&state, &mut choices, keep, !extended.is_empty())?);
     }
     if choices.iter().any(|choice| choice.undoes_failover() && !choice.comparison.is_reported) {
         result.warnings.push(format!(
@@ -119,27 +117,52 @@ pub async fn resolve(context: &AgentContext, request: SiteResolve) -> Result<Sit
         result.next.push("run `landfall site failback` to protect the VMs again and return them home".to_owned());
     }
     result.vms = choices.into_iter().map(|choice| choice.into_resolved(keep)).collect();
+    Box::pin(extended.finish(context, &request, &mut result)).await?;
     Ok(result)
 }
 
-/// Returns the VMs that `request` selects among those with a version at `keep` and another one. Fails if there are none.
+/// Removes the `choices` that would keep an old copy, and returns a warning about them. Fails if that leaves nothing to
+/// do, and the command has no `other_work`.
+fn skip_old_copies(
+    state: &State,
+    choices: &mut Vec<Choice<'_>>,
+    keep: &Fqdn,
+    other_work: bool,
+) -> Result<Option<String>, Refusal> {
+    let old_copies: Vec<Choice<'_>> = choices.extract_if(.., |choice| choice.keeps_old_copy(state)).collect();
+    let Some(first) = old_copies.first() else { return Ok(None) };
+    let names: Vec<String> = old_copies.iter().map(|choice| choice.name.clone()).collect();
+    let refusal = old_copy_error(keep, &names, first.vm.id);
+    if choices.is_empty() && !other_work { Err(refusal) } else { Ok(Some(refusal.message)) }
+}
+
+fn old_copy_error(keep: &Fqdn, names: &[String], first: VmId) -> Refusal {
+    let message = format!(
+        "as far as {keep} knows, it has only an old copy of {}, which is kept only if you name it",
+        summarize_names(names)
+    );
+    Refusal::new(Class::Refused, codes::NO_BRANCH, message).field("keep").remedy(format!(
+        "run `landfall site failback` to move the VMs there with their current data; to return to an old copy instead, \
+         see `landfall site resolve --keep {keep} {first} --dry-run`"
+    ))
+}
+
+/// Returns the selected VMs that have a version at `keep` and another one. Fails if a `named` VM has not.
 async fn select<'a>(
     context: &AgentContext,
     state: &'a State,
-    request: &SiteResolve,
+    named: &[(&String, VmId)],
+    is_selected: &(dyn Fn(VmId) -> bool + Sync),
     keep: &Fqdn,
 ) -> Result<Vec<Choice<'a>>, Refusal> {
-    let only = resolve_all(&context.node, &request.vms).await?;
-    let except = resolve_all(&context.node, &request.except).await?;
     let side = if state.cap() == Some(keep) { Side::Here } else { Side::There };
     let is_split = |vm: &VmRecord<'_>| {
         (vm.rival.is_some() || vm.promotion.is_some_and(is_active_branch))
             && (side == Side::Here || vm.peer() == Some(keep))
     };
-    if let Some((text, _)) = request.vms.iter().zip(&only).find(|(_, vm)| !is_split(&state.vm(**vm))) {
+    if let Some((text, _)) = named.iter().find(|(_, vm)| !is_split(&state.vm(*vm))) {
         return Err(no_split_brain_error(&format!("{text} has no version at {keep} that is in a split brain")));
     }
-    let is_selected = |vm: VmId| !except.contains(&vm) && ((only.is_empty() && !is_selftest(vm)) || only.contains(&vm));
     let choose = async |vm: VmRecord<'a>| {
         let comparison = Box::pin(versions::compare(context, vm.id, vm.peer()?)).await;
         Some(Choice { name: vm.spec()?.name.to_string(), vm, keep: side, comparison })
@@ -147,9 +170,6 @@ async fn select<'a>(
     let vms = state.failovers().filter(|vm| is_split(vm) && is_selected(vm.id));
     let mut choices: Vec<Choice<'a>> = join_bounded(vms.map(choose).collect()).await.into_iter().flatten().collect();
     choices.sort_by(|a, b| a.name.cmp(&b.name));
-    if choices.is_empty() {
-        return Err(no_split_brain_error("this site knows of no split brain, so there is nothing to resolve"));
-    }
     Ok(choices)
 }
 

@@ -2,6 +2,7 @@
 
 pub mod actions;
 pub mod context;
+pub(crate) mod extension;
 pub mod monitoring;
 pub mod peer;
 pub mod placements;

@@ -46,6 +46,8 @@ pub struct MonitorState {
     pub guests: BTreeMap<PromotionId, BootingGuest>,
     /// The last day's statistics for each VM that this node sends or receives, oldest first.
     pub history: BTreeMap<VmId, VecDeque<Sample>>,
+    /// The last answers about all VMs that have a third site, and when they were requested.
+    pub(crate) site_views: Option<(tokio::time::Instant, Arc<crate::decide::vms::claims::SiteViews>)>,
 }
 
 impl Monitor {

@@ -194,20 +194,16 @@ answers! { fake, asked;
     };
     SiteStatus => samples::site_status();
     SiteOverview => Self { status: samples::site_status(), host_loss: None, readiness: Vec::new() };
-    RestartedVm => Self { uuid: samples::vm_status().uuid, name: "web".to_owned(), node: samples::node_status().node };
+    RestartedVm => Self { uuid: samples::vm(), name: "web".to_owned(), node: samples::node_status().node };
     Vec<RestartedVm> => Vec::new();
     SiteEstimate => Self::default();
     StorageImported => Self::default();
     SiteAdopted => Self { from: samples::run_status().from, vms: Vec::new() };
     SiteResolved => Self::new(samples::run_status().from);
     StorageRebuilt => Self::default();
-    SiteProtected => Self {
-        protection: samples::site_rule(),
-        enabled: Vec::new(),
-        replicated: 1,
-        unprotected: Vec::new(),
-        warnings: Vec::new(),
-    };
+    ReplicaSitesSet => Self::new(site_protected());
+    VmExtended => Self::new(samples::vm(), "db".to_owned(), samples::site_rule().to);
+    SiteProtected => site_protected();
     RunDetail => RunStatus::sample(fake, asked).into();
     RunStatus => {
         let run = samples::run_status();
@@ -237,4 +233,14 @@ answers! { fake, asked;
         "uuid": samples::VM, "node": "r1", "ticks": 0, "stored_bytes": 0, "gaps": [], "rows": [], "points": [], "labels": []
     }));
     PointsRemoved => read(&json!({"uuid": samples::VM, "points": [], "kept": [], "freed_bytes": 0, "silent": []}));
+}
+
+fn site_protected() -> SiteProtected {
+    SiteProtected {
+        protection: samples::site_rule(),
+        enabled: Vec::new(),
+        replicated: 1,
+        unprotected: Vec::new(),
+        warnings: Vec::new(),
+    }
 }

@@ -56,6 +56,7 @@ pub mod storage;
 pub mod storage_import;
 pub mod storage_move;
 pub(crate) mod table;
+pub mod third_site;
 pub mod token;
 pub mod unusual_change;
 pub mod utc;

@@ -34,6 +34,7 @@ use super::storage::{StoragePurge, StoragePurged, StorageSpace};
 use super::storage_import::{StorageImport, StorageImported};
 use super::storage_move::{VmStorageMove, VmStorageMoved};
 use super::table::site_operations;
+use super::third_site::{ReplicaSites, ReplicaSitesSet, VmExtend, VmExtended};
 use super::unusual_change::VmAcknowledged;
 use super::vm::{RecoveryPoints, VmDetail, VmSelector};
 use super::vm_summary::VmSummary;

@@ -260,6 +260,12 @@ macro_rules! site_operations {
         /// Enables replication for all current and future VMs.
         PUT "/v1/site/protection" => "site protect"
         call site_protect(body request: SiteProtect) -> Result<SiteProtected, Refusal>;
+        /// Like `PUT /v1/site/protection`, but can also add a third site, and move VMs to another replica site.
+        PUT "/v1/site/replica-sites" => "site protect --extend-to"
+        call site_set_replica_sites(body request: ReplicaSites) -> Result<ReplicaSitesSet, Refusal> { Err(not_supported()) }
+        /// Sets or removes the third site of a VM.
+        PUT "/v1/vms/{vm}/third-site" => "vm set --extend-to"
+        call vm_extend(path vm: VmSelector, body request: VmExtend) -> Result<VmExtended, Refusal> { Err(not_supported()) }
         /// Estimates the bandwidth and disk space needed to protect the site. Changes nothing and needs no peer.
         POST "/v1/site/estimate" => "site protect --dry-run"
         read site_estimate(body request: EstimateRequest) -> Result<SiteEstimate, Refusal> { Err(not_supported()) }

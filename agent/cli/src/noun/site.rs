@@ -2,11 +2,13 @@
 
 use clap::{Args, Subcommand};
 use hyper::Method;
+use landfall_api::client::Answer;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::restart::LostHost;
 use landfall_api::shapes::run::{Goal, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
-use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteStatus};
+use landfall_api::shapes::site::{SiteProtect, SiteStatus};
+use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet};
 use landfall_api::shapes::vm::{RecoveryPoints, VmSelector};
 use landfall_proto::id::{Fqdn, NodeName};
 use landfall_proto::model::Frequency;
@@ -136,6 +138,14 @@ pub(crate) struct Protect {
     /// unreachable, also replicate there, and keep their home site. Default: the only paired site. Example: --to Away
     #[arg(long, value_name = "CAP")]
     to: Option<PeerName>,
+    /// Name or CAP of a third site, to which the replica site forwards the VMs, or `off`. All three sites must be
+    /// paired. Default: unchanged. Example: --extend-to Far
+    #[arg(long, value_name = "SITE")]
+    extend_to: Option<String>,
+    /// Also move the VMs that replicate to another site. That site keeps the recovery points that it retains. Default:
+    /// off.
+    #[arg(long = "move", requires = "to")]
+    moves: bool,
     /// Replication interval: 5, 15, 30, 300 or 900 seconds. Default: 300. Example: --frequency 30
     #[arg(long, value_name = "SECONDS", value_parser = vm::parse_frequency)]
     frequency: Option<Frequency>,
@@ -147,7 +157,7 @@ pub(crate) struct Protect {
     #[arg(long, value_name = "VM")]
     except: Vec<VmSelector>,
     /// Stop protecting new VMs automatically. Existing replication continues. Default: off.
-    #[arg(long, conflicts_with_all = ["to", "frequency", "recovery_points", "except", "dry_run"])]
+    #[arg(long, conflicts_with_all = ["to", "extend_to", "frequency", "recovery_points", "except", "dry_run"])]
     off: bool,
     /// Show the plan and estimate the bandwidth and disk space required, without making changes. Works without a paired
     /// site. Default: off.
@@ -256,28 +266,45 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
     site_run::start_run(RunStart { request, overcommit, ..run_start }, flags, !no_wait, session).await
 }
 
+const PROTECTION_PATH: &str = "/v1/site/protection";
+
+/// Sends `request` to the route that older agents have too, unless it needs the newer one.
+pub(super) async fn request_protection(
+    request: &ReplicaSites,
+    label: &str,
+    session: &mut Session<'_>,
+) -> Result<Answer, EarlyExit> {
+    match request.extend_to.is_some() || request.moves {
+        true => session.request_long(Method::PUT, "/v1/site/replica-sites", Some(request), None, label).await,
+        false => session.request_long(Method::PUT, PROTECTION_PATH, Some(&request.protect), None, label).await,
+    }
+}
+
 async fn protect(args: Protect, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    const PATH: &str = "/v1/site/protection";
-    let Protect { to, frequency, recovery_points, except, off, dry_run, line, yes, waiting } = args;
+    let Protect { to, extend_to, moves, frequency, recovery_points, except, off, dry_run, line, yes, waiting } = args;
     if off {
-        let answer =
-            session.request(Method::DELETE, PATH, None::<&()>, None, "turning off automatic protection").await?;
+        let answer = session
+            .request(Method::DELETE, PROTECTION_PATH, None::<&()>, None, "turning off automatic protection")
+            .await?;
         return session.print::<SiteStatus>(&answer);
     }
     let to = resolve_peer(to, "to", session).await?;
-    let request =
+    let mut request = ReplicaSites::default();
+    request.protect =
         SiteProtect { to, frequency_seconds: frequency, recovery_points, except: selector_strings(&except), dry_run };
+    (request.extend_to, request.moves) = (extend_to, moves);
     if dry_run {
         return site_estimate::run(request, line, session).await;
     }
     if !yes && session.console().can_prompt() {
-        let plan = SiteProtect { dry_run: true, ..request.clone() };
-        let plan: SiteProtected = session.request(Method::PUT, PATH, Some(&plan), None, "checking").await?.shape()?;
+        let mut plan = request.clone();
+        plan.protect.dry_run = true;
+        let plan: ReplicaSitesSet = request_protection(&plan, "checking", session).await?.shape()?;
         let console = session.console();
         console.message(&site_text::protection_summary(&plan, true).text(&console.style));
         console.confirm("Continue?")?;
     }
-    let answer = session.request_long(Method::PUT, PATH, Some(&request), None, "placing the replicas").await?;
+    let answer = request_protection(&request, "placing the replicas", session).await?;
     let limit = waiting.transfer_limit(session.console().can_prompt());
     if session.prints_tables() {
         let next =

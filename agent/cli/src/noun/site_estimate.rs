@@ -3,7 +3,7 @@
 use hyper::Method;
 use landfall_api::shapes::estimate::{EstimateRequest, HostEstimate, SiteEstimate};
 use landfall_api::shapes::peer::PeerStatus;
-use landfall_api::shapes::site::{SiteProtect, SiteProtected};
+use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet};
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::Bandwidth;
@@ -21,7 +21,7 @@ use crate::table::{Facts, Table, ToText, or_dash};
 struct DryRun {
     /// The plan, or `None` if no site is paired yet.
     #[serde(flatten)]
-    plan: Option<SiteProtected>,
+    plan: Option<ReplicaSitesSet>,
     /// The estimate, or `None` if the agent is too old or could not make one.
     estimate: Option<SiteEstimate>,
 }
@@ -40,24 +40,19 @@ pub(super) fn parse_bandwidth_kbit(text: &str) -> Result<u32, Refusal> {
 }
 
 pub(super) async fn run(
-    request: SiteProtect,
+    request: ReplicaSites,
     line_kbit: Option<u32>,
     session: &mut Session<'_>,
 ) -> Result<(), EarlyExit> {
     let is_paired = !session.fetch::<Vec<PeerStatus>>("/v1/peers").await?.is_empty();
-    let plan: Option<SiteProtected> = match is_paired || request.to.is_some() {
-        true => Some(
-            session
-                .request_long(Method::PUT, "/v1/site/protection", Some(&request), None, "checking")
-                .await?
-                .shape()?,
-        ),
+    let plan: Option<ReplicaSitesSet> = match is_paired || request.protect.to.is_some() || request.extend_to.is_some() {
+        true => Some(super::site::request_protection(&request, "checking", session).await?.shape()?),
         false => None,
     };
     let mut query = EstimateRequest::default();
-    query.to = plan.as_ref().map(|plan| plan.protection.to.clone());
-    query.recovery_points = request.recovery_points;
-    query.except = request.except;
+    query.to = plan.as_ref().map(|plan| plan.protected.protection.to.clone());
+    query.recovery_points = request.protect.recovery_points;
+    query.except = request.protect.except;
     query.line_kbit = line_kbit;
     let estimate = match session.request_long(Method::POST, "/v1/site/estimate", Some(&query), None, "estimating").await
     {

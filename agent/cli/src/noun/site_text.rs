@@ -4,9 +4,8 @@ use landfall_api::shapes::failure::{ErrorBody, Failure};
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::readiness::{Readiness, SiteOverview};
 use landfall_api::shapes::run::{Goal, NodeMemory, RunReport, RunResult, RunState, RunStatus, RunVmStatus};
-use landfall_api::shapes::site::{
-    GuestFiles, SiteAction, SitePeer, SiteProtected, SiteRule, SiteStatus, UnprotectedVm, VmBoot,
-};
+use landfall_api::shapes::site::{GuestFiles, SiteAction, SitePeer, SiteRule, SiteStatus, UnprotectedVm, VmBoot};
+use landfall_api::shapes::third_site::{ReplicaSitesSet, VmExtended};
 use landfall_proto::{Class, Refusal};
 
 use crate::amount::{bytes, format_whole_units, seconds};
@@ -47,24 +46,48 @@ fn describe_unprotected(vm: &UnprotectedVm) -> String {
 }
 
 /// Summarizes what `site protect` has done or, if `is_planned`, would do.
-pub(super) fn protection_summary(result: &SiteProtected, is_planned: bool) -> Summary {
+pub(super) fn protection_summary(sites: &ReplicaSitesSet, is_planned: bool) -> Summary {
+    let result = &sites.protected;
+    let will = if is_planned { "would" } else { "will" };
+    let changed = vm_names(sites.extended.iter());
+    let forwarding = match &sites.third_site {
+        Some(far) => {
+            let vms = changed.map_or("every new VM".to_owned(), |names| format!("{names} and every new VM"));
+            Some(format!("{} {will} forward {vms} to {far}.", result.protection.to))
+        }
+        None => changed.map(|names| {
+            format!("{names} {will} have only one replica site; the other keeps the points that it retains.")
+        }),
+    };
     let size = bytes(result.enabled.iter().fold(0, |sum, vm| sum.saturating_add(vm.bytes)));
     let name_list = vm_names(result.enabled.iter().map(|vm| &vm.name));
     let vms = name_list.map_or("Every new VM".to_owned(), |names| {
         format!("{} ({names}; {size}) and every new one", pluralize(result.enabled.len(), "VM"))
     });
     let unchanged = pluralize(result.replicated as usize, "VM");
-    Summary::new(format!(
-        "{vms} {} replicate {}.",
-        if is_planned { "would" } else { "will" },
-        format_rule(&result.protection)
-    ))
-    .and(
-        (result.replicated > 0)
-            .then(|| format!("Unchanged: {unchanged} with a replica, whose site and options stay as they are.")),
-    )
-    .each("Without a replica: ", result.unprotected.iter().map(describe_unprotected))
-    .each("Warning: ", &result.warnings)
+    Summary::new(format!("{vms} {will} replicate {}.", format_rule(&result.protection)))
+        .and(forwarding)
+        .and(
+            (result.replicated > 0)
+                .then(|| format!("Unchanged: {unchanged} with a replica, whose site and options stay as they are.")),
+        )
+        .each("Without a replica: ", result.unprotected.iter().map(describe_unprotected))
+        .each("Third site unchanged: ", sites.not_extended.iter().map(describe_unprotected))
+        .each("Warning: ", &result.warnings)
+}
+
+impl ToText for VmExtended {
+    fn text(&self, style: &Style) -> String {
+        let VmExtended { name, to, third_site, warnings, .. } = self;
+        Summary::new(match third_site {
+            Some(far) => format!("{to} will forward {name} to {far}, starting with the VM's next recovery point."),
+            None => {
+                format!("{name} replicates only to {to}. Any other site keeps the recovery points that it retains.")
+            }
+        })
+        .each("Warning: ", warnings)
+        .text(style)
+    }
 }
 
 /// Summarizes the end of `site protect --wait`, when all `vm_count` replicated VMs have a recovery point.

@@ -7,6 +7,7 @@ use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::disks::DiskSelection;
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::site::{BootSet, VmBoot};
+use landfall_api::shapes::third_site::{VmExtend, VmExtended};
 use landfall_api::shapes::vm::{
     RecoveryPoints, VmDetail, VmEnable, VmLocation, VmPower, VmSelector, VmStatus, replication_target,
 };
@@ -106,6 +107,10 @@ pub(crate) enum Verb {
         /// Replicates an excluded disk again. Can be repeated. Default: unchanged. Example: --include vdb
         #[arg(long, value_name = "DISK")]
         include: Vec<DiskTarget>,
+        /// Name or CAP of a third site, to which the replica site forwards the VM, or `off`. Default: unchanged.
+        /// Example: --extend-to Far
+        #[arg(long, value_name = "SITE")]
+        extend_to: Option<String>,
     },
     /// Stop replicating a VM. No files are deleted. At the primary site, this disables replication at both sites; an
     /// unreachable replica site follows when it reconnects. At the replica site, it affects only that site, and a
@@ -221,11 +226,18 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Stop { vm: None, .. } => change_power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,
         Verb::Locate { vm } => session.fetch_and_print::<VmLocation>(&vm_route(&vm, &["location"])).await,
         Verb::Enable(args) => enable(args, session).await,
-        Verb::Set { vm, limit, frequency, recovery_points, order, port, exclude, include } => {
+        Verb::Set { vm, limit, frequency, recovery_points, order, port, exclude, include, extend_to } => {
             let mut disks = DiskSelection::default();
             (disks.exclude, disks.include) = (exclude, include);
             let options = VmSet { frequency_seconds: frequency, recovery_points, limit };
-            set(&vm, options, BootSet { order, port }, disks, session).await
+            let boot = BootSet { order, port };
+            let is_all = options == VmSet::default() && boot == BootSet::default() && disks == DiskSelection::default();
+            match extend_to {
+                Some(site) if is_all => return extend(&vm, site, true, session).await,
+                Some(site) => extend(&vm, site, false, session).await?,
+                None => {}
+            }
+            set(&vm, options, boot, disks, session).await
         }
         Verb::Disable { vm, waiting } => disable(&vm, waiting.limit(), session).await,
         Verb::Move(args) => vm_move::run(args, session).await,
@@ -265,6 +277,15 @@ async fn enable(args: EnableArgs, session: &mut Session<'_>) -> Result<(), Early
         answer = session.request(Method::PATCH, &path, Some(&zero_points), None, "changing replication").await?;
     }
     session.report(&answer, |detail| enable_summary(vm, &request, &detail))
+}
+
+/// Sets the third site of `vm`. Prints the result only if this `is_all` that the command does.
+async fn extend(vm: &VmSelector, site: String, is_all: bool, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let mut request = VmExtend::default();
+    request.extend_to = site;
+    let path = vm_route(vm, &["third-site"]);
+    let answer = session.request_long(Method::PUT, &path, Some(&request), None, "changing the third site").await?;
+    if is_all { session.print::<VmExtended>(&answer) } else { Ok(()) }
 }
 
 async fn set(

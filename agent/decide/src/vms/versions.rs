@@ -59,6 +59,7 @@ pub fn describe_second(second: SecondVersion, site: &Fqdn) -> String {
     match second {
         SecondVersion::RanThrough => format!("kept running at {site} through the failover"),
         SecondVersion::RanLong => format!("ran at {site} for more than a day after the failover"),
+        SecondVersion::Chosen => format!("was kept at {site} by `landfall site resolve`"),
     }
 }
 

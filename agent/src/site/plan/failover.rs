@@ -205,7 +205,7 @@ pub(in crate::site) async fn plan_failover(
     let warnings = truncate_to_limit(&state, &mut rows).into_iter().collect();
     let mut plan = RunPlan { run: SiteRun { vms: rows, ..run }, notes: Vec::new(), warnings, blockers: Vec::new() };
     if plan.run.goal == Goal::Failover {
-        super::primary_site::check_primary_site(context, &state, &mut plan, dry_run).await;
+        super::primary_site::check_other_sites(context, &state, &mut plan, dry_run).await;
         let namesake_warning = |row: &RunVm| {
             let warning = namesake::failover_warning(&state, row.vm)?;
             Some(format!("{warning}. To skip this copy, add --except {}.", row.vm))

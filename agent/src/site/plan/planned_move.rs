@@ -14,6 +14,7 @@ use landfall_proto::model::{Goal, HistoryStep, Primary, RunStep, RunVm, SiteRun}
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::check_selftest_run;
+use landfall_store::internal::live_chain;
 use landfall_store::state::VmRecord;
 use landfall_vm::service::PACEMAKER_GROUP;
 
@@ -158,6 +159,7 @@ pub(in crate::site) async fn plan_departure(
     plan.notes.extend(pacemaker_notes(context, &state, &run).await);
     if run.goal == Goal::Failback {
         plan.warnings.extend(failback::left_behind_warning(context, &run).await);
+        plan.notes.extend(suspension_notes(&state, &run));
         storage_faults::adjust_failback(context, &mut plan, &mut choices).await;
     }
     Box::pin(old_copies.apply(context, &mut plan, filters.1.keeps_own, dry_run)).await?;
@@ -170,6 +172,16 @@ pub(in crate::site) async fn plan_departure(
         batching::commit_run(&context.node, run, &choices).await?;
     }
     Ok(plan)
+}
+
+/// Returns a note for each forwarded VM that fails back through a replica, which reverses its replication.
+fn suspension_notes(state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
+    let note = |row: &RunVm| {
+        let chain =
+            live_chain(state, row.vm).filter(|chain| state.cap() == Some(&chain.near) && !run.plans_rounds(row))?;
+        Some((row.vm, format!("{} gets no new recovery points until the VM is back at {}", chain.far, chain.home)))
+    };
+    run.taking_part().filter_map(note).collect()
 }
 
 /// Returns notes about the other resources that Pacemaker stops together with the VMs of `run`.

@@ -1,4 +1,4 @@
-//! Checks whether the VMs of a site failover may still run at their primary site.
+//! Checks whether the VMs of a site failover may still run at their primary site or at their third site.
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::Fqdn;
@@ -16,6 +16,7 @@ use crate::node::{Node, network::peer_contact};
 use crate::vms::actions::failover::start_verification;
 use crate::vms::actions::storage_checks::remote_disk_damage;
 use crate::vms::context::AgentContext;
+use crate::vms::extension::plan_checks;
 use crate::vms::join_bounded;
 
 /// How many VMs are verified while the site does not answer. More would slow down those that boot first.
@@ -53,8 +54,28 @@ async fn verify_first_points(context: &AgentContext, run: &SiteRun, dry_run: boo
     join_bounded(verifications).await;
 }
 
+/// Asks the primary site and each VM's other replica site concurrently. Unless forced, skips the VMs that run there.
+pub(super) async fn check_other_sites(context: &AgentContext, state: &State, plan: &mut RunPlan, dry_run: bool) {
+    let starting =
+        plan.run.taking_part().filter(|row| !state.has_vm_itself(row.vm) || awaits_start(state, row.vm).is_some());
+    let is_newest = plan.run.options.before.is_none();
+    let captured = starting.map(|row| (row.vm, row.progress.taken_at.filter(|_| is_newest))).collect();
+    let force = choices_of(state, &plan.run).may_run_twice;
+    let (mut checks, ()) = tokio::join!(
+        Box::pin(plan_checks::check_failovers(&context.node, &captured, force)),
+        Box::pin(check_primary_site(context, state, plan, dry_run)),
+    );
+    for row in plan.run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Waiting) {
+        let check = checks.remove(&row.vm).unwrap_or_default();
+        match check.blocker {
+            Some(why) => leave_out(row, why),
+            None => plan.notes.extend(check.warnings.into_iter().map(|warning| (row.vm, warning))),
+        }
+    }
+}
+
 /// Asks the primary site which VMs still run there and, unless forced, skips those VMs to avoid split brain.
-pub(super) async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut RunPlan, dry_run: bool) {
+async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut RunPlan, dry_run: bool) {
     let (node, site) = (&context.node, plan.run.peer.clone());
     if !state.peers.contains(&site) {
         return plan.warnings.push(format!(

@@ -3,13 +3,17 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::site::UnprotectedVm;
 use landfall_api::shapes::vm::VmEnable;
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::ExtensionStep;
 use landfall_proto::model::{HistoryStep, OldCopy};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::{check_extension_step, extension, live_chain};
 
 use crate::codes;
+use crate::decide::vms::claims::check_new_destination;
 use crate::decide::vms::verb::history_command;
 use crate::node::members::levels::require_level;
 use crate::node::network::rpc;
@@ -18,6 +22,7 @@ use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::actions::old_copy::{ReplicaSiteCheck, retry_until_yielded};
 use crate::vms::actions::{initial_placement, split_brain};
 use crate::vms::context::AgentContext;
+use crate::vms::extension::{claims, plan_checks};
 use crate::vms::status::census::member_name;
 use crate::vms::status::file_locations;
 
@@ -77,7 +82,49 @@ pub(in crate::site) async fn place_replica(
         Some(host) => file_locations::images_on(context, &member_name(state, host), vm).await,
         None => Vec::new(),
     };
-    initial_placement::place_replica(context, &enable_request(to, frequency, points)?, spec, &images).await.map(drop)
+    // The other replica site of a failed-over VM has a replica that still belongs to the VM's home.
+    let take_over = record.is_failed_over() && extension(state, vm).is_some_and(|row| row.chain.has_replica_site(to));
+    let request = VmEnable { take_over, ..enable_request(to, frequency, points)? };
+    initial_placement::place_replica(context, &request, spec, &images).await.map(drop)
+}
+
+/// Returns true if `to` has the replica of the primary `vm`, or will get it from its sender. A third site refuses a
+/// placement until it has learned that it is the destination.
+fn has_replica_at(state: &State, vm: VmId, to: &Fqdn) -> bool {
+    let is_in_chain = live_chain(state, vm).is_some_and(|chain| chain.has_replica_site(to));
+    state.primaries.get(&vm).is_some_and(|primary| primary.to == *to || is_in_chain)
+}
+
+/// Sets an error on those `vms` whose other sites stand in the way of making `to` their destination.
+pub(super) async fn check_other_sites(
+    context: &AgentContext,
+    vms: &mut [UnprotectedVm],
+    to: &Fqdn,
+    warnings: &mut Vec<String>,
+) {
+    let (node, ids) = (&context.node, vms.iter().map(|vm| vm.uuid).collect::<Vec<_>>());
+    let (mut checks, views) = tokio::join!(
+        plan_checks::check_transfers(node, &ids, to),
+        claims::ask_afresh(node, &ids, |_, site| site == to)
+    );
+    let state = node.state();
+    checks.extend(views.iter().map(|((vm, _), view)| (*vm, check_new_destination(&state, *vm, to, view))));
+    for (id, check) in checks {
+        let new_warnings: Vec<String> =
+            check.warnings.into_iter().filter(|warning| !warnings.contains(warning)).collect();
+        warnings.extend(new_warnings);
+        if let Some((vm, why)) = vms.iter_mut().find(|vm| vm.uuid == id).zip(check.blocker) {
+            vm.fault = Some(why.into());
+        }
+    }
+}
+
+/// Makes `to` the destination of the primary `vm` in place of a site that is still in service.
+pub(super) async fn move_to(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
+    let (node, step) = (&context.node, ExtensionStep::Move(to.clone()));
+    check_extension_step(&node.state(), vm, &step, node.outside.clock.wall())?;
+    prepare_destination(context, vm, to, false).await?;
+    node.proposer.commit_change(step.change(vm)).await
 }
 
 /// Builds a request to enable replication with default options.
@@ -113,7 +160,14 @@ pub(in crate::site) async fn reroute(
     let step = if is_home { HistoryStep::Rehome(to.clone()) } else { HistoryStep::Redirect(to.clone()) };
     state.check_history(vm, &step)?;
     ensure_run_intact(context, &state, vm).await?;
-    let mut has_replica = state.primaries.get(&vm).is_some_and(|primary| primary.to == *to);
+    prepare_destination(context, vm, to, is_home).await?;
+    node.proposer.commit(history_command(vm, step)).await.map(drop)
+}
+
+/// Has the site `to` turn its old copy of `vm` into a replica, or place one.
+async fn prepare_destination(context: &AgentContext, vm: VmId, to: &Fqdn, is_home: bool) -> Result<(), Refusal> {
+    let state = context.node.state();
+    let mut has_replica = has_replica_at(&state, vm, to);
     if let Some((old, peer)) = state.old_copy_at(vm, to).zip(state.peers.get(to)) {
         if is_home && old.back.branch {
             let yield_result =
@@ -127,8 +181,5 @@ pub(in crate::site) async fn reroute(
         blockers.into_iter().next().map_or(Ok(()), Err)?;
         has_replica |= has_old_copy;
     }
-    if !has_replica {
-        place_replica(context, &state, vm, to).await?;
-    }
-    node.proposer.commit(history_command(vm, step)).await.map(drop)
+    if has_replica { Ok(()) } else { place_replica(context, &state, vm, to).await }
 }

@@ -7,5 +7,7 @@ pub mod estimate;
 pub(super) mod guest_networks;
 pub mod pauses;
 pub(super) mod peer_sync;
+pub mod replica_sites;
 pub mod rule;
+pub mod third_site;
 pub mod vm_profiles;

@@ -7,8 +7,10 @@ use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, Position, VmId, VmName};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
+use landfall_proto::model::Primary;
 use landfall_proto::model::{SiteChange, SiteRun, VmPlan};
 use landfall_store::State;
+use landfall_store::internal::live_chain;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -75,7 +77,11 @@ fn has_forgotten_replicas(state: &State, peer: &Fqdn) -> bool {
 
 /// Builds the complete set of updates for `peer`, as requests that each fit into one protocol frame.
 fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
-    let sent_vms = || state.primaries.values().filter(|primary| primary.to == *peer).map(|primary| primary.vm.id);
+    // A third site needs the same metadata as the destination.
+    let has_replica = |primary: &&Primary| {
+        primary.to == *peer || live_chain(state, primary.vm.id).is_some_and(|chain| chain.has_replica_site(peer))
+    };
+    let sent_vms = || state.primaries.values().filter(has_replica).map(|primary| primary.vm.id);
     let plans: Vec<(VmId, VmPlan)> =
         sent_vms().filter_map(|vm| Some((vm, state.site.plans.get(&vm)?.clone()))).collect();
     let received = state.replicas.values().filter(|replica| replica.primary == *peer).map(|replica| replica.vm.id);

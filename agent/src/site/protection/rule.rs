@@ -15,14 +15,13 @@ use landfall_proto::model::{Frequency, Primary, Protection, SiteChange, VmSpec};
 use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_vm::faults::{fault_beside_encrypted, fault_without};
 use landfall_vm::launching::is_disk_of_guest;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{destination, estimate};
 use crate::codes;
 use crate::decide::site;
-use crate::decide::site::replacement::{self, StayingVm};
+use crate::decide::site::replacement::{self, ElsewhereVm};
 use crate::node::Node;
 use crate::node::members::levels::{check_frequency, require_level};
 use crate::node::workers::Wake;
@@ -82,12 +81,22 @@ pub(in crate::site) fn effective_rule(state: &State, to: &Fqdn) -> Protection {
     Protection { to: to.clone(), frequency, recovery_points: effective_points(state) }
 }
 
-/// Commits the protection rule, and enables replication for the existing VMs.
-pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<SiteProtected, Refusal> {
+/// Returns the site to which `request` replicates the VMs.
+pub(super) fn replica_site(state: &State, request: &SiteProtect) -> Result<Fqdn, Refusal> {
+    let named = request.to.as_ref().or(state.site.protection.as_ref().map(|rule| &rule.to));
+    pick_peer(state, named, "to", |cap| state.primaries.values().any(|primary| primary.to == *cap))
+}
+
+/// Commits the protection rule, and enables replication for the existing VMs. With `moves`, also redirects those that
+/// replicate to another site.
+pub(super) async fn protect(
+    context: &AgentContext,
+    request: SiteProtect,
+    moves: bool,
+) -> Result<SiteProtected, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     require_level(node, "`site protect`", feature::RUNS)?;
-    let named = request.to.as_ref().or(state.site.protection.as_ref().map(|rule| &rule.to));
-    let to = pick_peer(&state, named, "to", |cap| state.primaries.values().any(|primary| primary.to == *cap))?;
+    let to = replica_site(&state, &request)?;
     let mut rule = effective_rule(&state, &to);
     rule.frequency = request.frequency_seconds.unwrap_or(rule.frequency);
     rule.recovery_points = request.recovery_points.map_or(rule.recovery_points, |points| points.get());
@@ -99,14 +108,18 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
     vms.iter_mut().for_each(|vm| vm.is_exempt |= except.contains(&vm.uuid));
     let mut stranded = if request.to.is_some() { stranded_vms(context, &state, &to) } else { Vec::new() };
     stranded.retain(|vm| !except.contains(&vm.uuid));
-    let replicated = state.primaries.keys().filter(|vm| stranded.iter().all(|entry| entry.uuid != **vm)).count() as u32;
     // Without `--to`, the operator has not asked for another site, and may use several on purpose.
     let stays = |primary: &&Primary| {
         let is_handled = except.contains(&primary.vm.id) || stranded.iter().any(|entry| entry.uuid == primary.vm.id);
         request.to.is_some() && primary.to != to && !is_handled && !is_selftest(primary.vm.id)
     };
-    let staying: Vec<_> = state.primaries.values().filter(stays).map(|entry| staying_vm(entry, &inventory)).collect();
-    let mut warnings = replacement::warnings(&staying, &to, estimate::average_limit(&state));
+    let elsewhere: Vec<&Primary> = state.primaries.values().filter(stays).collect();
+    let describe = |primary: &&Primary| ElsewhereVm::new(&state, primary, guest_bytes(&primary.vm), &to);
+    let described: Vec<ElsewhereVm> = elsewhere.iter().map(describe).collect();
+    let mut warnings = replacement::warnings(&described, &to, estimate::average_limit(&state), moves);
+    stranded.extend(elsewhere.iter().filter(|_| moves).map(|primary| list_entry(&primary.vm)));
+    let replicated = state.primaries.keys().filter(|vm| stranded.iter().all(|entry| entry.uuid != **vm)).count() as u32;
+    destination::check_other_sites(context, &mut stranded, &to, &mut warnings).await;
     vms.splice(..0, stranded);
     reject_over_limit(&state, &to, &mut vms);
     if !request.dry_run {
@@ -134,19 +147,6 @@ pub async fn protect(context: &AgentContext, request: SiteProtect) -> Result<Sit
     Ok(SiteProtected { protection: rule_status(&rule), enabled, replicated, unprotected, warnings })
 }
 
-/// Describes a VM that stays with its replica site, including the flags without which `vm enable` would refuse it.
-fn staying_vm<'a>(primary: &'a Primary, inventory: &VmInventory) -> StayingVm<'a> {
-    let fault = inventory.vms.get(&primary.vm.id).and_then(|(_, local)| local.fault.clone());
-    let fault = fault_without(fault, &primary.excluded);
-    let other_fault = fault_beside_encrypted(fault.clone(), &primary.excluded, Some(&primary.vm));
-    StayingVm {
-        primary,
-        bytes: guest_bytes(&primary.vm),
-        is_untracked: other_fault.as_ref().is_some_and(|fault| Code::of(fault) == Some(Code::UntrackedDisk)),
-        is_encrypted: fault.is_some() && other_fault.is_none(),
-    }
-}
-
 /// Returns a warning if VMs may be missing from `inventory`, which would otherwise pass for the whole site.
 fn unlisted_hosts_warning(inventory: &VmInventory) -> Option<String> {
     let hosts: Vec<&str> = inventory.unlisted_hosts.iter().map(|host| host.as_str()).collect();
@@ -163,23 +163,24 @@ fn is_eligible(vm: &UnprotectedVm) -> bool {
     !vm.is_exempt && vm.fault.is_none()
 }
 
+fn is_lost(context: &AgentContext, site: &Fqdn) -> bool {
+    !context.node.state().peers.contains(site) || context.monitor.is_cut_off(site)
+}
+
 /// Returns the VMs to redirect to `to`: those that failed over from another site, or replicate to a lost site.
 fn stranded_vms(context: &AgentContext, state: &State, to: &Fqdn) -> Vec<UnprotectedVm> {
-    let is_lost = |peer: &Fqdn| !state.peers.contains(peer) || context.monitor.is_cut_off(peer);
     let failed_over = state.failovers().filter(|vm| vm.promotion.is_some());
     let local = failed_over.chain(state.primaries.keys().map(|vm| state.vm(*vm)));
     let is_stranded = |vm: &VmRecord<'_>| {
         let peer = state.destination(vm.id).or(vm.peer());
-        peer.is_some_and(|peer| peer != to && (vm.is_failed_over() || is_lost(peer)))
+        peer.is_some_and(|peer| peer != to && (vm.is_failed_over() || is_lost(context, peer)))
     };
-    let to_entry = |vm: &VmSpec| UnprotectedVm {
-        uuid: vm.id,
-        name: vm.name.to_string(),
-        bytes: guest_bytes(vm),
-        is_exempt: false,
-        fault: None,
-    };
-    local.filter(|vm| is_stranded(vm) && !is_selftest(vm.id)).filter_map(|vm| vm.spec()).map(to_entry).collect()
+    local.filter(|vm| is_stranded(vm) && !is_selftest(vm.id)).filter_map(|vm| vm.spec()).map(list_entry).collect()
+}
+
+/// Describes `vm` for the lists in the command's response.
+pub(super) fn list_entry(vm: &VmSpec) -> UnprotectedVm {
+    UnprotectedVm { uuid: vm.id, name: vm.name.to_string(), bytes: guest_bytes(vm), is_exempt: false, fault: None }
 }
 
 fn guest_bytes(vm: &VmSpec) -> u64 {
@@ -264,11 +265,14 @@ async fn enable_all(
         Some(vm) => port_check::check_data_ports(&context.node, vm.uuid, &rule.to).await,
         None => Ok(()),
     };
+    let is_moved =
+        |vm: VmId| node.state().primaries.get(&vm).is_some_and(|old| old.to != rule.to && !is_lost(context, &old.to));
     let enable_vm = async |vm: VmId| {
         ports.clone().or_else(|closed| if is_local(vm) { Err(closed) } else { Ok(()) })?;
         let fault = inventory.vms.get(&vm).and_then(|(_, local)| local.fault.clone());
         fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)).map_or(Ok(()), Err)?;
         match node.state().has_vm_itself(vm) {
+            true if is_moved(vm) => destination::move_to(context, vm, &rule.to).await,
             true => destination::reroute(context, vm, &rule.to, false).await,
             false => enable(context, rule, vm, inventory.vms.get(&vm)).await,
         }
@@ -339,4 +343,5 @@ async fn protect_new_vms(context: &AgentContext, first_seen: &mut BTreeMap<VmId,
             );
         }
     }
+    super::third_site::extend_new_vms(context).await;
 }

@@ -12,6 +12,7 @@ use landfall_proto::{Refusal, feature};
 use landfall_replica::image::indirect::{network_name, stored_in};
 use landfall_store::State;
 use landfall_store::internal::choices_of;
+use landfall_store::internal::live_chain;
 
 use super::storage_checks::local_disk_damage;
 use crate::codes;
@@ -22,6 +23,7 @@ use crate::failover::admission::peer::{old_version_warning, request_admission};
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::network::{peers, rpc};
 use crate::vms::context::AgentContext;
+use crate::vms::extension::plan_checks;
 use crate::vms::status::census::collect_inventory;
 use crate::vms::status::notes::snapshot_loss_warning;
 use crate::vms::{ask_peer, join_bounded};
@@ -51,22 +53,48 @@ pub(crate) struct Findings {
 /// Checks that the VMs would start at the site `to` and fit its disks, and notes what they would lose. A check that
 /// gets no answer results in a warning.
 pub(crate) async fn check_destination(context: &AgentContext, state: &State, to: &Fqdn, moving: Move<'_>) -> Findings {
+    let vms: Vec<VmId> = match moving {
+        Move::Vm { primary, .. } => vec![primary.vm.id],
+        Move::Site(run) => run.taking_part().map(|row| row.vm).collect(),
+    };
+    let (mut findings, third_sites) = tokio::join!(
+        Box::pin(check_hosts(context, state, to, &vms, moving)),
+        Box::pin(plan_checks::check_transfers(&context.node, &vms, to)),
+    );
+    for (vm, check) in third_sites {
+        let name = state.vm(vm).spec().map_or(vm.to_string(), |spec| spec.name.to_string());
+        findings.notes.extend(check.warnings.into_iter().map(|warning| (vm, warning)));
+        findings
+            .blockers
+            .extend(check.blocker.map(|why| Refusal { message: format!("{name}: {}", why.message), ..why }));
+    }
+    let is_forwarded =
+        |vm: &VmId| live_chain(state, *vm).is_some_and(|chain| chain.near == *to && state.cap() == Some(&chain.home));
+    if matches!(moving, Move::Site(run) if run.goal == Goal::Move) && vms.iter().any(is_forwarded) {
+        findings.skips_replicas = true;
+        findings.warnings.push(format!(
+            "{to} keeps forwarding the VMs to their third site, so their replication is not reversed. Run `landfall site \
+             failback` to bring them back"
+        ));
+    }
+    findings
+}
+
+async fn check_hosts(context: &AgentContext, state: &State, to: &Fqdn, vms: &[VmId], moving: Move<'_>) -> Findings {
     let node = &context.node;
     let mut findings = Findings::default();
-    let vms: Vec<VmId> = match moving {
+    match moving {
         Move::Vm { primary, overcommit } => {
             // Probe concurrently, so that an unreachable site delays the command only once.
             let probe = async { peers::probe(node, state.peers.get(to)?).await.ok() };
             let (admitted, answer) = tokio::join!(request_admission(node, state, primary, overcommit), probe);
             findings.warnings = admission::warnings(&admitted);
             findings.blockers = admitted.obstacles;
-            let vms = vec![primary.vm.id];
             if answer.is_none() {
                 findings.warnings.push(unchecked_space_warning(to, "that site does not answer"));
             } else if local_disk_damage(context, primary.vm.id).await.is_none() {
-                Box::pin(check_space(context, state, to, &vms, moving, &mut findings)).await;
+                Box::pin(check_space(context, state, to, vms, moving, &mut findings)).await;
             }
-            vms
         }
         Move::Site(run) => {
             // A current site has run the preflight checks for its own plan, because it chooses the hosts.
@@ -75,11 +103,9 @@ pub(crate) async fn check_destination(context: &AgentContext, state: &State, to:
                 let checks = run.taking_part().map(|row| older_site_obstacles(context, state, to, row));
                 findings.blockers = join_bounded(checks.collect()).await.concat();
             }
-            let vms: Vec<VmId> = run.taking_part().map(|row| row.vm).collect();
-            Box::pin(check_space(context, state, to, &vms, moving, &mut findings)).await;
-            vms
+            Box::pin(check_space(context, state, to, vms, moving, &mut findings)).await;
         }
-    };
+    }
     let snapshot_note = async |vm: VmId| Some((vm, snapshot_loss_warning(node, vm).await?));
     findings.notes.extend(join_bounded(vms.iter().map(|vm| snapshot_note(*vm)).collect()).await.into_iter().flatten());
     findings

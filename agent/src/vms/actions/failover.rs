@@ -14,6 +14,7 @@ use landfall_store::internal::awaits_start;
 use landfall_store::state::FILLED_BY;
 use landfall_vm::launching::Starter;
 use landfall_vm::naming;
+use std::collections::BTreeMap;
 
 pub(crate) use self::early_verification::start_verification;
 use self::intact_point::plan_verification;
@@ -26,6 +27,7 @@ use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::replica_host::reported_restores::{preferred_point, start_note};
 use crate::decide::vms::verb::{self, FailoverParams, no_replica_error};
 use crate::vms::context::AgentContext;
+use crate::vms::extension::plan_checks;
 use crate::vms::status::census::{member_name, newest_reachable, resolve};
 use crate::vms::status::failover_status::full_status;
 use crate::vms::status::history::resolve_with_branches;
@@ -237,7 +239,14 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             let queries_primary =
                 request.action == FailoverAction::Unplanned && !history::targets_older_point(&state, vm, request);
             if let Some(replica) = state.replicas.get(&vm).filter(|_| queries_primary) {
-                early_verification::check_primary_and_verify(context, &state, replica, request, &mut prepared).await;
+                let captured = BTreeMap::from([(vm, prepared.chosen_point.as_ref().map(|point| point.taken_at))]);
+                let (mut third_site, ()) = tokio::join!(
+                    Box::pin(plan_checks::check_failovers(&context.node, &captured, request.force)),
+                    early_verification::check_primary_and_verify(context, &state, replica, request, &mut prepared),
+                );
+                let check = third_site.remove(&vm).unwrap_or_default();
+                prepared.plan.warnings.extend(check.warnings);
+                prepared.blockers.extend(check.blocker);
                 prepared.choice.if_died.take_if(|_| state.level < feature::LOSS_IF_DIED);
             }
         }

@@ -7,6 +7,7 @@ use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{FailoverStep, Peer, PointName, PromotionId, PromotionState, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::live_chain;
 use landfall_store::internal::takeover_at_home;
 use landfall_store::state::ONLY_FROM_AWAY;
 
@@ -17,6 +18,7 @@ use crate::failover::request_reverse_replica;
 use crate::node::network::{peers, rpc};
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::context::AgentContext;
+use crate::vms::extension::plan_checks;
 use crate::vms::status::census::member_name;
 use crate::vms::versions;
 
@@ -64,6 +66,17 @@ pub(crate) async fn prepare_reverse(
             replica.primary, promotion.point.sequence
         );
         plan.warnings.push(message);
+    }
+    plan.warnings.extend(
+        live_chain(state, vm)
+            .map(|chain| {
+                format!("{} gets no new recovery points until {} is the VM's primary site again", chain.far, chain.home)
+            })
+            .filter(|_| !state.vm(vm).is_home),
+    );
+    for (_, check) in Box::pin(plan_checks::check_transfers(&context.node, &[vm], &replica.primary)).await {
+        plan.warnings.extend(check.warnings);
+        blockers.extend(check.blocker);
     }
     if let Some(blocker) = State::not_final(promotion) {
         blockers.push(blocker);

@@ -10,6 +10,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
+use landfall_store::internal::{is_new_bar, is_other_replica_site, reported_failover};
 use landfall_store::internal::{permit_for, refuse_takeover, second_version};
 use landfall_store::state::{departure_in, keep_what_runs_at};
 
@@ -206,7 +207,8 @@ pub async fn handle_branch_notice(
     point: PointName,
 ) -> ControlAnswer {
     let state = context.node.state();
-    if state.vm(vm).rival.is_some_and(|rival| rival.id == id) {
+    let is_known_bar = is_other_replica_site(&state, vm, from) && !is_new_bar(&state, vm, from, id);
+    if state.vm(vm).rival.is_some_and(|rival| rival.id == id) || is_known_bar {
         return ControlAnswer::Done;
     }
     let Some(primary) = state.primaries.get(&vm) else {
@@ -275,6 +277,8 @@ fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, query_on
     match state.vm(vm).promotion.filter(|_| !state.is_over(vm, id)) {
         // The branch continues under a new ID, which will be announced. The old copy must stay blocked until then.
         None if query_only && (has_moved_in(state, vm) || state.refuse_overwritten(vm).is_err()) => HandOff::Open,
+        // With a third site, Home stays barred for a failover that lost there, or that a late notice has displaced.
+        None if reported_failover(state, vm).is_some() => HandOff::Open,
         None => HandOff::Declined,
         Some(promotion) if promotion.state == PromotionState::Abandoning => HandOff::Taken,
         Some(_) => HandOff::Open,

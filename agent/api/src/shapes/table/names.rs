@@ -37,6 +37,7 @@ pub(crate) use crate::shapes::site::*;
 pub(crate) use crate::shapes::storage::*;
 pub(crate) use crate::shapes::storage_import::*;
 pub(crate) use crate::shapes::storage_move::*;
+pub(crate) use crate::shapes::third_site::*;
 pub(crate) use crate::shapes::token::*;
 #[cfg_attr(not(feature = "schema"), allow(unused_imports, reason = "only the schema names a response"))]
 pub(crate) use crate::shapes::unusual_change::*;

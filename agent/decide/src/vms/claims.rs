@@ -1,0 +1,162 @@
+//! Judges what the other two sites of a VM with a third site say about it (invariant R25).
+//!
+//! A site *claims* a VM that runs there, or that it has failed over or adopted. Claims raise alerts and refuse plans, but
+//! they are not committed, and stop nothing.
+
+use std::collections::BTreeMap;
+
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::internal::{ClaimReport, ExtensionStep};
+use landfall_proto::model::{FailoverStep, PromotionId, Rival};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::internal::{ChainRole, bar_of, chain_role, extension, is_new_bar, is_other_replica_site};
+
+use crate::codes;
+
+/// What another site has answered about one VM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SiteView {
+    /// The site's report, or why there is none: it is silent, refuses this site, or is not paired.
+    pub report: Result<ClaimReport, Refusal>,
+    /// Whether that site claims the VM, and this site had one and the same claim before and after asking (split brain).
+    pub is_conflict: bool,
+}
+
+/// The answers of each VM's other two sites.
+pub type SiteViews = BTreeMap<(VmId, Fqdn), SiteView>;
+
+/// Returns true if `report` shows a split brain, given this site's own claim `before` and `after` it asked. In a handover
+/// or a cancelled and repeated failover, the two differ.
+pub fn is_conflict(before: Option<PromotionId>, report: &ClaimReport, after: Option<PromotionId>) -> bool {
+    report.claim.is_some() && before.is_some() && before == after
+}
+
+/// A change to Home's bars.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BarChange {
+    /// Records a failover.
+    Set(FailoverStep),
+    /// Lifts the bar of a site that is not the destination.
+    Lift(ExtensionStep),
+}
+
+/// Returns what Home must commit for the `report` of `site`. `before` and `after` are its state around the question.
+///
+/// An answer is ignored if the site's bar has changed meanwhile, because it may describe a handover that has since ended.
+pub fn bar_change(before: &State, after: &State, site: &Fqdn, report: &ClaimReport) -> Option<BarChange> {
+    let (vm, bar) = (report.vm, bar_of(after, report.vm, site));
+    let is_home = chain_role(after, vm) == Some(ChainRole::Home) && before.vm(vm).peer() == after.vm(vm).peer();
+    if !is_home || !report.is_current || bar_of(before, vm, site) != bar {
+        return None;
+    }
+    let is_other = is_other_replica_site(after, vm, site);
+    match report.failover {
+        // The destination's bar is replaced and lifted as with two sites.
+        Some(new) if !report.is_ending && (is_other || bar.is_none()) && is_new_bar(after, vm, site, new.id) => {
+            let (id, parent, point, from) = (new.id, new.parent, new.point, site.clone());
+            let rival = Rival { id, parent, from, point, since: UnixMillis(0), keep: None, yielded: false };
+            Some(BarChange::Set(FailoverStep::Branch(Box::new(rival))))
+        }
+        Some(_) => None,
+        None => bar.filter(|_| is_other).map(|id| BarChange::Lift(ExtensionStep::Over(site.clone(), id))),
+    }
+}
+
+/// What a VM's third site adds to a plan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlanCheck {
+    /// What the operator should know.
+    pub warnings: Vec<String>,
+    /// Why the VM cannot take part.
+    pub blocker: Option<Refusal>,
+}
+
+fn unknown_warning(site: &Fqdn) -> String {
+    format!("{site} does not answer, or refuses this site; make sure that the VM is not failed over there")
+}
+
+/// An unplanned failover at Near or Far.
+#[derive(Clone, Copy, Debug)]
+pub struct FailoverFacts<'a> {
+    /// The VM's primary site.
+    pub home: &'a Fqdn,
+    /// The other replica site, and its answer.
+    pub other: (&'a Fqdn, &'a SiteView),
+    /// When the point from which the VM would start was captured.
+    pub captured_at: Option<UnixMillis>,
+    /// Whether the other replica site reaches Home although this site does not.
+    pub is_home_heard: bool,
+    /// Whether the operator accepts that the VM may run twice.
+    pub force: bool,
+}
+
+/// Checks an unplanned failover against the answer of the VM's other replica site.
+pub fn check_failover(facts: FailoverFacts<'_>) -> PlanCheck {
+    let FailoverFacts { home, other: (other, view), captured_at, is_home_heard, force } = facts;
+    let Ok(report) = &view.report else { return PlanCheck { warnings: vec![unknown_warning(other)], blocker: None } };
+    let twice = "with --force, the VM runs at both sites (split brain)";
+    let blocker = if report.claim.is_some() {
+        let message = format!("the VM is already failed over to {other}");
+        Some(Refusal::new(Class::Refused, codes::CLAIMED_ELSEWHERE, message).remedy(format!("use it there; {twice}")))
+    } else if is_home_heard {
+        let message =
+            format!("{home} does not answer this site, but it answers {other}, so the VM may still be running");
+        Some(Refusal::new(Class::Refused, codes::PRIMARY_HEARD, message).remedy(format!("check {home}; {twice}")))
+    } else {
+        None
+    };
+    let newer_ms = report.captured_at.zip(captured_at).and_then(|(there, here)| there.0.checked_sub(here.0));
+    let newer_warning = newer_ms.filter(|millis| *millis > 0 && report.claim.is_none()).map(|millis| {
+        format!(
+            "{other} has a recovery point that is {} s newer; to lose less data, run `landfall site failover {home}` \
+             there instead",
+            millis.div_ceil(1000)
+        )
+    });
+    let forced_warning = blocker.as_ref().filter(|_| force).map(|why| format!("{} (split brain)", why.message));
+    PlanCheck {
+        warnings: forced_warning.into_iter().chain(newer_warning).collect(),
+        blocker: blocker.filter(|_| !force),
+    }
+}
+
+/// Checks a move, failback or takeover between two sites of a VM against the answer of the `third`. `home` is where a
+/// version is chosen.
+pub fn check_transfer(home: &Fqdn, third: &Fqdn, view: &SiteView) -> PlanCheck {
+    match &view.report {
+        Err(_) => PlanCheck { warnings: vec![unknown_warning(third)], blocker: None },
+        Ok(report) if report.claim.is_none() => PlanCheck::default(),
+        Ok(_) => {
+            let message = format!("{third} also runs the VM or has failed it over (split brain)");
+            let remedy = format!(
+                "keep the version that is in production with `landfall site resolve --keep SITE` at {home}; if {home} \
+                 is lost, run that command at the site whose version is given up"
+            );
+            let blocker = Refusal::new(Class::Refused, codes::CLAIMED_ELSEWHERE, message).field("vm").remedy(remedy);
+            PlanCheck { warnings: Vec::new(), blocker: Some(blocker) }
+        }
+    }
+}
+
+/// Checks that `to`, one of the sites of `vm`, would accept data as its destination.
+pub fn check_new_destination(state: &State, vm: VmId, to: &Fqdn, view: &SiteView) -> PlanCheck {
+    let Some(home) = extension(state, vm).map(|row| &row.chain.home).filter(|home| *home != to) else {
+        return PlanCheck::default();
+    };
+    let blocker = match &view.report {
+        Err(why) => {
+            Some(why.clone().remedy(format!("repeat the command once `landfall status` shows {to} as reachable")))
+        }
+        Ok(report) if report.claim.is_some() => check_transfer(home, to, view).blocker,
+        Ok(report) if report.mark.is_some() && state.primaries.contains(&vm) => {
+            let message = format!("{to} has recovery points of a failover, which may be newer than the VM's disks");
+            Some(Refusal::new(Class::Refused, codes::OUTAGE_MARKED, message).remedy(format!(
+                "to use that data, run `landfall site failover {home}` at {to}; to give it up, run `landfall site \
+                 resolve --keep {home}` there, then repeat this command"
+            )))
+        }
+        Ok(_) => None,
+    };
+    PlanCheck { warnings: Vec::new(), blocker }
+}

@@ -1,0 +1,232 @@
+//! Answers the other two sites of a VM that has a third site. Each request is accepted only from the site whose role in
+//! the VM's chain allows it.
+
+use std::time::Duration;
+
+use landfall_api::events::Happening;
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::internal::FailoverReport;
+use landfall_proto::internal::{Chain, ChainState, ClaimReport, ExtensionAnswer, ExtensionRequest, ExtensionStep};
+use landfall_proto::level::Form;
+use landfall_proto::message::control::SenderFigures;
+use landfall_proto::message::point::PointState;
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_proto::model::{Promotion, SeenDisk, SiteChange};
+use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::internal::{
+    check_extension_step, check_forwarder, extension, forwarding_target, replaced_holds, reported_failover,
+};
+use tokio::time::timeout;
+
+use super::claims::{BATCH_VMS, own_claims};
+use crate::codes;
+use crate::node::Node;
+use crate::node::network::{peers, rpc};
+use crate::node::quorum::confirm;
+use crate::vms::context::AgentContext;
+use crate::vms::join_bounded;
+use crate::vms::peer::release::holder_report;
+
+/// How long a replica host may take to add its figures to a report. The claims must not wait for it.
+const FIGURES_TIMEOUT: Duration = Duration::from_millis(700);
+/// The maximum age of the survey that shows whether a VM runs at Home.
+const SURVEY_MAX_AGE: Duration = Duration::from_millis(500);
+/// The maximum length of an error's message and of its remedy in a report, so that a batch fits a frame.
+const FAULT_TEXT_MAX: usize = 500;
+
+/// Handles a request from the site `from`, as identified by its certificate.
+pub(crate) async fn handle_request(
+    context: &AgentContext,
+    from: &Fqdn,
+    request: ExtensionRequest,
+) -> Result<ExtensionAnswer, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
+    let chain_of = |vm: VmId, site: fn(&Chain) -> &Fqdn| {
+        let chain = extension(&state, vm).map(|row| &row.chain).filter(|chain| site(chain) == from);
+        chain.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
+    };
+    match request {
+        ExtensionRequest::Claims(vms) => return answer_claims(context, from, vms).await.map(ExtensionAnswer::Claims),
+        ExtensionRequest::CheckPairing(other) => return check_pairing(&state, from, &other),
+        ExtensionRequest::ReachesHome(vm) => {
+            let home = &chain_of(vm, |chain| &chain.far)?.home;
+            return Ok(ExtensionAnswer::ReachesHome(reaches(node, home).await));
+        }
+        ExtensionRequest::Fence(vm, id, order) => {
+            chain_of(vm, |chain| &chain.home)?;
+            node.proposer.commit_change(ExtensionStep::Fence(id, order).change(vm)).await?;
+        }
+        ExtensionRequest::End(vm, id, order) => {
+            chain_of(vm, |chain| &chain.home)?;
+            node.proposer.commit_change(ExtensionStep::End(id, order).change(vm)).await?;
+            let message = format!("an operator at {from} chose another version of VM {vm}, so its failover here ends");
+            node.events.record(Happening::warning("failover", message).vm(vm).node(&node.name));
+        }
+        ExtensionRequest::Mark(vm, mark, ended) => {
+            // The state must be current, because a mark that seems unchanged is not committed.
+            confirm::catch_up(node).await?;
+            let (state, step) = (node.state(), ExtensionStep::Mark(from.clone(), mark, ended));
+            check_extension_step(&state, vm, &step, node.outside.clock.wall())?;
+            if extension(&state, vm).is_some_and(|row| row.mark != mark) {
+                node.proposer.commit_change(step.change(vm)).await?;
+            }
+        }
+        ExtensionRequest::Describe { vm, failover, point, disks, replaces } => {
+            check_forwarder(&state, vm, from, failover)?;
+            prepare_for_point(node, from, vm, (point, disks), replaces).await?;
+        }
+    }
+    Ok(ExtensionAnswer::Done)
+}
+
+fn check_pairing(state: &State, home: &Fqdn, other: &Fqdn) -> Result<ExtensionAnswer, Refusal> {
+    state.permit(home)?;
+    if !state.peers.contains(other) {
+        let here = state.cap().unwrap_or(home);
+        let message = format!("a third site needs all three sites to be paired, but {here} is not paired with {other}");
+        let remedy = format!("run `landfall peer invite` at {here}, then `landfall peer accept CODE` at {other}");
+        return Err(Refusal::new(Class::Refused, codes::UNKNOWN_PEER, message).field("extend_to").remedy(remedy));
+    }
+    Ok(ExtensionAnswer::Paired { keeps_days: state.resolved_settings().keep_days > 0 })
+}
+
+/// Returns true if a host of `site` answers this one.
+pub(super) async fn reaches(node: &Node, site: &Fqdn) -> bool {
+    match node.state().peers.get(site) {
+        Some(peer) => peers::probe(node, peer).await.is_ok(),
+        None => false,
+    }
+}
+
+/// Records the `disks` of the next forwarded `point` of `vm`, and holds the point that it `replaces`.
+async fn prepare_for_point(
+    node: &Node,
+    from: &Fqdn,
+    vm: VmId,
+    (point, disks): (u64, Vec<SeenDisk>),
+    replaces: Option<u64>,
+) -> Result<(), Refusal> {
+    let (state, now) = (node.state(), node.outside.clock.wall());
+    let is_unheld = |point: &u64| replaced_holds(&state, vm, now).iter().all(|(held, _)| held != point);
+    if let Some(replaced) = replaces.filter(is_unheld) {
+        let step = ExtensionStep::Hold(replaced);
+        check_extension_step(&state, vm, &step, now)?;
+        node.proposer.commit_change(step.change(vm)).await?;
+        let message = format!(
+            "{from} is sending data of VM {vm} that may not continue recovery point {replaced}, so that point is held \
+             for a week"
+        );
+        node.events.record(Happening::warning("point_held", message).vm(vm).node(&node.name));
+    }
+    if state.are_new_disks(vm, point, &disks) {
+        node.proposer.commit_change(SiteChange::Disks(Form, vm, point, disks)).await?;
+    }
+    Ok(())
+}
+
+async fn answer_claims(
+    context: &AgentContext,
+    from: &Fqdn,
+    vms: Vec<(VmId, Option<Chain>)>,
+) -> Result<Vec<ClaimReport>, Refusal> {
+    if vms.len() > BATCH_VMS {
+        return Err(Refusal::invalid("vms", &vms.len().to_string(), &format!("name at most {BATCH_VMS} VMs")));
+    }
+    let node = &context.node;
+    // A site without quorum still reports its claims, but Home changes no bar for them.
+    let is_current = timeout(FIGURES_TIMEOUT, confirm::is_current(node)).await == Ok(true);
+    let following = vms.iter().map(|(vm, chain)| follow(node, from, *vm, chain.as_ref().filter(|_| is_current)));
+    let refusals = join_bounded(following.collect()).await;
+    let state = node.state();
+    let is_involved = |vm: &VmId| extension(&state, *vm).is_some_and(|row| row.chain.sites().contains(&from));
+    let involved: Vec<VmId> = vms.iter().map(|(vm, _)| *vm).filter(is_involved).collect();
+    let mut reports = own_reports(context, &involved).await;
+    let complete = |((vm, _), refused): (&(VmId, _), Result<(), Refusal>)| {
+        let known = reports.iter().position(|report| report.vm == *vm).map(|position| reports.swap_remove(position));
+        let report = known.unwrap_or_else(|| unextended_report(&state, from, *vm));
+        let fault = refused.err().or(report.fault.clone()).map(shorten);
+        ClaimReport { is_current: is_current && is_sure(&state, &report), fault, ..report }
+    };
+    Ok(vms.iter().zip(refusals).map(complete).collect())
+}
+
+/// Returns true if `report` may lift a bar. A site with no trace of the VM may have been reinstalled, and its failover
+/// may be on storage that is not imported yet (R23).
+fn is_sure(state: &State, report: &ClaimReport) -> bool {
+    report.failover.is_some() || crate::decide::replica_host::folder_origin::has_trace(state, report.vm)
+}
+
+/// Returns the report for the primary site `from` on a replica without a row, as after a restore from a backup.
+fn unextended_report(state: &State, from: &Fqdn, vm: VmId) -> ClaimReport {
+    let record = state.vm(vm);
+    let has_replica = record.replica.is_some_and(|replica| replica.primary == *from);
+    let failover = record.promotion.filter(|_| has_replica);
+    ClaimReport {
+        claim: failover.filter(|failover| !failover.state.is_over()).map(|failover| failover.id),
+        failover: failover.map(|&Promotion { id, parent, point, .. }| FailoverReport { id, parent, point }),
+        is_ending: failover.is_some_and(|failover| failover.state.is_over()),
+        has_replica,
+        ..ClaimReport::empty(vm)
+    }
+}
+
+/// Commits the `chain` that the site `from` has sent, if it is that site's to send and it is news.
+async fn follow(node: &Node, from: &Fqdn, vm: VmId, chain: Option<&Chain>) -> Result<(), Refusal> {
+    let state = node.state();
+    let known = extension(&state, vm).map(|row| &row.chain);
+    let Some(chain) = chain.filter(|chain| chain.home == *from && known != Some(chain)) else { return Ok(()) };
+    if known.is_none() && chain.state == ChainState::Off && !state.replicas.contains(&vm) {
+        return Ok(());
+    }
+    let step = ExtensionStep::Follow(chain.clone());
+    // The chain is repeated often, and a refused one must not add to the log each time.
+    check_extension_step(&state, vm, &step, node.outside.clock.wall())?;
+    node.proposer.commit_change(step.change(vm)).await
+}
+
+fn shorten(why: Refusal) -> Refusal {
+    let cut = |text: String| text[..text.floor_char_boundary(FAULT_TEXT_MAX)].to_owned();
+    Refusal { message: cut(why.message), remedy: why.remedy.map(cut), ..why }
+}
+
+/// Returns what this site says about each of `vms`. `is_current` is not set.
+pub(crate) async fn own_reports(context: &AgentContext, vms: &[VmId]) -> Vec<ClaimReport> {
+    let state = &context.node.state();
+    let figures = vms.iter().map(|vm| async move {
+        tokio::join!(capture_time(context, state, *vm), forwarder_status(context, state, *vm))
+    });
+    let figures = join_bounded(figures.collect()).await;
+    let claims = own_claims(&context.node, vms, SURVEY_MAX_AGE).await;
+    let state = &context.node.state();
+    let report = |(vm, (captured_at, forwarder)): (&VmId, (_, Option<SenderFigures>))| ClaimReport {
+        claim: claims.get(vm).copied(),
+        failover: reported_failover(state, *vm),
+        is_ending: state.vm(*vm).promotion.is_some_and(|failover| failover.state.is_over()),
+        has_replica: state.replicas.contains(vm) && !state.site.ended.contains(vm),
+        captured_at,
+        mark: extension(state, *vm).and_then(|row| row.mark).map(|mark| mark.failover),
+        fault: forwarder.and_then(|forwarder| forwarder.fault),
+        ..ClaimReport::empty(*vm)
+    };
+    vms.iter().zip(figures).map(report).collect()
+}
+
+/// Returns when the newest point of this site's replica of `vm` was captured.
+async fn capture_time(context: &AgentContext, state: &State, vm: VmId) -> Option<UnixMillis> {
+    let holder = timeout(FIGURES_TIMEOUT, holder_report(context, state, state.replicas.get(&vm)?)).await.ok()?.ok()?;
+    holder.points.iter().rfind(|point| point.state != PointState::Unreachable).map(|point| point.taken_at)
+}
+
+/// Returns the status of the forwarder of `vm`, if this site has one and its host answers.
+pub(crate) async fn forwarder_status(context: &AgentContext, state: &State, vm: VmId) -> Option<SenderFigures> {
+    let holder = forwarding_target(state, vm).and(state.replicas.get(&vm))?.holder;
+    if holder == context.node.me {
+        return context.senders.forwarder_status(vm);
+    }
+    let question = rpc::member(MemberRequest::Forwarder(Form, vm));
+    match question.try_ask_member(&context.node, holder, FIGURES_TIMEOUT).await? {
+        MemberAnswer::Forwarder(_, status) => status.map(|status| *status),
+        _ => None,
+    }
+}

@@ -1,0 +1,59 @@
+//! Asks a VM's third site before a failover, move or failback. Its silence is only a warning, and delays little.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::internal::{ExtensionAnswer, ExtensionRequest};
+use landfall_store::internal::{ChainRole, chain_role, extension, live_chain};
+
+use super::claims::ask_afresh;
+use super::{answers, ask_site};
+use crate::decide::vms::claims::{self, FailoverFacts, PlanCheck};
+use crate::node::Node;
+
+/// How long Near may take to find out whether Home answers it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Checks an unplanned failover of `vms`, each with the capture time of its point. Home is asked separately, as with two
+/// sites. VMs without a third site get no entry.
+pub(crate) async fn check_failovers(
+    node: &Node,
+    vms: &BTreeMap<VmId, Option<UnixMillis>>,
+    force: bool,
+) -> BTreeMap<VmId, PlanCheck> {
+    let state = node.state();
+    let home_of = |vm: VmId| extension(&state, vm).map(|row| &row.chain.home);
+    let is_replica_site = |vm: &VmId| chain_role(&state, *vm).is_some_and(|role| role != ChainRole::Home);
+    let ids: Vec<VmId> = vms.keys().copied().filter(is_replica_site).collect();
+    let mut views = ask_afresh(node, &ids, |vm, site| home_of(vm) != Some(site)).await;
+    views.retain(|(vm, _), view| view.report.is_ok() || live_chain(&state, *vm).is_some());
+    // All VMs of a plan have the same Home, so one answer serves.
+    let at_far =
+        views.iter().find(|((vm, _), view)| view.report.is_ok() && chain_role(&state, *vm) == Some(ChainRole::Far));
+    let is_home_heard = match at_far.and_then(|((vm, near), _)| Some((*vm, near, home_of(*vm)?))) {
+        Some((vm, near, home)) => {
+            let question = ask_site(node, near, ExtensionRequest::ReachesHome(vm), PROBE_TIMEOUT);
+            tokio::join!(question, answers::reaches(node, home)) == (Ok(ExtensionAnswer::ReachesHome(true)), false)
+        }
+        None => false,
+    };
+    let check = |((vm, other), view): (&(VmId, Fqdn), _)| {
+        let captured_at = vms.get(vm).copied().flatten();
+        let facts = FailoverFacts { home: home_of(*vm)?, other: (other, view), captured_at, is_home_heard, force };
+        Some((*vm, claims::check_failover(facts)))
+    };
+    views.iter().filter_map(check).collect()
+}
+
+/// Checks that `vms` may move between this site and `peer`, or that `peer` may become their destination. VMs without a
+/// third site get no entry.
+pub(crate) async fn check_transfers(node: &Node, vms: &[VmId], peer: &Fqdn) -> Vec<(VmId, PlanCheck)> {
+    let state = node.state();
+    let views = ask_afresh(node, vms, |_, site| site != peer && state.peers.contains(site)).await;
+    let check = |((vm, third), view): ((VmId, Fqdn), claims::SiteView)| {
+        let is_relevant = view.report.is_ok() || live_chain(&state, vm).is_some();
+        is_relevant.then_some((vm, claims::check_transfer(&extension(&state, vm)?.chain.home, &third, &view)))
+    };
+    views.into_iter().filter_map(check).collect()
+}
