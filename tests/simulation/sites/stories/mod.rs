@@ -19,6 +19,8 @@ mod restores;
 mod selftests;
 mod split_brain;
 mod takeovers;
+mod third_site;
+mod third_site_guards;
 mod three_sites;
 mod unlisted_vms;
 mod unreadable_replicas;

@@ -1,4 +1,4 @@
-//! A replica site or a VM is replaced, or a VM is retired.
+//! A VM is replaced or retired.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,32 +12,6 @@ use crate::sites::{History, run_history};
 /// Returns the commands that `text` quotes, without the program's name.
 fn quoted_commands(text: &str) -> Vec<String> {
     text.split('`').filter_map(|part| part.strip_prefix("landfall ")).map(str::to_owned).collect()
-}
-
-#[test]
-fn changing_the_default_replica_site_prints_working_commands_to_switch_existing_vms() {
-    run_scenario(1, |seed| async move {
-        run_history(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [0, 2]]), async |history| {
-            let protect = format!("site protect --to {}", cap(2));
-            let plan = history.world.read(0, &format!("{protect} --dry-run")).await["warnings"].to_string();
-            assert!(plan.contains(&format!("db, web will keep replicating to {}", cap(1))), "{plan}");
-
-            let warnings = history.run_until_success(0, &format!("{protect} --yes")).await["warnings"].to_string();
-            assert_eq!(warnings, plan);
-            for command in quoted_commands(&warnings) {
-                let answer = history.world.call(0, &command).await;
-                assert_eq!(answer.code, Some(0), "{command}: {answer:?}");
-            }
-            history.pass(2 * A_WHILE).await;
-            let state = history.world.state(0).unwrap();
-            let primary = state.vm(history.id(DB)).primary.unwrap();
-            assert_eq!((primary.to.to_string(), primary.recovery_points), (cap(2), 6));
-            assert!(history.world.state(2).unwrap().vm(history.id(DB)).is_startable());
-            let again = history.run_until_success(0, &format!("{protect} --yes")).await;
-            assert_eq!(again["warnings"], serde_json::json!([]));
-        })
-        .await
-    });
 }
 
 #[test]
