@@ -22,7 +22,7 @@ fn write(site: &Site, host: &Host, number: u8) {
 }
 
 /// Returns the image that the VM uses on `host`.
-fn disk_of(host: &Host) -> String {
+pub fn disk_of(host: &Host) -> String {
     let disks = host.virsh(&["domblklist", MAIL]);
     disks.lines().find_map(|line| Some(line.trim().strip_prefix("vda")?.trim().to_owned())).unwrap()
 }
@@ -92,7 +92,7 @@ fn import(r: &Cluster) -> Value {
 }
 
 /// Returns true if the hook on `host` has a lock for the VM. Trying to start the VM instead could cause split brain.
-fn is_locked(host: &Host) -> bool {
+pub fn is_locked(host: &Host) -> bool {
     let hook = fs::read_to_string(host.folder().join("etc/hooks/qemu.d/landfall")).unwrap();
     let locks = hook.lines().find_map(|line| line.strip_prefix("locks=")).unwrap();
     Path::new(locks.trim_matches('\'')).join(uuid(MAIL)).exists()

@@ -56,6 +56,7 @@ mod site;
 mod site_histories;
 mod snapshots;
 mod stage;
+mod third_site;
 mod trap;
 mod uefi_variables;
 mod unusual_change;

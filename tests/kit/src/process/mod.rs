@@ -34,7 +34,7 @@ pub use folder::VmFolder;
 pub use limp::Limp;
 pub use line::Line;
 pub use node::Node;
-pub use pairing::{pair, pair_and_enable, pair_both_ways, pair_with_one_copy};
+pub use pairing::{pair, pair_and_enable, pair_as_third_site, pair_both_ways, pair_with_one_copy};
 pub use port::PortPair;
 pub use reinstall::{pair_again, reinstall, wait_for_vm_services};
 pub use relay::{Port, Relay};

@@ -1,4 +1,4 @@
-//! Pairs two clusters.
+//! Pairs clusters.
 
 use super::cluster::Cluster;
 use super::node::Node;
@@ -35,6 +35,14 @@ pub fn pair_with_one_copy(p: &Cluster, r: &Cluster) {
 pub fn pair_both_ways(p: &Cluster, r: &Cluster) {
     pair_and_enable(p, r);
     p.first().accept_replicas_from(r.cap());
+}
+
+/// Prepares `far` as the third site of `home`, whose replica site is `near`. `home` and `far` authorize each other.
+/// `near` and `far` are only paired, which is all that forwarding needs.
+#[track_caller]
+pub fn pair_as_third_site(home: &Cluster, near: &Cluster, far: &Cluster) {
+    pair_both_ways(home, far);
+    near.first().cli(["peer", "accept", far.first().invite().as_str()]);
 }
 
 impl Node {
