@@ -5,6 +5,7 @@
 //! Prints the cost of each operation. `LANDFALL_MEASURED=PATH` measures another binary.
 
 mod costs;
+mod forwarding;
 mod guests;
 mod huge;
 mod requests;
