@@ -8,4 +8,5 @@ mod mixed;
 mod small_root;
 mod stage;
 mod stored;
+mod third_site;
 mod upgrade;
