@@ -30,7 +30,7 @@ fn folder(node: &Node, vm: &str) -> PathBuf {
 
 /// Waits until the record of `vm` on `node` satisfies `is_expected`.
 #[track_caller]
-fn wait_for_record(node: &Node, vm: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
+pub fn wait_for_record(node: &Node, vm: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
     eventually(LONG, &format!("the record of {vm} on {}", node.name()), || {
         let text = fs::read_to_string(folder(node, vm).join("record")).map_err(|error| error.to_string())?;
         let record: Value = text.split_once('\n').unwrap().1.parse().unwrap();
@@ -44,7 +44,7 @@ fn stored_points(node: &Node, vm: &str) -> Vec<u64> {
     manifest.points.iter().map(|point| point.sequence).collect()
 }
 
-fn newest_stored(node: &Node, vm: &str) -> u64 {
+pub fn newest_stored(node: &Node, vm: &str) -> u64 {
     *stored_points(node, vm).last().unwrap()
 }
 
@@ -124,7 +124,7 @@ impl History {
     }
 }
 
-fn kept_point(node: &Node) -> Option<Value> {
+pub fn kept_point(node: &Node) -> Option<Value> {
     let points = node.cli(["point", "list", WORK]);
     points.as_array().unwrap().iter().find(|point| point["kept_at"].is_string()).cloned()
 }

@@ -35,6 +35,7 @@ mod site_inventory;
 mod site_views;
 mod stage;
 mod test_failover;
+mod third_site;
 mod unplanned;
 mod unreachable_site;
 mod unusual_change;
