@@ -192,8 +192,9 @@ impl State {
                 "{here} cannot replace its newest recovery point, because it already holds {MAX_REPLACED_POINTS} points \
                  that were replaced by other data"
             );
-            let remedy =
-                format!("at {here}, remove one that is not needed, such as with `landfall point remove {vm} {oldest}`");
+            let remedy = format!(
+                "at {here}, remove one that is not needed, such as with `landfall point remove {vm} --point {oldest}`"
+            );
             return Err(vm_error(codes::TOO_MANY_HOLDS, message, &remedy));
         }
         held.push((point, entry.at));

@@ -62,7 +62,7 @@ fn forwarded_data_is_no_sign_of_life_of_home() {
             let host = history.world.agents_of(FAR)[0];
             for _ in 0..6 {
                 let findings = history.world.read(host, "doctor").await.to_string();
-                assert!(findings.contains("\"peer_unreachable\""), "Far takes Home for alive: {findings}");
+                assert!(findings.contains("\"peer_silent\""), "Far takes Home for alive: {findings}");
                 history.pass(INTERVAL / 3).await;
             }
         })
