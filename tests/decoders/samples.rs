@@ -25,6 +25,9 @@ const DOMAIN: &str = include_str!("../../agent/vm/src/libvirt/replicas/definitio
 /// The JSON of a replica's record, with every field set.
 const REPLICA_RECORD: &str = include_str!("../../proto/tests/wire/replica_record.json");
 
+/// The JSON of that record's field for a third site.
+const REPLICA_EXTENSION: &str = include_str!("../../proto/tests/wire/replica_record_extension.json");
+
 /// Values of settings, names, addresses.
 const TEXTS: &[&str] = &[
     "true",
@@ -150,6 +153,11 @@ fn manifests() -> Vec<Vec<u8>> {
     vec![encoded[body..].to_vec()]
 }
 
+fn replica_records() -> Vec<Vec<u8>> {
+    let extended = REPLICA_RECORD.replacen('{', &format!(r#"{{"extension":{REPLICA_EXTENSION},"#), 1);
+    vec![REPLICA_RECORD.as_bytes().to_vec(), extended.into_bytes()]
+}
+
 fn indexes() -> Vec<Vec<u8>> {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("vda.index");
@@ -206,7 +214,7 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         "code" => codes(),
         "change_set" => change_sets(),
         "manifest" => manifests(),
-        "replica_record" => vec![REPLICA_RECORD.as_bytes().to_vec()],
+        "replica_record" => replica_records(),
         "index" => indexes(),
         "record" => vec![codec::encode(&SenderRecord::default()).unwrap()],
         "config" => vec![CONFIG.as_bytes().to_vec()],

@@ -41,7 +41,7 @@ use landfall_proto::refusal::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::golden_site;
+use crate::{golden_extension, golden_site};
 
 fn back() -> Return {
     let point = PointName { sequence: 12, root: Root([6; 32]) };
@@ -959,6 +959,7 @@ fn data_handshake_messages_match_golden_bytes() {
             Hello::Rounds(Form, vm()),
             going_on,
             Hello::Branch(Form, vm()),
+            golden_extension::hello(),
         ],
     );
     let staged = Some(Staged { tip: tip(), extents: 77 });

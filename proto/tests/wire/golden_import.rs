@@ -2,9 +2,9 @@
 
 use landfall_proto::id::{MemberId, Position, UnixMillis};
 use landfall_proto::internal::{
-    BehindReport, ChangeHold, Divergence, FailoverRecord, FolderImport, ForkRecord, FoundFolder, FoundFolders,
-    ImportReport, ImportRequest, ImportStep, KeptRecord, LastImagesRecord, LineageRecord, MappingRule, PointsRecord,
-    ReplicaRecord, ReportedRestore, Resumption, SecondVersion, Standing, StartRecord, StayRecord,
+    BehindReport, ChainState, ChangeHold, Divergence, FailoverRecord, FolderImport, ForkRecord, FoundFolder,
+    FoundFolders, ImportReport, ImportRequest, ImportStep, KeptRecord, LastImagesRecord, LineageRecord, MappingRule,
+    PointsRecord, ReplicaRecord, ReportedRestore, Resumption, SecondVersion, Standing, StartRecord, StayRecord,
 };
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Attachment, Boot, DiskId, DiskSpec, FailoverKind, Frequency, GuestAdapter,
@@ -13,10 +13,13 @@ use landfall_proto::model::{
 };
 
 use crate::golden::{cap, check_all, epoch, point_name, promotion_id, vm};
+use crate::golden_extension;
 
 /// A record with every field set. Released versions have written such files, so never edit this one: give a new field a
 /// default, and add another file that has it.
 const RECORD_JSON: &str = include_str!("replica_record.json");
+/// The value of the field `extension`, with every field set. The same rule applies.
+const EXTENSION_JSON: &str = include_str!("replica_record_extension.json");
 const MAC: &str = "52:54:00:aa:bb:01";
 
 fn parse<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
@@ -142,11 +145,19 @@ fn record() -> ReplicaRecord {
     }
 }
 
+fn extended_record() -> ReplicaRecord {
+    ReplicaRecord { extension: Some(golden_extension::record()), ..record() }
+}
+
+fn extended_json() -> String {
+    format!(r#"{},"extension":{EXTENSION_JSON}}}"#, RECORD_JSON.trim_end().strip_suffix('}').unwrap())
+}
+
 pub fn steps() -> [ImportStep; 4] {
     let import = FolderImport {
         host: MemberId::from_number(3),
         storage: parse("default"),
-        record: record(),
+        record: extended_record(),
         newest: 17,
         is_trusted: true,
         resumption: Some(Resumption::Images),
@@ -199,11 +210,15 @@ fn replica_import_commands_match_golden_bytes() {
 #[test]
 fn replica_metadata_json_of_released_version_parses_to_same_value() {
     assert_eq!(serde_json::from_str::<ReplicaRecord>(RECORD_JSON).unwrap(), record());
+    assert_eq!(serde_json::from_str::<ReplicaRecord>(&extended_json()).unwrap(), extended_record());
 }
 
 #[test]
 fn replica_metadata_serializes_to_golden_json() {
-    assert_eq!(serde_json::to_string(&record()).unwrap(), String::from_iter(RECORD_JSON.split_whitespace()));
+    let golden = String::from_iter(extended_json().split_whitespace());
+    assert_eq!(serde_json::to_string(&extended_record()).unwrap(), golden);
+    let states = [ChainState::Active, ChainState::Inactive, ChainState::Off];
+    assert_eq!(serde_json::to_string(&states).unwrap(), r#"["active","inactive","off"]"#);
     assert_eq!(serde_json::to_string(&STANDINGS).unwrap(), r#"["current","moved","ended","local","unfinished"]"#);
 }
 

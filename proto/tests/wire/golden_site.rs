@@ -23,7 +23,7 @@ use landfall_proto::model::{
 };
 
 use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, spec, vm, vm_files};
-use crate::golden_import;
+use crate::{golden_extension, golden_import};
 
 const BOOT: Boot = Boot { order: 2, port: Some(5432) };
 const PROVEN: Proven = Proven { at: UnixMillis(30), after_ms: 48_000 };
@@ -81,7 +81,7 @@ fn disks() -> Vec<DiskSpec> {
 
 fn changes() -> Vec<SiteChange> {
     let imports = golden_import::steps().map(|step| SiteChange::Import(Form, vm(), step));
-    other_changes().into_iter().chain(imports).chain(unusual_changes()).collect()
+    other_changes().into_iter().chain(imports).chain(unusual_changes()).chain(golden_extension::changes()).collect()
 }
 
 fn unusual_changes() -> [SiteChange; 4] {
@@ -162,7 +162,7 @@ fn other_changes() -> Vec<SiteChange> {
     ]
 }
 
-fn seen_disks() -> Vec<SeenDisk> {
+pub fn seen_disks() -> Vec<SeenDisk> {
     vec![SeenDisk {
         target: "vda".parse().unwrap(),
         image: Some(ImageName::of("/db.qcow2".as_ref(), 9)),
@@ -270,7 +270,7 @@ fn needs() -> Vec<RoomNeed> {
 }
 
 fn site_requests() -> Vec<SiteRequest> {
-    vec![
+    let requests = vec![
         SiteRequest::Plans(vec![(vm(), plan())]),
         SiteRequest::Unprotected(vec!["scan".parse().unwrap()]),
         SiteRequest::Proofs(vec![(vm(), PROVEN)]),
@@ -298,7 +298,8 @@ fn site_requests() -> Vec<SiteRequest> {
         SiteRequest::FailedOver(Form, vm(), promotion_id(), 60_000),
         SiteRequest::Activity(Form, vm()),
         SiteRequest::AdmitAfter(Form, vm(), vec![vm()]),
-    ]
+    ];
+    [requests, golden_extension::site_requests()].concat()
 }
 
 fn activity() -> VersionActivity {
@@ -307,7 +308,7 @@ fn activity() -> VersionActivity {
 
 fn site_answers() -> Vec<SiteAnswer> {
     let (notes, warnings) = (vec![(vm(), "a note".into())], vec!["a warning".into()]);
-    vec![
+    let answers = vec![
         SiteAnswer::Plan(RunPlan { run: run(), notes, warnings, blockers: vec![refusal()] }),
         SiteAnswer::Half(Some(run())),
         SiteAnswer::Rewind(Form, RewindAnswer::Making),
@@ -318,7 +319,9 @@ fn site_answers() -> Vec<SiteAnswer> {
         SiteAnswer::Readiness(Form, vec![refusal()]),
         SiteAnswer::SecondVersion(Form, Some(SecondVersion::RanLong)),
         SiteAnswer::Activity(Form, activity(), None),
-    ]
+        SiteAnswer::SecondVersion(Form, Some(SecondVersion::Chosen)),
+    ];
+    [answers, golden_extension::site_answers()].concat()
 }
 
 fn job_requests() -> Vec<MemberRequest> {
@@ -361,6 +364,7 @@ fn job_requests() -> Vec<MemberRequest> {
         MemberRequest::Folders(Form, vm(), vm()),
         MemberRequest::Import(Form, Box::new(golden_import::request())),
         MemberRequest::Listen(Form, cap()),
+        golden_extension::job_request(),
     ]
 }
 
@@ -418,6 +422,7 @@ fn job_answers() -> Vec<MemberAnswer> {
         MemberAnswer::Folders(Form, golden_import::folders()),
         MemberAnswer::Imported(Form, golden_import::report()),
         MemberAnswer::Listened(Form, true, Some(Vec::new())),
+        golden_extension::job_answer(),
     ]
 }
 

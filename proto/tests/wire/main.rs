@@ -8,6 +8,7 @@ mod ca_rotation;
 mod codec;
 mod fixture;
 mod golden;
+mod golden_extension;
 mod golden_import;
 mod golden_rounds;
 mod golden_site;
