@@ -6,7 +6,7 @@
 
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::{Chain, ChainState, Divergence, FailoverReport, SecondVersion};
-use landfall_proto::model::{HomeContent, PromotionId, Rival, RunStep, Side};
+use landfall_proto::model::{HomeContent, PromotionId, Rival, RunStep, Side, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 
@@ -180,7 +180,8 @@ impl State {
         bars.retain(|known| known.from != bar.from);
         bars.push(Rival { since: entry.at, keep: None, yielded: false, ..bar.clone() });
         // A failback would hand over a VM that cannot start here. Ending it leaves the VM running where it is.
-        let failback = self.site.active().find(|(_, run)| run.arrives && run.row(vm).is_some());
+        let brings_vm = |run: &SiteRun| run.arrives && run.taking_part().any(|row| row.vm == vm);
+        let failback = self.site.active().find(|(_, run)| run.goal.has_two_halves() && brings_vm(run));
         let failback = failback.filter(|(_, run)| run.taking_part().all(|row| row.progress.step < RunStep::Stopped));
         if let Some(number) = failback.map(|(number, _)| number) {
             self.abort_run(entry, number, self.refuse_other_bar(vm).err().as_ref());
