@@ -233,3 +233,16 @@ impl State {
         self.site.extensions.put(vm, row);
     }
 }
+
+#[cfg(test)]
+mod choices_tests;
+#[cfg(test)]
+mod forwarding_tests;
+#[cfg(test)]
+mod home_tests;
+#[cfg(test)]
+mod overrule_tests;
+#[cfg(test)]
+mod property_tests;
+#[cfg(test)]
+mod test_sites;
