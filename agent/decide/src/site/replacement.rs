@@ -80,3 +80,61 @@ pub fn warnings(vms: &[ElsewhereVm], to: &Fqdn, limit_kbit: Option<u64>, moves: 
     }
     warnings
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vms::claims::tests::extended_home;
+    use crate::vms::two_sites_tests::{Sites, VM, name};
+
+    /// Returns the warnings about the VM of `home`, which has 1 GiB, for `site protect --to` at 2.5 Mbit/s.
+    fn warnings_at(home: &State, to: &str, moves: bool) -> Vec<String> {
+        let to = name(to);
+        warnings(&[ElsewhereVm::new(home, home.vm(VM).primary.unwrap(), 1 << 30, &to)], &to, Some(2_500), moves)
+    }
+
+    #[test]
+    fn advice_for_replacing_the_replica_site_estimates_the_gap_and_names_the_command_that_avoids_it() {
+        let [home, _] = Sites::new().states;
+        let lines = warnings_at(&home, "far.test", false);
+        assert_eq!(lines[0], "web will keep replicating to away.test, not to far.test; to change that, add --move");
+        assert!(lines[1].contains("up to 1.0 GiB, or 58 min at 2.5 Mbit/s"), "{lines:?}");
+        assert!(lines[1].contains("`landfall site protect --to away.test --extend-to far.test`"), "{lines:?}");
+
+        let moved = warnings_at(&home, "far.test", true);
+        assert!(moved[0].starts_with("away.test keeps its replicas of web until far.test has a new"), "{moved:?}");
+        assert_eq!(moved[1], lines[1]);
+    }
+
+    #[test]
+    fn move_to_the_third_site_announces_no_initial_replication() {
+        let lines = warnings_at(&extended_home(), "far.test", true);
+        assert!(lines[0].starts_with("away.test keeps its recovery points of web"), "{lines:?}");
+        assert!(lines[1].starts_with("far.test already has a replica"), "{lines:?}");
+    }
+
+    #[test]
+    fn move_of_an_extended_vm_to_a_fourth_site_does_not_advise_another_extension() {
+        let lines = warnings_at(&extended_home(), "fourth.test", true);
+        assert!(lines[1].ends_with("up to 1.0 GiB, or 58 min at 2.5 Mbit/s"), "{lines:?}");
+    }
+
+    #[test]
+    fn vms_of_one_site_share_their_warnings_and_an_unlimited_link_counts_as_100_mbit() {
+        let vm = |called: &str, site| ElsewhereVm {
+            name: called.into(),
+            site: name(site),
+            bytes: 1 << 30,
+            has_replica: false,
+            is_extended: false,
+        };
+        let vms = [vm("web", "a.test"), vm("mail", "b.test"), vm("db", "a.test")];
+        for limit in [None, Some(0)] {
+            let lines = warnings(&vms, &name("far.test"), limit, false);
+            assert_eq!(lines.len(), 4, "{lines:?}");
+            assert!(lines[0].starts_with("db, web will keep replicating to a.test"), "{lines:?}");
+            assert!(lines[1].contains("up to 2.0 GiB, or 3 min at 100 Mbit/s"), "{lines:?}");
+            assert!(lines[2].starts_with("mail will keep replicating to b.test"), "{lines:?}");
+        }
+    }
+}

@@ -160,3 +160,7 @@ pub fn check_new_destination(state: &State, vm: VmId, to: &Fqdn, view: &SiteView
     };
     PlanCheck { warnings: Vec::new(), blocker }
 }
+
+#[cfg(test)]
+#[path = "claims_tests.rs"]
+pub(crate) mod tests;
