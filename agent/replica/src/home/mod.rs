@@ -19,6 +19,8 @@ pub(crate) mod restore;
 mod rounds;
 pub(crate) mod sources;
 #[cfg(test)]
+mod sources_tests;
+#[cfg(test)]
 mod tests;
 
 use std::path::{Path, PathBuf};
