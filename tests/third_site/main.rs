@@ -1,5 +1,6 @@
-//! A model check of replication to a third site. **It checks a design that the product does not implement yet**, and
-//! runs none of the product's code. `rules.rs` is the specification, and `properties.rs` lists what must hold.
+//! A model check of replication to a third site. `rules.rs` is the specification, and `properties.rs` lists what must
+//! hold. The check runs none of the product's code: `store/src/state/extension` implements the rules, and
+//! `tests/simulation/sites` tests that implementation.
 //!
 //! The model has one VM's committed state at Home, Near and Far. From each start, a search visits every order of
 //! deliveries, and of a limited number of commands and faults. Any message can be lost, and any site silent. From every

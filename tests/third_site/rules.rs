@@ -1,4 +1,5 @@
-//! The specification of a third site. **The product does not implement it yet.**
+//! The specification of a third site. `store/src/state/extension` implements the committed state, and
+//! `agent/src/vms/extension` the exchange between the sites.
 //!
 //! ```text
 //!   Home --first hop--> Near --second hop--> Far
