@@ -211,6 +211,7 @@ answers! { fake, asked;
     };
     Vec<RunSummary> => Vec::new();
     Vec<VmSummary> => Vec::new();
+    Vec<VmHops> => Vec::new();
     Vec<StorageSpace> => Vec::new();
     Vec<SettingDeclaration> => Vec::new();
     RunReport => Self { id: 7, html: "<!doctype html>\n".to_owned() };

@@ -28,6 +28,7 @@ pub mod event;
 pub mod failover;
 pub mod failure;
 pub mod hex;
+pub mod hops;
 pub mod loss;
 pub mod network;
 pub mod next;

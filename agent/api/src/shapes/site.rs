@@ -16,6 +16,7 @@ use super::delivery::{DeliveryReport, DeliveryStatus, HeartbeatDue};
 use super::disks::DiskSelection;
 use super::estimate::{EstimateRequest, SiteEstimate};
 use super::failure::ErrorBody;
+use super::hops::VmHops;
 use super::next::Need;
 use super::operations::not_supported;
 use super::pause::VmPause;

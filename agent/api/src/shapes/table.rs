@@ -233,6 +233,9 @@ macro_rules! site_operations {
         /// Lists this site's VMs and replicas with their size and protection, sorted by name.
         GET "/v1/site/vms"
         call vm_summaries() -> Result<Vec<VmSummary>, Refusal> { Err(not_supported()) }
+        /// Lists both hops of each VM that has a third site, sorted by name.
+        GET "/v1/site/hops"
+        call vm_hops() -> Result<Vec<VmHops>, Refusal> { Err(not_supported()) }
         /// Lists the free space and the failover reserve of each storage location. Omits hosts that do not answer.
         GET "/v1/site/storage"
         call storage_space() -> Result<Vec<StorageSpace>, Refusal> { Err(not_supported()) }

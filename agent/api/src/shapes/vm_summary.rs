@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::hops::VmHops;
 use super::unusual_change::UnusualChangeStatus;
 use super::vm::{VmState, VmStatus};
 
@@ -23,12 +24,15 @@ pub struct VmSummary {
     pub vm_state: Option<VmState>,
     /// The warning about an unusual change. Only the site that has measured the change knows of it.
     pub unusual_change: Option<UnusualChangeStatus>,
+    /// Both hops of a VM that has a third site. Omitted for other VMs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hops: Option<VmHops>,
 }
 
 impl VmSummary {
     /// Creates a row whose other fields are empty.
     pub fn new(status: VmStatus, protection: VmProtection) -> Self {
-        Self { status, protection, bytes: 0, host: None, vm_state: None, unusual_change: None }
+        Self { status, protection, bytes: 0, host: None, vm_state: None, unusual_change: None, hops: None }
     }
 }
 

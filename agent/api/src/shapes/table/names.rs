@@ -19,6 +19,8 @@ pub(crate) use crate::shapes::doctor::*;
 pub(crate) use crate::shapes::estimate::*;
 pub(crate) use crate::shapes::event::*;
 pub(crate) use crate::shapes::failover::*;
+#[cfg_attr(not(feature = "schema"), allow(unused_imports, reason = "only the schema names a response"))]
+pub(crate) use crate::shapes::hops::*;
 pub(crate) use crate::shapes::network::*;
 pub(crate) use crate::shapes::node::*;
 pub(crate) use crate::shapes::notice::*;
