@@ -1,6 +1,11 @@
 //! `landfall site protect --dry-run`: prints the plan and estimates the disk space and bandwidth it needs.
 
+mod other_sites;
+#[cfg(test)]
+mod other_sites_tests;
+
 use hyper::Method;
+use landfall_api::client::Answer;
 use landfall_api::shapes::estimate::{EstimateRequest, HostEstimate, SiteEstimate};
 use landfall_api::shapes::peer::PeerStatus;
 use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet};
@@ -9,11 +14,12 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::model::Bandwidth;
 use serde::Serialize;
 
+use self::other_sites::{Inventory, MoveGap, SecondHop};
 use super::site_text;
 use crate::amount::{bytes, format_rate, seconds};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
-use crate::summary::Summary;
+use crate::summary::{Summary, vm_names};
 use crate::table::{Facts, Table, ToText, or_dash};
 
 /// The command's output. In JSON, the plan's fields are at the top level.
@@ -24,6 +30,12 @@ struct DryRun {
     plan: Option<ReplicaSitesSet>,
     /// The estimate, or `None` if the agent is too old or could not make one.
     estimate: Option<SiteEstimate>,
+    /// With `--move`: the VMs that would get no new recovery points for a time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    move_gap: Option<MoveGap>,
+    /// With `--extend-to`: the estimate for the third site.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    second_hop: Option<SecondHop>,
 }
 
 /// Parses a bandwidth in Mbit/s, with an optional unit, and returns it in kbit/s.
@@ -54,14 +66,32 @@ pub(super) async fn run(
     query.recovery_points = request.protect.recovery_points;
     query.except = request.protect.except;
     query.line_kbit = line_kbit;
-    let estimate = match session.request_long(Method::POST, "/v1/site/estimate", Some(&query), None, "estimating").await
-    {
-        Ok(answer) => Some(answer.shape()?),
+    let mut estimate = match request_estimate(&query, session).await {
+        Ok(answer) => Some(answer.shape::<SiteEstimate>()?),
         // The estimate is only advisory, and older agents do not provide it, so print the plan alone.
         Err(_) if plan.is_some() && line_kbit.is_none() => None,
         Err(exit) => return Err(exit),
     };
-    session.print_value(&DryRun { plan, estimate })
+    let third_site = plan.as_ref().and_then(|plan| plan.third_site.clone()).filter(|_| request.extend_to.is_some());
+    let (mut move_gap, mut second_hop) = (None, None);
+    if let Some((plan, first_hop)) = plan.as_ref().zip(estimate.as_mut())
+        && (request.moves || third_site.is_some())
+    {
+        query.to = None;
+        let all: SiteEstimate = request_estimate(&query, session).await?.shape()?;
+        let inventory = Inventory { figures: all.vms, summaries: session.fetch("/v1/site/vms").await? };
+        move_gap = inventory.add_moved_vms(plan, first_hop);
+        if third_site.is_some() {
+            query.to = third_site;
+            let at_third_site: SiteEstimate = request_estimate(&query, session).await?.shape()?;
+            second_hop = inventory.second_hop(plan, first_hop, &at_third_site, line_kbit);
+        }
+    }
+    session.print_value(&DryRun { plan, estimate, move_gap, second_hop })
+}
+
+async fn request_estimate(query: &EstimateRequest, session: &mut Session<'_>) -> Result<Answer, EarlyExit> {
+    session.request_long(Method::POST, "/v1/site/estimate", Some(query), None, "estimating").await
 }
 
 impl ToText for DryRun {
@@ -73,7 +103,50 @@ impl ToText for DryRun {
         };
         let plan = self.plan.as_ref().map_or_else(unpaired_summary, |plan| site_text::protection_summary(plan, true));
         let estimate = self.estimate.iter().filter(|estimate| !estimate.vms.is_empty() || !estimate.notes.is_empty());
-        plan.text(style) + &estimate.map(|estimate| estimate.text(style)).collect::<String>()
+        let estimate: String = estimate.map(|estimate| estimate.text(style)).collect();
+        let move_gap: String = self.move_gap.iter().map(|gap| gap.text(style)).collect();
+        let second_hop: String = self.second_hop.iter().map(|hop| hop.text(style)).collect();
+        format!("{}{estimate}{move_gap}{second_hop}", plan.text(style))
+    }
+}
+
+impl ToText for MoveGap {
+    fn text(&self, style: &Style) -> String {
+        let time = self
+            .seconds
+            .map_or("until initial replication is complete".to_owned(), |time| format!("for about {}", seconds(time)));
+        let names = vm_names(&self.vms).unwrap_or_default();
+        Summary::new(format!("After the move, {names} would get no new recovery points {time}.")).text(style)
+    }
+}
+
+impl ToText for SecondHop {
+    fn text(&self, style: &Style) -> String {
+        let SecondHop { from, to, estimate, index_bytes, spool_bytes } = self;
+        let forwarder_space = format!(
+            "{} of indexes in total (twice that during a failover there), and {} of spools per host, in `data_dir`",
+            bytes(*index_bytes),
+            bytes(*spool_bytes)
+        );
+        let totals = link_facts(estimate)
+            .fact("retention", format!("each day of `keep_days` at {to} adds {} per copy", bytes(estimate.daily_bytes)))
+            .fact("forwarding", format!("{from} needs {forwarder_space}"));
+        let seeding = (estimate.first_copy_bytes > 0)
+            .then(|| format!("{to} cannot be seeded from a portable disk, so all data crosses this link"));
+        let shortages = shortages(estimate);
+        let result = if !shortages.is_empty() {
+            shortages.join("; ")
+        } else if estimate.hosts.iter().any(|host| host.free_bytes.is_none()) {
+            format!("the free space at {to} is not known")
+        } else {
+            format!("the replicas fit at {to}")
+        };
+        let closing =
+            Summary::new(format!("Result for the second hop: {result}. The space for forwarding is not checked."));
+        let notes = Summary::new("").each("Note: ", estimate.notes.iter().chain(&seeding));
+        let heading = Summary::new(format!("The second hop, from {from} to {to}:")).text(style);
+        let hosts = host_table(estimate).text(style);
+        format!("\n{heading}{}\n{hosts}{}{}", totals.text(style), notes.text(style), closing.text(style))
     }
 }
 
@@ -90,32 +163,41 @@ impl ToText for SiteEstimate {
             let observed = vm.observed_seconds.map(|time| format!("{} {source}", seconds(time)));
             vms.row([vm.name.clone(), bytes(vm.data_bytes), or_dash(vm.daily_bytes.map(bytes)), or_dash(observed)]);
         }
-        let mut hosts = Table::new(["ROOM ON", "NEEDED", "+ DAY OF REWIND", "+ WEEK OF OUTAGE", "FREE"]);
-        self.hosts.iter().for_each(|host| hosts.row(host_row(host)));
-        let speed = |kbit: u64| format_rate(kbit, 8).unwrap_or_default();
-        let first_copy = match (self.line_kbit, self.first_copy_seconds) {
-            (Some(bandwidth), Some(time)) => format!("about {} at {}", seconds(time), speed(bandwidth)),
-            (Some(bandwidth), None) => format!("would never finish at {}", speed(bandwidth)),
-            (None, _) => "add --bandwidth MBIT to estimate the duration".to_owned(),
-        };
-        let totals = Facts::default()
-            .fact("data", bytes(self.data_bytes))
-            .fact(
-                "writes a day",
-                format!("{}, which needs {} on average", bytes(self.daily_bytes), speed(self.needed_kbit)),
-            )
-            .each(
-                "first copy",
-                (self.first_copy_bytes > 0).then(|| format!("{}; {first_copy}", bytes(self.first_copy_bytes))),
-            );
+        let (totals, hosts) = (link_facts(self), host_table(self));
         let heading = Summary::new("An estimate, without compression:").text(style);
         let verdict = Summary::new(verdict(self)).text(style);
         format!("\n{heading}{}\n{}\n{}{notes}{verdict}", vms.text(style), totals.text(style), hosts.text(style))
     }
 }
 
-/// Returns the closing line, which says whether disk space and bandwidth are sufficient.
-fn verdict(estimate: &SiteEstimate) -> String {
+/// Returns the amounts that cross the link, and how long that takes.
+fn link_facts(estimate: &SiteEstimate) -> Facts {
+    let speed = |kbit: u64| format_rate(kbit, 8).unwrap_or_default();
+    let first_copy = match (estimate.line_kbit, estimate.first_copy_seconds) {
+        (Some(bandwidth), Some(time)) => format!("about {} at {}", seconds(time), speed(bandwidth)),
+        (Some(bandwidth), None) => format!("would never finish at {}", speed(bandwidth)),
+        (None, _) => "add --bandwidth MBIT to estimate the duration".to_owned(),
+    };
+    Facts::default()
+        .fact("data", bytes(estimate.data_bytes))
+        .fact(
+            "writes a day",
+            format!("{}, which needs {} on average", bytes(estimate.daily_bytes), speed(estimate.needed_kbit)),
+        )
+        .each(
+            "first copy",
+            (estimate.first_copy_bytes > 0).then(|| format!("{}; {first_copy}", bytes(estimate.first_copy_bytes))),
+        )
+}
+
+fn host_table(estimate: &SiteEstimate) -> Table {
+    let mut hosts = Table::new(["ROOM ON", "NEEDED", "+ DAY OF REWIND", "+ WEEK OF OUTAGE", "FREE"]);
+    estimate.hosts.iter().for_each(|host| hosts.row(host_row(host)));
+    hosts
+}
+
+/// Describes each lack of disk space or bandwidth.
+fn shortages(estimate: &SiteEstimate) -> Vec<String> {
     let shortage = |host: &HostEstimate| {
         let missing_bytes =
             host.needed_bytes.checked_sub(host.free_bytes?).filter(|missing_bytes| *missing_bytes > 0)?;
@@ -125,6 +207,12 @@ fn verdict(estimate: &SiteEstimate) -> String {
     if estimate.line_kbit.is_some_and(|kbit| kbit <= estimate.needed_kbit) {
         shortages.push("the VMs write more than the link can carry".to_owned());
     }
+    shortages
+}
+
+/// Returns the closing line, which says whether disk space and bandwidth are sufficient.
+fn verdict(estimate: &SiteEstimate) -> String {
+    let shortages = shortages(estimate);
     if !shortages.is_empty() {
         format!("Result: {}.", shortages.join("; "))
     } else if estimate.hosts.iter().any(|host| host.free_bytes.is_none()) {
