@@ -11,6 +11,7 @@ const { faults, go, inspect, open } = require("./page/browser.cjs");
 const disaster = require("./page/disaster.cjs");
 const normal = require("./page/normal.cjs");
 const rendering = require("./page/rendering.cjs");
+const thirdSite = require("./page/third-site.cjs");
 
 const [landfall, executablePath, pictures] = process.argv.slice(2);
 process.env.PICTURES = pictures;
@@ -48,6 +49,7 @@ async function main() {
     const [home, away] = pages;
     await normal(home, away);
     await rendering(browser, addresses[1], away);
+    await thirdSite(browser, addresses);
     await disaster(home, away, () => demo.stdin.write("\n"));
     await aLostHostIsAProblem(away, demo);
   } catch (fault) {

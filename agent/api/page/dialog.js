@@ -109,15 +109,18 @@ export const elsewhere = (verb, site, why, line) =>
   );
 
 /**
- * Applies `change` to each VM in turn, and closes the dialog unless some fail.
+ * Applies `change` to each VM in turn, and closes the dialog unless some fail or add to `notes`.
  * @template {{name: string}} Vm @param {string} title @param {Vm[]} vms @param {(vm: Vm) => Promise<unknown>} change
+ * @param {Set<string>} notes
  */
-export const forEachVm = (title, vms, change) =>
+export const forEachVm = (title, vms, change, notes = new Set()) =>
   work(title, "Working…", async () => {
     /** @type {Child[]} */
     const failures = [];
     for (const vm of vms)
       await change(vm).catch(refusal => failures.push(make("div", "", make("h3", "", named(vm.name)), refused(refusal))));
+    const noted = warnings([...notes], "warning", "Still to do");
     if (failures.length > 0)
-      return sheet(title, [make("p", "", status("warning", `${failures.length} of ${vms.length} failed.`)), ...failures]);
+      return sheet(title, [make("p", "", status("warning", `${failures.length} of ${vms.length} failed.`)), ...failures, noted]);
+    if (noted) return sheet(title, [noted]);
   });

@@ -3,7 +3,7 @@
 import { ask } from "./agent.js";
 import { need, want } from "./store.js";
 
-/** @import {ClusterStatus, DoctorReport, RunSummary, SiteOverview, VmSummary} from "Api" */
+/** @import {ClusterStatus, DoctorReport, RunSummary, SiteOverview, VmHops, VmSummary} from "Api" */
 /** @import {Refusal} from "./agent.js" */
 /** @typedef {{cluster: ClusterStatus, site: SiteOverview, vms: VmSummary[], doctor?: DoctorReport, doctorFault?: Refusal}} Known */
 
@@ -44,3 +44,21 @@ export const protectable = ({ site }) => site.unprotected.filter(vm => !vm.is_ex
 
 /** The actions that the agent offers for a VM at this site. @param {Pick<VmSummary, "next">} vm */
 export const offered = ({ next }) => (next ? [...(next.site === "here" && next.action ? [next.action] : []), ...next.alternatives] : []);
+
+/** The hops of the VMs that have a third site. @param {VmSummary[]} vms @returns {VmHops[]} */
+export const hopsOf = vms => vms.flatMap(({ hops }) => (hops && hops.state !== "off" ? hops : []));
+
+/** The CAPs of a VM's three sites, in the order in which its data travels. @param {VmHops} hops */
+export const sitesOf = ({ home, near, far }) => [home, near.site, far.site];
+
+/** Groups `items` by `keyOf`, in the order of first appearance. @template T @param {T[]} items @param {(item: T) => string} keyOf */
+export function groupBy(items, keyOf) {
+  /** @type {Map<string, T[]>} */
+  const groups = new Map();
+  for (const item of items) groups.get(keyOf(item))?.push(item) ?? groups.set(keyOf(item), [item]);
+  return [...groups.values()];
+}
+
+/** A site that has failed the VM over, and is neither this site nor its peer for that VM. @param {Known} known @param {VmSummary} vm */
+export const otherClaimant = ({ cluster }, { hops, connection_point: peer }) =>
+  hops && [hops.near, hops.far].find(({ claims, site }) => claims && site !== cluster.cap && site !== peer)?.site;

@@ -5,7 +5,7 @@ import { sitesCard } from "./diagram.js";
 import { make } from "./dom.js";
 import { ago, clock, count, isolate, size, span, sum } from "./format.js";
 import { icon } from "./icons.js";
-import { runs, siteName } from "./known.js";
+import { hopsOf, runs, siteName } from "./known.js";
 import { problemsCard } from "./problems.js";
 import { outcome, tally } from "./run-table.js";
 import { NO_RUNS, runItem } from "./runs.js";
@@ -156,13 +156,16 @@ export function overview(known) {
   // A headline that lists the VMs needs no second list, and an outage leaves room for nothing but the decision.
   const listsVms = !trouble() && all.some(({ isOutage, run }) => isOutage || run);
   const isOutage = !trouble() && all.some(situation => situation.isOutage);
+  // Three sites in a row need the whole width.
+  const isChain = hopsOf(known.vms).length > 0;
   return [
     ...heroes(known),
     !isOutage && make("div", "tiles", vmsTile(known), rpoTile(known), drillTile(known), spaceTile()),
+    isChain && sitesCard(known),
     make(
       "div",
-      "columns",
-      sitesCard(known),
+      isChain ? "columns even" : "columns",
+      !isChain && sitesCard(known),
       problemsCard(
         known,
         explained,

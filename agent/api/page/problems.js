@@ -2,7 +2,7 @@
 
 import { make } from "./dom.js";
 import { clock, count, names } from "./format.js";
-import { protectable } from "./known.js";
+import { groupBy, protectable } from "./known.js";
 import { protectAction, drillAction } from "./situation.js";
 import { resume } from "./protect-dialogs.js";
 import { trouble } from "./store.js";
@@ -36,15 +36,7 @@ export function openFindings({ doctor, vms }, explained) {
 }
 
 /** Joins findings that differ only in what they are about. @param {Finding[]} findings */
-function grouped(findings) {
-  /** @type {Map<string, Finding[]>} */
-  const groups = new Map();
-  for (const finding of findings) {
-    const key = JSON.stringify({ ...finding, about: "" });
-    groups.get(key)?.push(finding) ?? groups.set(key, [finding]);
-  }
-  return [...groups.values()];
-}
+const grouped = findings => groupBy(findings, finding => JSON.stringify({ ...finding, about: "" }));
 
 /** @param {Known} known @param {SitePeer[]} explained the peers whose state has its own headline @param {boolean} isGood whether every headline is good */
 export function problemsCard(known, explained, isGood) {

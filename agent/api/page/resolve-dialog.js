@@ -1,14 +1,15 @@
-// The dialog that chooses between two versions of VMs, as in a split brain. It shows both side by side, and has no default.
+// The dialog that chooses between the versions of VMs, as in a split brain. It shows them side by side, and has no default.
 
 import { ask } from "./agent.js";
 import { confirmation, sheet, warnings, work } from "./dialog.js";
 import { make } from "./dom.js";
 import { count, names, size, span } from "./format.js";
-import { siteName } from "./known.js";
+import { otherClaimant, siteName, sitesOf } from "./known.js";
 import { isSplit } from "./vm-state.js";
 import { advice, alert, button, faint, named, sentence, status, table } from "./widgets.js";
 
-/** @import {SitePeer, SiteResolved, VersionStatus} from "Api" */
+/** @import {SitePeer, SiteResolved, VersionStatus, VmSummary} from "Api" */
+/** @import {Child} from "./dom.js" */
 /** @import {Known} from "./known.js" */
 
 /** A guest has two minutes to shut down, and a host stops several. */
@@ -38,7 +39,7 @@ const versions = (known, shown, caps, kept) =>
   );
 
 /** @param {Known} known @param {SitePeer} peer */
-const hasSplit = ({ vms }, { cap }) => vms.some(vm => vm.connection_point === cap && isSplit(vm));
+const hasSplit = (known, peer) => [...known.vms.filter(vm => vm.connection_point === peer.cap), ...disputed(known, peer)].some(isSplit);
 
 /** An old copy that has stayed off is not a split brain. @param {Known} known @param {SitePeer} peer */
 export const resolveTitle = (known, peer) => (hasSplit(known, peer) ? "Resolve split brain" : "Choose which version to keep");
@@ -49,49 +50,129 @@ function consequence(known, caps, keep) {
   return `The VMs continue with the data at ${kept}. The version at ${other} is stopped, and its own changes are set aside in a branch (a saved version of the disks).`;
 }
 
+/**
+ * Shows the plan for keeping the version at `keep`, and carries it out once it is confirmed.
+ * @param {Known} known @param {{title: string, keep: string, vms: string[], back: () => void, effect: string}} choice
+ * @param {(shown: SiteResolved) => Child[]} explain
+ */
+function confirm(known, { title, keep, vms, back, effect }, explain) {
+  const site = siteName(known, keep);
+  /** @param {SiteResolved} shown @param {string?} name */
+  const apply = async (shown, name) => {
+    /** @type {SiteResolved} */
+    const done = await ask("site/resolve", "POST", { keep, name, vms: shown.vms.map(vm => vm.uuid), wait_seconds: WAIT_SECONDS });
+    return sheet(title, [
+      alert("good", `The version at ${site} is kept for ${names(done.vms.map(vm => vm.name))}`),
+      ...done.warnings.map(text => alert("warning", sentence(text))),
+      ...done.next.map(text => make("p", "", advice(text))),
+    ]);
+  };
+  const check = async () => {
+    const shown = await plan(keep, vms);
+    const act = (/** @type {string?} */ name) => work(title, "Stopping the other versions…", () => apply(shown, name), back);
+    return sheet(
+      title,
+      [
+        alert("warning", `Keep the version at ${site} for ${count(shown.vms.length)}`, make("p", "", effect)),
+        ...explain(shown),
+        warnings(shown.warnings),
+      ],
+      ...confirmation(`Keep ${site}`, shown.keep, act, `keep the data at ${site} and set aside the other version`),
+      button("Back", back),
+    );
+  };
+  work(title, "Checking the plan…", check, back);
+}
+
+/** The VMs whose choice involves all three of their sites, of which `peer` is one. @param {Known} known @param {SitePeer} peer */
+export const disputed = (known, { cap }) =>
+  known.vms.filter(vm => {
+    const { hops } = vm;
+    if (!hops || !sitesOf(hops).includes(cap)) return false;
+    if (otherClaimant(known, vm)) return hops.role === "home" || isSplit(vm);
+    // The version at an unreachable site still bars the VM at its home site.
+    if (hops.role === "home") return isSplit(vm) && [hops.near, hops.far].some(one => !one.answers && one.site !== vm.connection_point);
+    // The third site protects the points of a failover at the replica site until it is told otherwise.
+    return hops.role === "far" && hops.marked && !hops.far.claims;
+  });
+
+/** @param {VmSummary} vm @param {string} cap @param {VersionStatus[]} activity */
+function versionAt({ hops }, cap, activity) {
+  const replica = [hops?.near, hops?.far].find(one => one?.site === cap);
+  const version = activity.find(({ site }) => site === cap);
+  if (version || replica?.answers === false) return describe(version);
+  if (!replica) return faint("Not reported");
+  return replica.claims ? status("info", "Own version") : faint("None");
+}
+
+/**
+ * Returns the plan for keeping the version at `cap`. The agent accepts some choices only for named VMs, and says why in `caveat`.
+ * @param {string} cap @param {VmSummary[]} vms @returns {Promise<{cap: string, shown?: SiteResolved, caveat?: string}>}
+ */
+const tryPlan = (cap, vms) =>
+  plan(cap).then(
+    shown => ({ cap, shown }),
+    async ({ message: caveat }) => {
+      const uuids = vms.map(vm => vm.uuid);
+      return { cap, caveat, shown: await plan(cap, uuids).catch(() => undefined) };
+    },
+  );
+
+/** Offers the choices that the agent accepts at this site. @param {Known} known @param {SitePeer} peer @param {VmSummary[]} vms */
+function resolveAmongThree(known, peer, vms) {
+  const title = resolveTitle(known, peer);
+  const back = () => resolve(known, peer);
+  const all = vms.flatMap(vm => vm.hops ?? []);
+  const caps = [...new Set(all.flatMap(sitesOf))];
+  const effect =
+    all[0].role === "home"
+      ? "The other versions are stopped, and their own changes are set aside in branches (saved versions of the disks)."
+      : `A choice made here does not stop the version at the other replica site. A choice at ${siteName(known, all[0].home)} applies to all three sites.`;
+  const lines = (/** @type {SiteResolved} */ shown) =>
+    table(
+      ["VM", "Versions"],
+      shown.vms.map(vm => [named(vm.name), make("div", "lines", ...vm.versions.map(line => make("p", "", sentence(line))))]),
+    );
+  const compare = async () => {
+    const plans = await Promise.all(caps.map(cap => tryPlan(cap, vms)));
+    const resolved = plans.flatMap(({ shown }) => shown?.vms ?? []);
+    const rows = vms.map(vm => {
+      const activity = resolved.flatMap(one => (one.uuid === vm.uuid && one.activity) || []);
+      return [named(vm.name), ...caps.map(cap => versionAt(vm, cap, activity))];
+    });
+    const refusals = plans.map(
+      ({ cap, shown, caveat }) =>
+        !shown && make("li", "", make("strong", "", `${siteName(known, cap)} cannot be chosen here: `), sentence(caveat ?? "")),
+    );
+    const choices = plans.map(({ cap: keep, shown, caveat }) => {
+      if (!shown) return null;
+      const choice = { title, keep, vms: shown.vms.map(vm => vm.uuid), back, effect };
+      const explain = (/** @type {SiteResolved} */ checked) => [caveat && alert("warning", sentence(caveat)), lines(checked)];
+      return button(`Keep ${siteName(known, keep)}…`, () => confirm(known, choice, explain));
+    });
+    return sheet(
+      title,
+      [
+        make("p", "", `The versions cannot be merged: keep the one that is in production. ${effect}`),
+        table(["VM", ...caps.map(cap => `At ${siteName(known, cap)}`)], rows),
+        refusals.some(Boolean) && make("ul", "bullets", ...refusals),
+      ],
+      ...choices,
+    );
+  };
+  work(title, "Comparing the versions…", compare, back);
+}
+
 /** @param {Known} known @param {SitePeer} peer */
 export function resolve(known, peer) {
+  const amongThree = disputed(known, peer);
+  if (amongThree.length > 0) return resolveAmongThree(known, peer, amongThree);
   const title = resolveTitle(known, peer);
   const caps = [known.cluster.cap, peer.cap];
   const back = () => resolve(known, peer);
   /** @param {string} keep @param {string[]} vms */
-  const confirm = (keep, vms) =>
-    work(
-      title,
-      "Checking the plan…",
-      async () => {
-        const shown = await plan(keep, vms);
-        const site = siteName(known, keep);
-        const act = (/** @type {string?} */ name) =>
-          work(
-            title,
-            "Stopping the other versions…",
-            async () => {
-              /** @type {SiteResolved} */
-              const done = await ask("site/resolve", "POST", { keep, name, vms: shown.vms.map(vm => vm.uuid), wait_seconds: WAIT_SECONDS });
-              const headline = alert("good", `The version at ${site} is kept for ${names(done.vms.map(vm => vm.name))}`);
-              return sheet(title, [
-                headline,
-                ...done.warnings.map(text => alert("warning", sentence(text))),
-                ...done.next.map(text => make("p", "", advice(text))),
-              ]);
-            },
-            back,
-          );
-        const effect = make("p", "", consequence(known, caps, keep));
-        return sheet(
-          title,
-          [
-            alert("warning", `Keep the version at ${site} for ${count(shown.vms.length)}`, effect),
-            versions(known, shown, caps, keep),
-            warnings(shown.warnings),
-          ],
-          ...confirmation(`Keep ${site}`, shown.keep, act, `keep the data at ${site} and set aside the other version`),
-          button("Back", back),
-        );
-      },
-      back,
-    );
+  const choose = (keep, vms) =>
+    confirm(known, { title, keep, vms, back, effect: consequence(known, caps, keep) }, shown => [versions(known, shown, caps, keep)]);
   work(
     title,
     "Comparing the versions…",
@@ -106,7 +187,7 @@ export function resolve(known, peer) {
       const effects = caps.map(cap => make("li", "", make("strong", "", `Keep ${siteName(known, cap)}: `), consequence(known, caps, cap)));
       const choices = caps.map(cap =>
         button(`Keep ${siteName(known, cap)}…`, () =>
-          confirm(
+          choose(
             cap,
             shown.vms.map(vm => vm.uuid),
           ),

@@ -1,13 +1,13 @@
 // The state of this site and one peer in a sentence, with the button for the next step that the agent suggests.
 
 import { howTo } from "./dialog.js";
-import { capital, clock, count, names } from "./format.js";
-import { protectable, runs, siteName } from "./known.js";
+import { capital, clock, count, names, uncapital } from "./format.js";
+import { hopsOf, otherClaimant, protectable, runs, siteName } from "./known.js";
 import { protectAll } from "./protect-dialogs.js";
-import { resolve, resolveTitle } from "./resolve-dialog.js";
+import { disputed, resolve, resolveTitle } from "./resolve-dialog.js";
 import { cancel, drill, failBack, failOver, failOverToTime, move } from "./run-dialogs.js";
 import { cancelLabel, goalNoun, tally } from "./run-table.js";
-import { isSplit } from "./vm-state.js";
+import { isSplit, replicaState, worstReplica } from "./vm-state.js";
 
 /** @import {Readiness, RunStatus, SitePeer} from "Api" */
 /** @import {Known} from "./known.js" */
@@ -64,6 +64,7 @@ export function siteActions(known, peer) {
   const vms = known.vms.filter(vm => vm.connection_point === peer.cap);
   const sends = vms.some(vm => vm.phase === "sending");
   const receives = peer.received > 0;
+  const hasVersions = !peer.silent_since && (peer.failed_over > 0 || vms.some(vm => isSplit(vm) || vm.phase === "branched"));
   /** @type {(Action | false | undefined)[]} */
   const actions = [
     (receives || sends) && drillAction(known, peer),
@@ -80,7 +81,7 @@ export function siteActions(known, peer) {
     receives && { label: "Fail over to an earlier time…", act: () => failOverToTime(peer) },
     sends && !receives && atPeer(peer, "fail over", `site failover ${cap}`),
     peer.next?.action === "failback" && { label: "Fail back…", act: () => failBack(peer) },
-    !peer.silent_since && (peer.failed_over > 0 || vms.some(vm => isSplit(vm) || vm.phase === "branched")) && resolveAction(known, peer),
+    (hasVersions || disputed(known, peer).length > 0) && resolveAction(known, peer),
     cancelAction(known, peer),
   ];
   return actions.filter(action => typeof action === "object");
@@ -131,6 +132,31 @@ function afterFailover(known, peer) {
   return { tone: "warning", title, text, next: action, run: shown };
 }
 
+/** The state of the replica site that is not the peer of any VM here. @param {Known} known @param {SitePeer} peer @returns {Situation | undefined} */
+function otherReplicaSite(known, { cap, cluster }) {
+  const all = hopsOf(known.vms).filter(({ near, far }) => near.site === cap || far.site === cap);
+  if (all.length === 0 || known.vms.some(vm => vm.connection_point === cap)) return undefined;
+  const worst = worstReplica(all.map(({ near, far }) => (near.site === cap ? near : far)));
+  const { summary, forwarding_error: error } = all.find(hops => hops.forwarding_error) ?? all[0];
+  const [tone, words] = replicaState(worst);
+  const text = `${summary}. ${cluster} ${worst.sentence}.${error ? ` Forwarding fails: ${error}` : ""}`;
+  return { tone: error && tone === "good" ? "warning" : tone, title: `Replicas at ${cluster}: ${uncapital(words)}`, text, isNormal: true };
+}
+
+/** The replicas of `peer` that the agent advises to start at another site. @param {Known} known @param {SitePeer} peer */
+const betterElsewhere = ({ cluster, vms }, { cap }) =>
+  hopsOf(vms.filter(vm => vm.connection_point === cap && vm.phase === "receiving")).filter(
+    ({ fail_over_at: site }) => site && site !== cluster.cap,
+  );
+
+/** The instructions for a failover at another site, if the agent advises that site for all VMs of `peer`. @param {Known} known @param {SitePeer} peer */
+function failOverElsewhere(known, peer) {
+  const advised = betterElsewhere(known, peer).map(hops => hops.fail_over_at);
+  if (advised.length < peer.received || advised.some(cap => cap !== advised[0])) return undefined;
+  const site = siteName(known, advised[0]);
+  return howTo("fail over", site, `${site} has the newest recovery points.`, `landfall site failover ${peer.cap}`);
+}
+
 /** @param {Known} known @param {SitePeer} peer @returns {Situation} */
 function normal(known, peer) {
   const [verdict] = verdictsFor(known, peer).sort((a, b) => Number(b.verdict === "not_ready") - Number(a.verdict === "not_ready"));
@@ -141,7 +167,8 @@ function normal(known, peer) {
   const isReady = verdict?.verdict === "ready";
   /** @type {Action | undefined} */
   const next = action && { ...action, kind: action.hint || (isReady && !protects) ? undefined : "primary" };
-  if (!verdict) return { tone: "idle", title: `No VMs replicate to or from ${peer.cluster}`, next, isNormal: true };
+  if (!verdict)
+    return otherReplicaSite(known, peer) ?? { tone: "idle", title: `No VMs replicate to or from ${peer.cluster}`, next, isNormal: true };
   // A cancelled failover leaves VMs off, and they are still well protected.
   const off = known.vms.filter(vm => vm.connection_point === peer.cap && vm.phase === "sending" && vm.vm_state === "stopped");
   const offNote = off.length > 0 && `Not running at this site: ${names(off.map(vm => vm.name))}. Start a VM from its page.`;
@@ -165,10 +192,11 @@ function normal(known, peer) {
 /** @param {Known} known @param {SitePeer} peer @returns {Situation} */
 export function situationOf(known, peer) {
   const { cluster, silent_since: since, run, next } = peer;
+  const unreachable = since ? `${cluster} has been unreachable since ${clock(since)}` : "";
   if (since && next?.action === "failover") {
     return {
       tone: "critical",
-      title: `${cluster} has been unreachable since ${clock(since)}`,
+      title: unreachable,
       text: `If ${cluster} is down, start its VMs here. If only the link is down, they are still running there: check before you fail over.`,
       next: { ...failOverAction(peer), kind: "danger" },
       isOutage: true,
@@ -185,18 +213,35 @@ export function situationOf(known, peer) {
   }
   const split = known.vms.filter(vm => vm.connection_point === peer.cap && isSplit(vm)).length;
   if (split > 0) {
-    const text = "The versions diverge for as long as both run. Compare them, and choose the one to keep.";
+    const isAmongThree = disputed(known, peer).length > 0;
+    const text =
+      (isAmongThree && next?.sentence) || "The versions diverge for as long as both run. Compare them, and choose the one to keep.";
     return {
       tone: "critical",
-      title: `Split brain: both sites have a version of ${count(split)}`,
+      title: `Split brain: ${isAmongThree ? "several" : "both"} sites have a version of ${count(split)}`,
       text,
       next: { ...resolveAction(known, peer), kind: "primary" },
     };
   }
+  // A failback is refused until the version at the other replica site has been chosen or stopped.
+  const claimed = disputed(known, peer).filter(vm => vm.role === "primary" && otherClaimant(known, vm) === peer.cap);
+  if (claimed.length > 0) {
+    return {
+      tone: "warning",
+      title: `${count(claimed.length)} of this site failed over to ${cluster}`,
+      text: next?.sentence ?? claimed[0].hops?.advice,
+      next: { ...resolveAction(known, peer), kind: "primary" },
+    };
+  }
   if (next?.action === "failback") return afterFailover(known, peer);
+  if (since && otherReplicaSite(known, peer)) {
+    const text = next?.sentence ?? `It is one of two replica sites. Check ${cluster} and the link to it.`;
+    return { tone: "warning", title: unreachable, text };
+  }
   if (since) {
     const text = next?.sentence ?? `The VMs here keep running, but their changes are not replicated. Check ${cluster} and the link to it.`;
-    return { tone: "critical", title: `${cluster} has been unreachable since ${clock(since)}`, text };
+    const elsewhere = next?.need === "due" && betterElsewhere(known, peer).length > 0 ? failOverElsewhere(known, peer) : undefined;
+    return { tone: "critical", title: unreachable, text, next: elsewhere };
   }
   if (next?.need === "due") return { tone: "warning", title: `Replication with ${cluster} needs your attention`, text: next.sentence };
   return normal(known, peer);

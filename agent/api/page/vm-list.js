@@ -5,12 +5,12 @@ import { make } from "./dom.js";
 import { options } from "./form.js";
 import { clock, count, size, uncapital } from "./format.js";
 import { icon } from "./icons.js";
-import { isReplica, siteName, vmArgument } from "./known.js";
+import { hopsOf, isReplica, siteName, vmArgument } from "./known.js";
 import { pause, protect, resume } from "./protect-dialogs.js";
 import { drill, failOver, move } from "./run-dialogs.js";
 import { redraw } from "./store.js";
-import { census, isReplicated, rpoOf, rpoText, sparkline, stateOf } from "./vm-state.js";
-import { button, empty, faint, firstPage, paged, status, vmLink } from "./widgets.js";
+import { ageText, census, forwardingState, isReplicated, rpoOf, rpoText, sparkline, stateOf } from "./vm-state.js";
+import { button, empty, faint, firstPage, paged, sentence, status, vmLink } from "./widgets.js";
 
 /** @import {SitePeer, VmSummary} from "Api" */
 /** @import {Child} from "./dom.js" */
@@ -30,10 +30,12 @@ const COLUMNS = [
   ["Boot order", "number wide", vm => vm.order ?? 10],
   ["Boot proven", "wide", vm => vm.proven_at ?? ""],
 ];
+/** Shown only while a VM has a third site. @type {typeof COLUMNS[number]} */
+const THIRD_SITE = ["Third site", "wide", vm => (vm.hops ? (vm.hops.far.age_seconds ?? Number.MAX_SAFE_INTEGER) : -1)];
 /** @type {Record<string, [string, (vm: VmSummary, known: Known) => boolean]>} */
 const FILTERS = {
   all: ["All VMs", () => true],
-  attention: ["Need attention", (vm, known) => URGENCY.indexOf(stateOf(known, vm)[0]) < 3],
+  attention: ["Need attention", (vm, known) => URGENCY.indexOf(stateOf(known, vm)[0]) < 3 || Boolean(vm.hops?.problems.length)],
   unprotected: ["Without a replica", vm => vm.protection === "unprotected"],
   primary: ["Of this site", vm => vm.role === "primary"],
   replica: ["Replicas", vm => isReplica(vm)],
@@ -62,7 +64,7 @@ function matching(known) {
   if (positions.size > 0 && document.querySelector("#vms tbody:is(:hover, :focus-within)")) {
     return found.sort((a, b) => (positions.get(a.uuid) ?? positions.size) - (positions.get(b.uuid) ?? positions.size));
   }
-  const [, , keyOf] = COLUMNS.find(([title]) => title === view.column) ?? COLUMNS[0];
+  const [, , keyOf] = [...COLUMNS, THIRD_SITE].find(([title]) => title === view.column) ?? COLUMNS[0];
   const keyed = found.map(vm => ({ vm, key: keyOf(vm, known) }));
   /** @type {(a: string | number, b: string | number) => number} */
   const compare = (a, b) => (typeof a === "string" ? collator.compare(a, `${b}`) : a - Number(b));
@@ -136,9 +138,9 @@ function checkbox(id, ariaLabel, vms) {
   return make("input", { id, type: "checkbox", ariaLabel, checked, indeterminate: chosen > 0 && !checked, onchange });
 }
 
-/** @param {VmSummary[]} found */
-function head(found) {
-  const cells = COLUMNS.map(([title, className]) => {
+/** @param {VmSummary[]} found @param {boolean} hasThirdSite */
+function head(found, hasThirdSite) {
+  const cells = (hasThirdSite ? [...COLUMNS, THIRD_SITE] : COLUMNS).map(([title, className]) => {
     const isSorted = title === view.column;
     const onclick = () => arrange({ column: title, direction: isSorted ? -view.direction : 1 });
     const sort = make(
@@ -154,7 +156,16 @@ function head(found) {
 }
 
 /** @param {Known} known @param {VmSummary} vm */
-const row = (known, vm) =>
+function thirdSite(known, vm) {
+  const [hops] = hopsOf([vm]);
+  if (!hops) return "–";
+  const [tone, words] = forwardingState([hops]);
+  const state = status(tone, `${siteName(known, hops.far.site)}: `, tone !== "good" && `${words}, `, ageText(hops.far));
+  return make("div", "lines", state, hops.forwarding_error && make("small", "", sentence(hops.forwarding_error)));
+}
+
+/** @param {Known} known @param {VmSummary} vm @param {boolean} hasThirdSite */
+const row = (known, vm, hasThirdSite) =>
   make(
     "tr",
     { id: `row-${vm.uuid}`, className: selected.has(vm.uuid) ? "selected" : "" },
@@ -172,6 +183,7 @@ const row = (known, vm) =>
     make("td", "wide", vm.host ?? "–", vm.host && isReplica(vm) && faint(" replica")),
     make("td", "number wide", `${vm.order ?? "–"}`),
     make("td", "wide", vm.proven_at ? clock(vm.proven_at) : faint("Not yet")),
+    hasThirdSite && make("td", "wide", thirdSite(known, vm)),
   );
 
 /** @param {Known} known */
@@ -207,7 +219,9 @@ export function vmList(known) {
     ),
     pager,
   );
-  const rows = make("table", "dense", make("thead", "", head(found)), make("tbody", "", ...shown.map(vm => row(known, vm))));
+  const hasThirdSite = hopsOf(known.vms).length > 0;
+  const body = make("tbody", "", ...shown.map(vm => row(known, vm, hasThirdSite)));
+  const rows = make("table", "dense", make("thead", "", head(found, hasThirdSite)), body);
   const none = known.vms.length > 0 ? "No VM matches the filter." : "This site has no VMs and no replicas.";
   return [
     make(

@@ -2,11 +2,11 @@
 
 import { make, shape } from "./dom.js";
 import { span } from "./format.js";
-import { siteName } from "./known.js";
+import { otherClaimant, siteName } from "./known.js";
 import { trouble, want } from "./store.js";
 import { faint } from "./widgets.js";
 
-/** @import {HistorySample, VmSummary} from "Api" */
+/** @import {HistorySample, ReplicaSiteStatus, VmHops, VmSummary} from "Api" */
 /** @import {Known} from "./known.js" */
 /** @import {Tone} from "./widgets.js" */
 
@@ -50,17 +50,52 @@ const STATES = {
   stopped: ["warning", "Replication stopped"],
   error: ["critical", "Replication failed"],
 };
+/** The verdicts about one of a VM's two replica sites, the worst first. @type {Record<string, [Tone, string]>} */
+const REPLICA_VERDICTS = {
+  unknown: ["warning", "No answer"],
+  no_replica: ["warning", "No replica"],
+  stale: ["warning", "Not replicating"],
+  late: ["warning", "Behind"],
+  failed_over: ["info", "Failed over"],
+  pending: ["busy", "Starting"],
+  current: ["good", "Replicating"],
+};
 const SPARKLINE_STEPS = 48;
 
-/** Whether both sites have a version of the VM that may be in production. @param {VmSummary} vm */
-export const isSplit = ({ next, phase, health_details: details }) =>
+/** Whether two sites have a version of the VM that may be in production. @param {VmSummary} vm */
+export const isSplit = ({ next, phase, health_details: details, hops }) =>
   (phase !== "right_unknown" && next?.need === "due" && !next.action && next.alternatives.includes("keep_here")) ||
-  details.some(({ code }) => code === "runs_twice");
+  details.some(({ code }) => code === "runs_twice") ||
+  Boolean(hops?.problems.some(({ code }) => code === "claimed_elsewhere"));
+
+/** @param {ReplicaSiteStatus} replica */
+export const replicaState = ({ verdict }) => REPLICA_VERDICTS[verdict] ?? REPLICA_VERDICTS.unknown;
+
+/** The replica with the worst verdict, and among those the oldest. @param {ReplicaSiteStatus[]} replicas */
+export function worstReplica(replicas) {
+  const rank = (/** @type {ReplicaSiteStatus} */ { verdict }) => Object.keys(REPLICA_VERDICTS).indexOf(verdict);
+  return [...replicas].sort((a, b) => rank(a) - rank(b) || (b.age_seconds ?? 0) - (a.age_seconds ?? 0))[0];
+}
+
+/** The state of the second hop of one or more VMs. @param {VmHops[]} all @returns {[Tone, string]} */
+export function forwardingState(all) {
+  if (all.some(hops => hops.forwarding_error)) return ["warning", "Forwarding failed"];
+  if (all.some(hops => hops.state === "suspended")) return ["warning", "Forwarding suspended"];
+  const [tone, words] = replicaState(worstReplica(all.map(hops => hops.far)));
+  if (tone !== "good") return [tone, words];
+  if (all.some(hops => !hops.near.answers)) return replicaState({ ...all[0].near, verdict: "unknown" });
+  return all.some(hops => hops.state === "starting") ? ["busy", "Starting"] : ["good", "Forwarding"];
+}
+
+/** The age of a replica site's newest point. @param {ReplicaSiteStatus} replica */
+export const ageText = ({ age_seconds: age }) => (trouble() ? faint("unknown") : age === null ? faint("–") : `${span(age)} old`);
 
 /** @param {Known} known @param {VmSummary} vm @returns {[Tone, string]} */
 export function stateOf(known, vm) {
   const other = siteName(known, vm.connection_point);
   if (isSplit(vm)) return ["critical", "Split brain"];
+  const claimant = otherClaimant(known, vm);
+  if (claimant) return ["warning", `Failed over to ${siteName(known, claimant)}`];
   const isSilent = known.site.peers.some(peer => peer.cap === vm.connection_point && peer.silent_since);
   if (vm.protection === "elsewhere") return ["info", trouble() || isSilent ? `Last known at ${other}` : `Running at ${other}`];
   const here = vm.vm_state === "running" && !trouble() ? "Running here after failover" : "Failed over to this site";

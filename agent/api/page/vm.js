@@ -2,15 +2,15 @@
 
 import { make } from "./dom.js";
 import { clock, exactClock, lossBasis, size, span, sum, time } from "./format.js";
-import { isReplica, offered, siteName } from "./known.js";
+import { isReplica, offered, otherClaimant, siteName } from "./known.js";
 import { disable, pause, protect, resume } from "./protect-dialogs.js";
 import { screenshot } from "./runs.js";
 import { situations } from "./situation.js";
-import { need, want } from "./store.js";
+import { need, trouble, want } from "./store.js";
 import { timeline } from "./timeline.js";
 import { STEPS, acknowledge, startVm, stopVm, takeStep, toggleDisk } from "./vm-dialogs.js";
 import { addressesCard, optionsCard } from "./vm-options.js";
-import { SITE_WIDE, isReplicated, isSplit, rpoText, sparkline, stateOf } from "./vm-state.js";
+import { SITE_WIDE, ageText, forwardingState, isReplicated, isSplit, replicaState, rpoText, sparkline, stateOf } from "./vm-state.js";
 import {
   actionButton,
   advice,
@@ -30,7 +30,7 @@ import {
   table,
 } from "./widgets.js";
 
-/** @import {BranchStatus, FailoverStatus, VmDetail, VmSummary} from "Api" */
+/** @import {BranchStatus, FailoverStatus, VmDetail, VmHops, VmSummary} from "Api" */
 /** @import {Refusal} from "./agent.js" */
 /** @import {Known} from "./known.js" */
 /** @import {Action} from "./widgets.js" */
@@ -111,7 +111,10 @@ function summary(known, vm, detail) {
   const { copy } = vm;
   const left = copy?.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
   return facts([
-    ["VM", isAway ? `At ${other}` : `${power} on ${vm.host ?? "an unknown host"}`],
+    [
+      "VM",
+      isAway ? `At ${siteName(known, otherClaimant(known, vm) ?? vm.connection_point)}` : `${power} on ${vm.host ?? "an unknown host"}`,
+    ],
     [
       "Replica",
       isReplicated(vm) && `At ${isReplica(vm) ? "this site" : other}${vm.in_sync.length > 0 ? `, on ${vm.in_sync.join(" and ")}` : ""}`,
@@ -123,6 +126,32 @@ function summary(known, vm, detail) {
     ["Size", detail.disks.length > 0 && size(sum(detail.disks.map(disk => disk.bytes)))],
     ["Last booted in a drill", vm.proven_at ? time(vm.proven_at) : "Never"],
   ]);
+}
+
+/** Both replica sites of a VM that has a third site. @param {Known} known @param {VmSummary} vm @param {VmHops} hops */
+function hopsCard(known, vm, hops) {
+  const { near, far, forwarding_error: error, holds } = hops;
+  const rows = [near, far].map(replica => [
+    make("span", "", named(siteName(known, replica.site)), replica === far && make("span", "tag", "Third site")),
+    status(replicaState(replica)[0], advice(replica.sentence)),
+    ageText(replica),
+  ]);
+  const problems = hops.problems.filter(({ code }) => !vm.health_details.some(shown => shown.code === code));
+  return card(
+    "hops",
+    "Replica sites",
+    [hops.state !== "off" && label(...forwardingState([hops]))],
+    make("p", "faint", sentence(hops.summary)),
+    table(["Site", "State", ["Newest point", "number"]], rows),
+    !trouble() && alert("info", advice(hops.advice)),
+    error && alert("warning", `${siteName(known, near.site)} cannot forward the VM`, make("p", "", sentence(error))),
+    ...problems.map(({ severity, message, remedy, command }) =>
+      alert(severity === "critical" ? "critical" : "warning", sentence(message), make("p", "", advice(remedy ?? `run \`${command}\``))),
+    ),
+    hops.marked &&
+      make("p", "faint", `The newest points at ${siteName(known, far.site)} come from a failover at ${siteName(known, near.site)}.`),
+    holds.length > 0 && make("p", "faint", `Points that are held because other data has replaced them: ${holds.join(", ")}.`),
+  );
 }
 
 /** @param {VmSummary} vm @param {VmDetail} detail */
@@ -219,6 +248,7 @@ export function vmView(known, uuid) {
       testAlert(vm),
       ...problems(known, vm, detail),
     ),
+    vm.hops && hopsCard(known, vm, vm.hops),
     isPaired && timeline(known, vm),
     make(
       "div",
