@@ -2,7 +2,6 @@
 
 use clap::{Args, Subcommand};
 use hyper::Method;
-use landfall_api::client::Answer;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::restart::LostHost;
@@ -13,6 +12,7 @@ use landfall_api::shapes::vm::{RecoveryPoints, VmSelector};
 use landfall_proto::id::{Fqdn, NodeName};
 use landfall_proto::model::Frequency;
 
+use super::site_estimate::{PROTECTION_PATH, request_protection};
 use super::site_run::{self, Confirmation, run_path};
 use super::{selftest, site_adopt, site_connect, site_estimate, site_resolve, site_text, vm};
 use crate::amount::{HOUR, WaitArgs};
@@ -264,20 +264,6 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
     let request =
         RunRequest { before, skip_verify, except: selector_strings(&except), peer, dry_run, yes, name, ..request };
     site_run::start_run(RunStart { request, overcommit, ..run_start }, flags, !no_wait, session).await
-}
-
-const PROTECTION_PATH: &str = "/v1/site/protection";
-
-/// Sends `request` to the route that older agents have too, unless it needs the newer one.
-pub(super) async fn request_protection(
-    request: &ReplicaSites,
-    label: &str,
-    session: &mut Session<'_>,
-) -> Result<Answer, EarlyExit> {
-    match request.extend_to.is_some() || request.moves {
-        true => session.request_long(Method::PUT, "/v1/site/replica-sites", Some(request), None, label).await,
-        false => session.request_long(Method::PUT, PROTECTION_PATH, Some(&request.protect), None, label).await,
-    }
 }
 
 async fn protect(args: Protect, session: &mut Session<'_>) -> Result<(), EarlyExit> {

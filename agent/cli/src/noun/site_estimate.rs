@@ -18,6 +18,21 @@ use self::other_sites::{Inventory, MoveGap, SecondHop};
 use super::site_text;
 use crate::amount::{bytes, format_rate, seconds};
 use crate::session::{EarlyExit, Session};
+
+pub(super) const PROTECTION_PATH: &str = "/v1/site/protection";
+
+/// Sends `request` to the route that older agents have too, unless it needs the newer one.
+pub(super) async fn request_protection(
+    request: &ReplicaSites,
+    label: &str,
+    session: &mut Session<'_>,
+) -> Result<Answer, EarlyExit> {
+    match request.extend_to.is_some() || request.moves {
+        true => session.request_long(Method::PUT, "/v1/site/replica-sites", Some(request), None, label).await,
+        false => session.request_long(Method::PUT, PROTECTION_PATH, Some(&request.protect), None, label).await,
+    }
+}
+
 use crate::style::Style;
 use crate::summary::{Summary, vm_names};
 use crate::table::{Facts, Table, ToText, or_dash};
@@ -58,7 +73,7 @@ pub(super) async fn run(
 ) -> Result<(), EarlyExit> {
     let is_paired = !session.fetch::<Vec<PeerStatus>>("/v1/peers").await?.is_empty();
     let plan: Option<ReplicaSitesSet> = match is_paired || request.protect.to.is_some() || request.extend_to.is_some() {
-        true => Some(super::site::request_protection(&request, "checking", session).await?.shape()?),
+        true => Some(request_protection(&request, "checking", session).await?.shape()?),
         false => None,
     };
     let mut query = EstimateRequest::default();
@@ -124,7 +139,7 @@ impl ToText for SecondHop {
     fn text(&self, style: &Style) -> String {
         let SecondHop { from, to, estimate, index_bytes, spool_bytes } = self;
         let forwarder_space = format!(
-            "{} of indexes in total (twice that during a failover there), and {} of spools per host, in `data_dir`",
+            "{} of indexes in total (twice that during a failover there), and {} of spools per host, in `work_dir`",
             bytes(*index_bytes),
             bytes(*spool_bytes)
         );

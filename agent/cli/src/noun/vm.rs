@@ -279,13 +279,19 @@ async fn enable(args: EnableArgs, session: &mut Session<'_>) -> Result<(), Early
     session.report(&answer, |detail| enable_summary(vm, &request, &detail))
 }
 
-/// Sets the third site of `vm`. Prints the result only if this `is_all` that the command does.
+/// Sets the third site of `vm`. Prints only its warnings, unless this `is_all` that the command does.
 async fn extend(vm: &VmSelector, site: String, is_all: bool, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let mut request = VmExtend::default();
     request.extend_to = site;
     let path = vm_route(vm, &["third-site"]);
     let answer = session.request_long(Method::PUT, &path, Some(&request), None, "changing the third site").await?;
-    if is_all { session.print::<VmExtended>(&answer) } else { Ok(()) }
+    if is_all {
+        return session.print::<VmExtended>(&answer);
+    }
+    for warning in answer.shape::<VmExtended>()?.warnings {
+        session.console().message(&format!("Warning: {warning}\n"));
+    }
+    Ok(())
 }
 
 async fn set(

@@ -14,6 +14,8 @@ use crate::node::workers::blocking::blocking;
 
 /// The directory for the senders' indexes and spools.
 pub(crate) const SENDERS_DIR: &str = "senders";
+/// The directory for the indexes and spools with which replicas are forwarded to a third site.
+pub(crate) const FORWARDERS_DIR: &str = "forwarders";
 /// The directory for restore logs. Exists only on a node that has had a `work_dir`.
 pub(crate) const RESTORES_DIR: &str = "restores";
 /// The directories that `ProtectSystem=full` in `landfall.service` makes read-only; see `systemd.exec(5)`.
@@ -31,7 +33,7 @@ pub(crate) fn check_exists(folder: &Path) -> Result<(), Refusal> {
 ///
 /// A failure is only recorded as an event, because the site may need this node's vote and replicas.
 pub(crate) async fn relocate_dirs(config: &NodeConfig, work_dir: Option<&Path>, events: &Events) {
-    for name in [SENDERS_DIR, RESTORES_DIR] {
+    for name in [SENDERS_DIR, FORWARDERS_DIR, RESTORES_DIR] {
         // Include the node name, because hosts may share a file system.
         let relocation = Relocation::new(config.data_dir.join(name), work_dir, format!("{name}-of-{}", config.node));
         if !relocation.is_done()

@@ -21,12 +21,10 @@ use parking_lot::Mutex;
 use super::startup::Purpose;
 use super::{SenderHandle, Senders};
 use crate::latest::Latest;
+use crate::node::files::work_dir::FORWARDERS_DIR;
 use crate::node::workers::blocking::blocking;
 use crate::send::spool::folder::SenderFolder;
 use crate::send::transport::transfer_slots::TransferSlots;
-
-/// The folder in the data directory that has each forwarder's indexes and spool.
-const FORWARDERS_FOLDER: &str = "forwarders";
 
 /// The forwarders of this host.
 #[derive(Clone)]
@@ -135,7 +133,7 @@ impl Senders {
     }
 
     fn forwarders_path(&self) -> PathBuf {
-        self.node.config.data_dir.join(FORWARDERS_FOLDER)
+        self.node.config.data_dir.join(FORWARDERS_DIR)
     }
 
     pub(super) fn forwarder_folder(&self, vm: VmId) -> SenderFolder {
