@@ -42,7 +42,6 @@ landfall_proto::declare_codes! {
     CAP_ADDRESS_UNHELD = "cap_address_unheld", Stays, "The leader does not have the site's floating (CAP) address.";
     CAP_ADDRESS_UNREACHABLE = "cap_address_unreachable", Stays, "No agent answers at the site's floating (CAP) address.";
     CERTIFICATE_EXPIRES = "certificate_expires", Stays, "The host's certificate was not renewed, and expires soon.", Alerts;
-    CLAIMED_ELSEWHERE = "claimed_elsewhere", Stays, "Another of the VM's three sites runs it or has failed it over.";
     CLOCK_SKEW = "clock_skew", Stays, "Two clocks differ so much that the ages of recovery points are inaccurate.";
     CONNECTION_LOST = "connection_lost", Stays, "A connection was lost. Landfall retries automatically.";
     CONSENT_NEEDED = "consent_needed", Stays, "A failback would remove a disk's encryption, or overwrite an image whose use is unknown. Run `landfall failover allow` at the VM's primary site to permit this.";
@@ -61,6 +60,8 @@ landfall_proto::declare_codes! {
     NOT_IMPORTED = "not_imported", Stays, "A host has replicas from an earlier installation. Run `landfall storage import`.";
     NOT_TRUSTED = "not_trusted", Stays, "The imported VM is started by a command, which runs only with `--trusted`.";
     FILES_LEFT = "files_left", Stays, "A host still has files of a replica whose replication has ended.";
+    FORWARDING_LATE = "forwarding_late", Stays, "Forwarding to the third site fails, or is behind schedule.", Alerts;
+    FORWARDING_SUSPENDED = "forwarding_suspended", Stays, "Nothing is forwarded to the third site until the VM is back at its home site.";
     GIVEN_BACK = "given_back", Stays, "The VM did not start on its new host, and was moved back.";
     HOLDER_SILENT = "holder_silent", Stays, "The replica host is unreachable.";
     IDENTITY_TWICE = "identity_twice", Stays, "Two machines are using the same host key.";
@@ -112,6 +113,7 @@ landfall_proto::declare_codes! {
     PEER_REMOVED = "peer_removed", Stays, "The other site is no longer paired.";
     PEER_SILENT = "peer_silent", Stays, "The other site is unreachable.";
     POINT_DAMAGED = "point_damaged", Stays, "A recovery point is damaged on every host that has it.", AlertsAtOnce;
+    POINT_HELD = "point_held", Stays, "The third site holds a recovery point for a week, because data that may be older has replaced it.";
     POINT_LATE = "point_late", Stays, "The newest recovery point is older than it should be.", Alerts;
     POINT_UNCONFIRMED = "point_unconfirmed", Stays, "The recovery point was acknowledged while the replica host had no quorum.";
     PRIMARY_HEARD = "primary_heard", Stays, "The VM's primary site cannot be queried, but it sent data a moment ago.";
@@ -127,6 +129,7 @@ landfall_proto::declare_codes! {
     READ_BACK_OVERDUE = "read_back_overdue", Stays, "Parts of the replica are overdue for verification.";
     REPLICA_FAULT = "replica_fault", Stays, "The replica host reports an error.";
     REPLICA_LEFT = "replica_left", Stays, "The other site still keeps a replica whose replication has ended.";
+    REPLICA_SITE_STALE = "replica_site_stale", Stays, "One of the VM's two replica sites gets no new recovery points, because the VM replicates directly to the other.", AlertsLate;
     REPLICATION_ENDED = "replication_ended", Stays, "The primary site disabled replication. The replica remains because it has retained recovery points.", Alerts;
     RESERVE_USED = "reserve_used", Stays, "The disk space reserved for failovers is in use.";
     REVERSAL_FAILING = "reversal_failing", Stays, "Reversing the replication keeps failing.";
@@ -159,6 +162,9 @@ landfall_proto::declare_codes! {
     STORAGE_LOW = "storage_low", Stays, "A storage location will soon be full.", Alerts;
     TAKEN_BACK = "taken_back", Stays, "Another command ended the VM's failover.";
     TEST_FORGOTTEN = "test_forgotten", Stays, "A test failover has been running for more than a day.";
+    THIRD_SITE_REFUSES = "third_site_refuses", Stays, "One of the VM's two replica sites refuses its role.", Alerts;
+    THIRD_SITE_SILENT = "third_site_silent", Stays, "One of the VM's three sites is unreachable or refuses this site. The first hop does not need it.";
+    THIRD_SITE_UNPAIRED = "third_site_unpaired", Stays, "One of the VM's three sites is not paired with this site.", Alerts;
     TIME_SHOWN_TWICE = "time_shown_twice", Stays, "The replica host's clock was set back, so the requested time is ambiguous.";
     TOO_FEW_ISSUERS = "too_few_issuers", Stays, "Too few hosts can receive the new CA's key.";
     TRANSIENT_OFF = "transient_off", Stays, "The VM is transient and off. Its last writes are sent once it starts.";
@@ -170,6 +176,7 @@ landfall_proto::declare_codes! {
     VM_CRITICAL = "vm_critical", Stays, "The replication of some VMs is critical.", AlertsLate;
     VM_GONE = "vm_gone", Stays, "The VM is no longer defined at its site.";
     VM_NAMESAKE = "vm_namesake", Stays, "The VM seems to be down, but another VM at its site has its name and may have replaced it.";
+    VM_NOT_EXTENDED = "vm_not_extended", Stays, "The protection rule has not given the VM its third site.", AlertsLate;
     VM_SERVICE = "vm_service", Stays, "A host's VM service is stopped or degraded.", Alerts;
     VM_STAYS_BEHIND = "vm_stays_behind", Stays, "VMs of this site would stay behind in a failback.";
     VM_STOPPED = "vm_stopped", Stays, "The VM stopped while it was booting.";

@@ -52,7 +52,8 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
         findings.iter().filter(|finding| finding.code == code).map(|finding| finding.about.as_str()).collect::<Vec<_>>()
     };
     let (down_hosts, orphaned_vms) = (subjects_of(codes::NODE_DOWN), subjects_of(codes::PRIMARY_SILENT));
-    let unreachable_sites = [codes::PEER_SILENT, codes::PEER_REFUSES].map(subjects_of).concat();
+    let unreachable_sites =
+        [codes::PEER_SILENT, codes::PEER_REFUSES, codes::THIRD_SITE_SILENT].map(subjects_of).concat();
     let waiting_vms = subjects_of(codes::BEHIND_REPLICA);
     let peers = state.peers.values().filter(|peer| unreachable_sites.contains(&peer.list.cap.as_str()));
     let unreachable_hosts: Vec<&str> = peers
@@ -66,6 +67,8 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
             ends.iter().any(|end| unreachable_hosts.contains(&end.as_str()))
         }
         codes::PRIMARY_REFUSES => !subjects_of(codes::PEER_REFUSES).is_empty(),
+        codes::RUNS_TWICE => subjects_of(codes::CLAIMED_ELSEWHERE).contains(&finding.about.as_str()),
+        codes::THIRD_SITE_SILENT => subjects_of(codes::FORWARDING_LATE).contains(&finding.about.as_str()),
         codes::QUORUM_AT_RISK => !down_hosts.is_empty(),
         codes::POINT_LATE => orphaned_vms.iter().chain(&waiting_vms).any(|vm| *vm == finding.about),
         _ => false,
@@ -75,7 +78,7 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     causes.sort_by_key(|finding| match finding.code.as_str() {
         // Without quorum, no other remedy for a failed-over VM works.
         codes::NO_QUORUM if is_outage => 0,
-        codes::RUNS_TWICE => 1,
+        codes::RUNS_TWICE | codes::CLAIMED_ELSEWHERE => 1,
         // This finding's remedy starts all affected VMs with one command.
         codes::PEER_SILENT if !orphaned_vms.is_empty() && state.level >= feature::RUNS => 2,
         codes::PRIMARY_SILENT | codes::SENDER_SILENT | codes::FAILED_OVER_STOPPED => 3,

@@ -45,7 +45,7 @@ enum Delay<'a> {
     Error(&'a Refusal),
     /// The sender at this site reports no error.
     Unexplained,
-    /// Only this primary site can know.
+    /// Only this site, which sends the VM, can know.
     AtPrimary(&'a Fqdn),
 }
 
@@ -335,6 +335,8 @@ pub struct ReplicaReports {
     pub copies: Vec<(NodeName, HolderFigures)>,
     /// The configured number of copies, capped at the number of nodes that can store one.
     pub possible: usize,
+    /// The site that forwards the VM, if this is its third site.
+    pub forwarder: Option<Fqdn>,
 }
 
 /// Adds the problems of second copies. Damage is as critical as on the replica host, since any copy may be the
@@ -351,6 +353,21 @@ fn add_copy_faults(reasons: &mut Reasons, vm: VmId, copies: &[(NodeName, HolderF
             reasons.warning(codes::COPY_FAULT, message, "landfall event tail --no-follow");
             reasons.advise(format!("run `landfall event tail --no-follow` on {node} for details"));
         }
+    }
+}
+
+/// Adds a warning if the newest `point` of `replica` is late. One that a `forwarder` has sent has made two hops.
+fn check_received_point(
+    reasons: &mut Reasons,
+    replica: &Replica,
+    forwarder: Option<&Fqdn>,
+    point: &Point,
+    now: UnixMillis,
+) {
+    let interval = Duration::from_secs(u32::from(replica.frequency).into());
+    let delay = replica.paused.map_or(Delay::AtPrimary(forwarder.unwrap_or(&replica.primary)), |_| Delay::Paused);
+    if forwarder.is_none() || rules::is_late_after_two_hops(point.taken_at, interval, now) {
+        check_point_age(reasons, point, interval, now, delay);
     }
 }
 
@@ -394,9 +411,7 @@ pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMill
             let newest_point = holder.points.iter().rev().find(|point| point.state != PointState::Unreachable);
             match newest_point {
                 Some(point) => {
-                    let interval = Duration::from_secs(u32::from(replica.frequency).into());
-                    let delay = replica.paused.map_or(Delay::AtPrimary(&replica.primary), |_| Delay::Paused);
-                    check_point_age(&mut reasons, point, interval, now, delay);
+                    check_received_point(&mut reasons, replica, reports.forwarder.as_ref(), point, now);
                     if let Some(ahead) = rules::skew_from_point(point.taken_at, now) {
                         reasons.add_clock_skew("the sending host's", ahead);
                     }

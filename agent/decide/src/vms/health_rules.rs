@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::control::{SenderFigures, Statistics};
+use landfall_proto::model::Frequency;
 
 /// Age at which the newest point is late, whatever the interval (Hyper-V: one hour since the last replica).
 const POINT_AGE_MAX: Duration = Duration::from_secs(3600);
@@ -34,7 +35,23 @@ pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
 /// interval, the expected protection is lost long before Hyper-V's hour has passed.
 pub fn age_if_late(taken_at: UnixMillis, interval: Duration, now: UnixMillis) -> Option<Duration> {
     let age = Duration::from_millis(now.0.saturating_sub(taken_at.0));
-    (age > POINT_AGE_MAX.min(interval.saturating_mul(LATE_INTERVALS))).then_some(age)
+    (age > late_after(interval)).then_some(age)
+}
+
+/// Returns how much one hop with this `interval` may add to the age of a point.
+pub fn late_after(interval: Duration) -> Duration {
+    POINT_AGE_MAX.min(interval.saturating_mul(LATE_INTERVALS))
+}
+
+/// Returns how often a VM with this replication `interval` is forwarded to its third site.
+pub fn forwarding_interval(interval: Duration) -> Duration {
+    interval.max(Duration::from_secs(u32::from(Frequency::FiveMinutes).into()))
+}
+
+/// Returns true if a forwarded point is older than both of its hops allow.
+pub fn is_late_after_two_hops(taken_at: UnixMillis, interval: Duration, now: UnixMillis) -> bool {
+    let age = Duration::from_millis(now.0.saturating_sub(taken_at.0));
+    age > late_after(interval) + late_after(forwarding_interval(interval))
 }
 
 /// Returns the numbers of missed and of due cycles if more than a fifth were missed in the monitoring window.

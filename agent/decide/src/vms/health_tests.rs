@@ -71,7 +71,7 @@ fn of_primary(primary: &Primary, sender: Option<&SenderFigures>, now: UnixMillis
 }
 
 fn replica_reports(holder: HolderFigures, possible: usize) -> ReplicaReports {
-    ReplicaReports { holder: Some(holder), copies: Vec::new(), possible }
+    ReplicaReports { holder: Some(holder), copies: Vec::new(), possible, forwarder: None }
 }
 
 fn holder_with(points: Vec<Point>) -> HolderFigures {
@@ -252,6 +252,19 @@ fn missing_second_replica_copy_warns_only_if_the_site_has_enough_hosts() {
 }
 
 #[test]
+fn forwarded_point_is_late_only_after_the_allowances_of_both_hops() {
+    let is_late = |age_seconds: u64, forwarder: Option<&str>| {
+        let holder = holder_with(vec![point(age_seconds, PointState::Listed)]);
+        let reports =
+            ReplicaReports { forwarder: forwarder.map(|site| site.parse().unwrap()), ..replica_reports(holder, 1) };
+        let replica = Replica { frequency: Frequency::HalfMinute, ..replica() };
+        replica_health(&replica, &reports, NOW).details.iter().any(|detail| detail.code == "point_late")
+    };
+    assert!(is_late(151, None));
+    assert!(!is_late(1650, Some("near.test")) && is_late(1651, Some("near.test")));
+}
+
+#[test]
 fn recovery_point_on_unreachable_host_does_not_count_toward_replica_health() {
     let holder = holder_with(vec![point(5, PointState::Unreachable)]);
     let verdict = replica_health(&replica(), &replica_reports(holder.clone(), 1), NOW);
@@ -265,7 +278,12 @@ fn damage_and_faults_of_second_copy_appear_in_replica_health() {
     let damage = Some("point 2 is damaged: disk vda, bytes 0 to 65536".to_owned());
     let other = HolderFigures { damage, fault: Some("the disk is full".to_owned()), ..holder.clone() };
     let two = Replica { seeding: None, in_sync: [1, 2].map(MemberId::from_number).into(), ..replica() };
-    let told = ReplicaReports { holder: Some(holder), copies: vec![("r2".parse().unwrap(), other)], possible: 2 };
+    let told = ReplicaReports {
+        holder: Some(holder),
+        copies: vec![("r2".parse().unwrap(), other)],
+        possible: 2,
+        forwarder: None,
+    };
     let verdict = replica_health(&two, &told, NOW);
     assert_eq!(codes(&verdict), [("copy_damaged", Health::Critical), ("copy_fault", Health::Warning)]);
     assert!(verdict.reasons()[0].contains("the copy on r2: point 2 is damaged: disk vda"), "{verdict:?}");

@@ -5,6 +5,7 @@ pub mod doubts;
 pub mod failed_over;
 pub mod health;
 pub mod health_rules;
+pub mod hops;
 pub mod namesake;
 pub mod next_step;
 pub mod protection;

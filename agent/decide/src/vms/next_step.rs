@@ -4,8 +4,11 @@
 mod home;
 #[path = "next_step_remedies.rs"]
 mod remedies;
+#[path = "next_step_third_site.rs"]
+mod third_site;
 
 use landfall_api::shapes::Utc;
+use landfall_api::shapes::hops::VmHops;
 use landfall_api::shapes::next::{Action, Need, NextStep};
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
@@ -17,6 +20,7 @@ use landfall_store::state::{Phase, VmRecord};
 
 pub(super) use self::remedies::step_remedy;
 pub use self::remedies::{describe_restart, force_cancel_remedy, lost_host_remedy, lost_images_remedy};
+pub(super) use self::third_site::third_site_step;
 use super::namesake::Namesake;
 use super::reversal_status::ReversalStatus;
 use crate::codes;
@@ -50,6 +54,10 @@ pub struct Observed {
     pub sent_percent: Option<u8>,
     /// Another VM with the same name, which may have replaced this one.
     pub namesake: Option<Namesake>,
+    /// Both hops, if the VM has a third site.
+    pub hops: Option<VmHops>,
+    /// After a failover: whether a failback must begin with `site resolve` at the VM's home site.
+    pub needs_choice: bool,
 }
 
 /// Returns the suggested next step for `vm`, or `None` if nothing can be done now.
@@ -59,8 +67,10 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Optio
         return Some(optional_step(Action::Enable, sentence));
     };
     let advisor = StepAdvisor { state, vm, seen: observed, peer };
+    let third_site = third_site_step(state, vm, observed);
     let mut next = match vm.phase() {
         Phase::RightUnknown => advisor.unknown_right_step(),
+        _ if third_site.is_some() && vm.promotion.is_none() => third_site?,
         // The loss of the VM's host is more urgent than a choice.
         _ if awaits_choice(state, vm.id) && !(vm.is_failed_over() && observed.holder_silent) => {
             advisor.choose_version()
@@ -70,7 +80,8 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Optio
         Phase::Leaving(departure) => advisor.departure_step(departure),
         Phase::FailedOver { branch, state } => {
             let disputed = || observed.dispute.as_ref().map(|_| advisor.disputed_step());
-            advisor.priority_step(state).or_else(disputed).unwrap_or_else(|| advisor.failed_over_step(branch, state))
+            let urgent = advisor.priority_step(state).or(third_site).or_else(disputed);
+            urgent.unwrap_or_else(|| advisor.failed_over_step(branch, state))
         }
         Phase::Returning if state.rewinds_to(vm.id).is_some() => waiting_step(
             "the VM's disks are being saved as a recovery point; the VM then starts from the older point".to_owned(),

@@ -1,7 +1,10 @@
 //! Classifies the answer of the site that a VM has left, when it is asked whether it would store the VM's replica.
 
+use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionState;
-use landfall_proto::{Code, Refusal};
+use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
+use landfall_store::internal::forwarding_site;
 use landfall_store::state::{Phase, VmRecord};
 
 use crate::codes;
@@ -54,5 +57,16 @@ pub fn find_dispute(answer: &Result<Vec<Refusal>, Refusal>) -> Option<Refusal> {
             .cloned(),
         // Only a site that replicates the VM with a third site refuses the question.
         Err(refusal) => Some(refusal.clone()).filter(|refusal| refusal.code == codes::NOT_ALLOWED),
+    }
+}
+
+/// Returns true if a failback of the failed-over `vm` must begin with `site resolve` at its home site. `answer` is that
+/// site's, if it has given one.
+pub fn needs_choice(state: &State, vm: VmId, answer: Option<&Result<Vec<Refusal>, Refusal>>) -> bool {
+    match answer {
+        Some(Ok(blockers)) => blockers.iter().any(|blocker| blocker.code == codes::CHOICE_NEEDED),
+        Some(Err(refusal)) if refusal.class != Class::Unreachable => refusal.code == codes::CHOICE_NEEDED,
+        // A site that receives forwarded points is not the destination.
+        _ => state.vm(vm).is_failed_over() && forwarding_site(state, vm).is_some(),
     }
 }

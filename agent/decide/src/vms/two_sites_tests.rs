@@ -2,6 +2,7 @@
 
 use landfall_api::shapes::next::Action;
 use landfall_proto::id::{Fingerprint, Position, Root, UnixMillis, VmId};
+use landfall_proto::level::Level;
 use landfall_proto::model::{
     AuthorizationEntry, CaLine, Command, DepartureState, DiskSpec, FailoverStep, Found, Frequency, HandOff, Launch,
     Member, Outcome, Peer, PointName, PromotionId, PromotionState, Proposal, Rival, Side, Timing, VmSpec,
@@ -25,7 +26,7 @@ pub fn commit(state: &mut State, command: Command) -> Result<Outcome, Refusal> {
     state.apply(position, &Proposal { request: None, at: UnixMillis(1), term: state.term(), command })
 }
 
-fn founded(site: &str) -> State {
+pub fn founded(site: &str) -> State {
     let (control, data) = (name("10.0.0.1:7443"), name("10.0.0.1:7444"));
     let (node, fqdn, key) = (name("n1"), name(&format!("n1.{site}.test")), Fingerprint([site.as_bytes()[0]; 32]));
     let founder =
@@ -39,6 +40,17 @@ fn founded(site: &str) -> State {
         commit(&mut state, command).unwrap();
     }
     state
+}
+
+/// Pairs `state` with the site `other`, and authorizes that site.
+pub fn pair(state: &mut State, other: &State) {
+    let (found, list) = (other.found.clone().unwrap(), other.member_list().unwrap());
+    let (line, confirmed_at) = (CaLine::of(found.ca.clone()), UnixMillis(1));
+    let peer = Box::new(Peer { cluster: found.cluster, ca: found.ca, line, list, confirmed_at });
+    let primary = name(found.cap.as_str());
+    let entry = AuthorizationEntry { primary, storage: name("default"), trust_group: name("T") };
+    commit(state, Command::Pair { peer, ticket: None }).unwrap();
+    commit(state, Command::Authorize(entry)).unwrap();
 }
 
 /// Two paired sites, and one VM that the first replicates to the second.
@@ -56,15 +68,15 @@ pub struct Sites {
 
 impl Sites {
     pub fn new() -> Self {
+        Self::at_level(Level::FIRST)
+    }
+
+    pub fn at_level(level: Level) -> Self {
         let mut states = [founded("home"), founded("away")];
+        states.iter_mut().for_each(|state| state.level = state.level.max(level));
         for at in 0..2 {
-            let (found, list) = (states[1 - at].found.clone().unwrap(), states[1 - at].member_list().unwrap());
-            let (line, confirmed_at) = (CaLine::of(found.ca.clone()), UnixMillis(1));
-            let peer = Box::new(Peer { cluster: found.cluster, ca: found.ca, line, list, confirmed_at });
-            let primary = name(found.cap.as_str());
-            let entry = AuthorizationEntry { primary, storage: name("default"), trust_group: name("T") };
-            commit(&mut states[at], Command::Pair { peer, ticket: None }).unwrap();
-            commit(&mut states[at], Command::Authorize(entry)).unwrap();
+            let other = states[1 - at].clone();
+            pair(&mut states[at], &other);
         }
         Self { states, vm: VM, ids: 0, recovered: false, decided: false }.and(VM, "web")
     }

@@ -15,7 +15,7 @@ use landfall_store::state::{Phase, VmRecord};
 use super::next_step::{Observed, command, next_step, step_remedy};
 use super::reason::{Reasons, Verdict};
 use super::versions::describe_second;
-use super::{failed_over, namesake};
+use super::{failed_over, hops, namesake};
 use crate::codes;
 use crate::failover::peer_vm::describe_refusal;
 use crate::operations::causes::format_seconds;
@@ -85,6 +85,7 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
         reasons.extend(verdict.details);
         verdict = reasons.into_verdict(verdict.state);
     }
+    verdict = with_third_site(vm.id, &reports.seen, verdict);
     let may_be_down = reports.seen.may_be_down || sender_is_down || verdict.details.iter().any(indicates_down);
     // While both VMs replicate, their common name is no problem.
     let namesake = match may_be_down || reports.seen.refusal.is_some() {
@@ -110,6 +111,20 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
         }
     }
     View { verdict, phase: phase(vm, &seen), next }
+}
+
+/// Adds a split brain among three sites to `verdict`. The other problems of a third site leave the VM's health alone,
+/// because the first hop works without it.
+fn with_third_site(vm: VmId, seen: &Observed, verdict: Verdict) -> Verdict {
+    let Some(hops) = &seen.hops else { return verdict };
+    let mut reasons = Reasons::new(vm);
+    reasons.extend(hops.problems.iter().filter(|problem| problem.code == codes::CLAIMED_ELSEWHERE).cloned().collect());
+    reasons.extend(verdict.details);
+    if seen.needs_choice {
+        let message = format!("a failback from this site begins with `landfall site resolve` at {}", hops.home);
+        reasons.note(codes::CHOICE_NEEDED, message, "landfall status");
+    }
+    reasons.into_verdict(verdict.state)
 }
 
 /// Refines `replication` for a VM that no node has, if it is known to be transient or deleted.
@@ -285,9 +300,16 @@ fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicat
         reasons.warning(codes::PRIMARY_REFUSES, describe_refusal(&replica.primary, why), reasons.vm_command("show"));
     }
     reasons.extend(replication.details);
-    if let (Some(since), Some((age, if_died))) = (reports.silent_since, reports.failover_loss) {
+    // A VM that runs at its other replica site no longer depends on its primary site.
+    let third_site = reports.seen.hops.as_ref();
+    let silent_since =
+        reports.silent_since.filter(|_| third_site.and_then(|sites| hops::other_claimant(state, sites)).is_none());
+    if let (Some(since), Some((age, if_died))) = (silent_since, reports.failover_loss) {
         let (site, since, loss) = (&replica.primary, Utc(since), loss::text(age, if_died, format_seconds));
-        let action = if reports.seen.old_disks_at.is_some() { Action::Other } else { Action::Unplanned };
+        let best_site = third_site.and_then(|sites| sites.fail_over_at.as_ref());
+        let is_second_best = best_site.is_some_and(|site| state.cap() != Some(site));
+        let action =
+            if reports.seen.old_disks_at.is_some() || is_second_best { Action::Other } else { Action::Unplanned };
         let message =
             format!("the VM's primary site {site} has been unreachable since {since}; a failover loses {loss}");
         reasons.critical(codes::PRIMARY_SILENT, message, command(state, vm, action));

@@ -1,0 +1,262 @@
+//! Describes both hops of a VM that has a third site, and chooses the site at which to fail it over.
+//!
+//! - `problems`: what is wrong, per VM and per site.
+//! - `site_advice`: adapts the advice about a paired site.
+
+mod problems;
+mod site_advice;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::hops::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
+use landfall_proto::Refusal;
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::internal::{Chain, ChainState, ClaimReport};
+use landfall_store::State;
+use landfall_store::internal::{ChainRole, chain_role, committed_claim, extension, replaced_holds};
+
+pub use self::problems::{findings, soften_third_site_findings};
+pub use self::site_advice::{amend_remedies, amend_site_steps};
+use super::claims::SiteViews;
+use super::health_rules::{forwarding_interval, late_after};
+use crate::codes;
+use crate::failover::peer_vm::excerpt;
+use crate::operations::causes::format_seconds;
+
+/// The maximum age of the other sites' answers: one round of questions, and its timeouts.
+pub const VIEW_AGE_MAX: Duration = Duration::from_secs(40);
+
+/// What this site knows about one VM.
+#[derive(Clone, Copy, Debug)]
+pub struct HopFacts<'a> {
+    /// The committed state.
+    pub state: &'a State,
+    /// The VM.
+    pub vm: VmId,
+    /// The answers of the other sites. A site without an entry has not been asked.
+    pub views: &'a SiteViews,
+    /// When the newest point of this site's replica was captured.
+    pub captured_at: Option<UnixMillis>,
+    /// The error of this site's forwarder.
+    pub forwarder_error: Option<&'a Refusal>,
+    /// The current time.
+    pub now: UnixMillis,
+}
+
+/// The status of one VM's hops.
+#[derive(Clone, Debug)]
+pub struct Assessment {
+    /// The status for display.
+    pub hops: VmHops,
+    /// The same problems as in `hops`, each about the site that it concerns.
+    problems: Vec<Finding>,
+}
+
+/// Where the VM's data goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Flow {
+    Forwarded,
+    /// Home sends to Near, which has no new point yet.
+    Starting,
+    /// Home sends to Far.
+    Direct,
+    /// A replica site has the VM, and nothing is forwarded.
+    Away,
+    Off,
+}
+
+/// Returns the status of a VM that has a third site, or that had one and still has problems with it.
+pub fn assess(facts: HopFacts<'_>) -> Option<Assessment> {
+    let HopFacts { state, vm, captured_at, forwarder_error, .. } = facts;
+    let (row, role) = extension(state, vm).zip(chain_role(state, vm))?;
+    let own = ClaimReport {
+        claim: committed_claim(state, vm),
+        has_replica: state.replicas.contains(&vm) && !state.site.ended.contains(&vm),
+        captured_at,
+        mark: row.mark.map(|mark| mark.failover),
+        fault: forwarder_error.cloned(),
+        ..ClaimReport::empty(vm)
+    };
+    let sites = ThreeSites { facts, chain: &row.chain, role, own };
+    let mut hops = sites.describe();
+    let problems = sites.problems(&hops);
+    hops.problems = problems.iter().map(|problem| problems::to_detail(vm, problem)).collect();
+    (hops.state != HopState::Off || !problems.is_empty()).then_some(Assessment { hops, problems })
+}
+
+/// Returns the replica site that claims the VM of `hops`, unless that is this site or the VM's peer.
+pub(super) fn other_claimant<'a>(state: &State, hops: &'a VmHops) -> Option<&'a Fqdn> {
+    let claimants = [&hops.near, &hops.far].into_iter().filter(|replica| replica.claims);
+    let known = [state.cap(), state.vm(hops.uuid).peer()];
+    claimants.map(|replica| &replica.site).find(|site| !known.contains(&Some(*site)))
+}
+
+/// One VM's sites, and what each says about it.
+struct ThreeSites<'a> {
+    facts: HopFacts<'a>,
+    chain: &'a Chain,
+    role: ChainRole,
+    own: ClaimReport,
+}
+
+impl ThreeSites<'_> {
+    fn is_here(&self, site: &Fqdn) -> bool {
+        self.facts.state.cap() == Some(site)
+    }
+
+    fn report(&self, site: &Fqdn) -> Option<&ClaimReport> {
+        if self.is_here(site) {
+            return Some(&self.own);
+        }
+        self.facts.views.get(&(self.facts.vm, site.clone()))?.report.as_ref().ok()
+    }
+
+    fn claims(&self, site: &Fqdn) -> bool {
+        self.report(site).is_some_and(|report| report.claim.is_some())
+    }
+
+    fn captured_at(&self, site: &Fqdn) -> Option<UnixMillis> {
+        self.report(site)?.captured_at
+    }
+
+    /// Returns the VM's replication interval.
+    fn interval(&self) -> Duration {
+        let record = self.facts.state.vm(self.facts.vm);
+        let frequency = record.primary.map(|primary| primary.frequency);
+        let frequency = frequency.or(record.replica.map(|replica| replica.frequency));
+        Duration::from_secs(frequency.map_or(0, u32::from).into())
+    }
+
+    fn flow(&self) -> Flow {
+        let Chain { near, far, state, .. } = self.chain;
+        let destination = self.facts.state.primaries.get(&self.facts.vm).map(|primary| &primary.to);
+        let is_home = self.role == ChainRole::Home;
+        match state {
+            ChainState::Off => Flow::Off,
+            _ if is_home != destination.is_some() => Flow::Away,
+            _ if is_home && destination == Some(far) => Flow::Direct,
+            ChainState::Active => Flow::Forwarded,
+            ChainState::Inactive if self.claims(near) => Flow::Away,
+            // The chain does not name Home's destination, but only that site gets new points.
+            ChainState::Inactive if !is_home && self.captured_at(far) > self.captured_at(near) => Flow::Direct,
+            ChainState::Inactive => Flow::Starting,
+        }
+    }
+
+    /// Returns why Near cannot forward. Far refuses points while it is failed over, which is no error of the hop.
+    fn forwarding_error(&self) -> Option<&Refusal> {
+        let Chain { near, far, .. } = self.chain;
+        let error = self.report(near)?.fault.as_ref().filter(|error| !codes::is_transient(&error.code));
+        error.filter(|_| self.flow() == Flow::Forwarded && !self.claims(far))
+    }
+
+    /// Returns the age at which the newest point of `site` is late.
+    fn age_limit(&self, site: &Fqdn) -> Duration {
+        let mut limit = late_after(self.interval());
+        if *site == self.chain.far && self.flow() != Flow::Direct {
+            limit += late_after(forwarding_interval(self.interval()));
+        }
+        if self.is_here(site) { limit } else { limit + VIEW_AGE_MAX }
+    }
+
+    fn replica_status(&self, site: &Fqdn) -> ReplicaSiteStatus {
+        let mut status = ReplicaSiteStatus::new(site.clone());
+        let Some(report) = self.report(site) else {
+            let is_paired = self.facts.state.peers.contains(site);
+            status.sentence = if is_paired { "does not answer" } else { "is not paired with this site" }.to_owned();
+            return status;
+        };
+        let age = report.captured_at.map(|at| self.facts.now.0.saturating_sub(at.0) / 1000);
+        let is_unfed = self.flow() == Flow::Away || (self.flow() == Flow::Direct && *site == self.chain.near);
+        let (verdict, words) = match age {
+            _ if report.claim.is_some() => (ReplicaVerdict::FailedOver, "runs the VM after a failover"),
+            _ if !report.has_replica => (ReplicaVerdict::NoReplica, "has no active replica"),
+            None => (ReplicaVerdict::Pending, "has no recovery point yet, or its replica host does not answer"),
+            Some(_) if is_unfed => (ReplicaVerdict::Stale, "is stale, because nothing is sent to it"),
+            Some(age) if age > self.age_limit(site).as_secs() => (ReplicaVerdict::Late, "is late"),
+            Some(_) => (ReplicaVerdict::Current, "is current"),
+        };
+        let captured = age.map(|age| format!("; its newest point was captured {} ago", format_seconds(age)));
+        status.sentence = format!("{words}{}", captured.unwrap_or_default());
+        (status.answers, status.claims) = (true, report.claim.is_some());
+        (status.age_seconds, status.verdict) = (age, verdict);
+        status
+    }
+
+    /// Returns the site with the newest point. Near wins a tie, because a failback from there needs no choice.
+    fn newest_site(&self, is_marked: bool) -> Option<&Fqdn> {
+        let Chain { near, far, .. } = self.chain;
+        // Far may have received a point since Near last answered.
+        let is_copy = self.flow() == Flow::Forwarded && !is_marked;
+        let slack_ms = if is_copy { VIEW_AGE_MAX.as_secs() * 1000 } else { 0 };
+        match (self.captured_at(near), self.captured_at(far)) {
+            (Some(at_near), Some(at_far)) if at_far.0.saturating_sub(at_near.0) > slack_ms => Some(far),
+            (Some(_), _) => Some(near),
+            (None, at_far) => at_far.map(|_| far),
+        }
+    }
+
+    /// Returns the site at which to fail over, and a sentence that says so.
+    fn failover_advice(&self, is_marked: bool) -> (Option<Fqdn>, String) {
+        let Chain { home, near, far, .. } = self.chain;
+        match (self.claims(near), self.claims(far), self.newest_site(is_marked)) {
+            (true, true, _) => (None, format!("do not fail over: {near} and {far} both run the VM (split brain)")),
+            (true, false, _) => (None, format!("the VM runs at {near}; fail over at {far} only if {near} is lost")),
+            (false, true, _) => (None, format!("the VM runs at {far}; do not fail over at {near}")),
+            (false, false, None) => (None, "no replica site that answers has a recovery point".to_owned()),
+            (false, false, Some(site)) => {
+                let other = if site == near { far } else { near };
+                let is_usual = site == if self.flow() == Flow::Direct { far } else { near };
+                let doubt = match is_usual || self.report(other).is_some() {
+                    true => String::new(),
+                    false => format!("; but if {other} is up, it probably has newer data"),
+                };
+                let advice = format!("if {home} is lost, run `landfall site failover {home}` at {site}{doubt}");
+                (Some(site.clone()), advice)
+            }
+        }
+    }
+
+    fn summary(&self) -> String {
+        let Chain { home, near, far, .. } = self.chain;
+        match (self.flow(), self.role) {
+            (Flow::Forwarded, ChainRole::Home) => format!("To {near}, which forwards to {far}"),
+            (Flow::Forwarded, ChainRole::Near) => format!("Forwarding to {far}"),
+            (Flow::Forwarded, ChainRole::Far) => format!("From {home} through {near}"),
+            (Flow::Starting, _) => format!("Forwarding to {far} starts once {near} has a new recovery point"),
+            (Flow::Direct, _) => format!("From {home} directly to {far}"),
+            (Flow::Away, _) => format!("Forwarding to {far} is suspended until the VM is back at {home}"),
+            (Flow::Off, _) => format!("Forwarding to {far} is off"),
+        }
+    }
+
+    fn describe(&self) -> VmHops {
+        let (HopFacts { state, vm, now, .. }, Chain { home, near, far, .. }) = (self.facts, self.chain);
+        let role = match self.role {
+            ChainRole::Home => HopRole::Home,
+            ChainRole::Near => HopRole::Near,
+            ChainRole::Far => HopRole::Far,
+        };
+        let mut hops = VmHops::new(vm, role, home.clone(), self.replica_status(near), self.replica_status(far));
+        hops.name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
+        hops.state = match self.flow() {
+            Flow::Forwarded => HopState::Active,
+            Flow::Starting => HopState::Starting,
+            Flow::Direct | Flow::Away => HopState::Suspended,
+            Flow::Off => HopState::Off,
+        };
+        hops.summary = self.summary();
+        let times = self.captured_at(near).zip(self.captured_at(far)).filter(|_| self.flow() == Flow::Forwarded);
+        hops.lag_seconds = times.map(|(at_near, at_far)| at_near.0.saturating_sub(at_far.0) / 1000);
+        hops.forwarding_error = self.forwarding_error().map(excerpt);
+        hops.marked = self.report(far).is_some_and(|report| report.mark.is_some());
+        if self.role == ChainRole::Far {
+            hops.holds = replaced_holds(state, vm, now).into_iter().map(|(point, _)| point).collect();
+        }
+        (hops.fail_over_at, hops.advice) = self.failover_advice(hops.marked);
+        hops
+    }
+}

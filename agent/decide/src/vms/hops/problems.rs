@@ -1,0 +1,242 @@
+//! Finds the problems of VMs that have a third site, and reports each cause once.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::hops::VmHops;
+use landfall_api::shapes::vm::{Health, HealthDetail};
+use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::{Chain, ExtensionStep, is_selftest};
+use landfall_store::State;
+use landfall_store::internal::{
+    ChainRole, check_extension_step, extension, extensions, is_new_bar, other_bars, rule_extension,
+};
+
+use super::{Assessment, Flow, HopFacts, ThreeSites};
+use crate::codes;
+use crate::failover::peer_vm::excerpt;
+use crate::operations::causes::format_seconds;
+use crate::site::run_view::format_vm_count;
+use crate::site::summarize_names;
+use crate::vms::health_rules::{forwarding_interval, late_after};
+
+fn warning(code: &str, site: &Fqdn, message: String, remedy: String) -> Finding {
+    Finding { level: Level::Warning, code: code.to_owned(), about: site.to_string(), message, remedy }
+}
+
+fn critical(code: &str, site: &Fqdn, message: String, remedy: String) -> Finding {
+    Finding { level: Level::Critical, ..warning(code, site, message, remedy) }
+}
+
+pub(super) fn to_detail(vm: VmId, problem: &Finding) -> HealthDetail {
+    HealthDetail {
+        code: problem.code.clone(),
+        severity: if problem.level == Level::Critical { Health::Critical } else { Health::Warning },
+        message: problem.message.clone(),
+        command: format!("landfall vm show {vm}"),
+        remedy: Some(problem.remedy.clone()),
+    }
+}
+
+impl ThreeSites<'_> {
+    /// Returns the VM's problems, worst first.
+    pub(super) fn problems(&self, hops: &VmHops) -> Vec<Finding> {
+        let mut problems = Vec::from_iter(self.split_brain().into_iter().chain(self.held_points(hops)));
+        if self.flow() != Flow::Off {
+            problems.extend(self.unknown_mark().or_else(|| self.refused_chain()).or_else(|| self.second_hop(hops)));
+            problems.extend(self.chain.sites().into_iter().filter_map(|site| self.lost_contact(site)));
+        }
+        problems.sort_by_key(|problem| Reverse(problem.level));
+        problems
+    }
+
+    /// Reports the sites that also run the VM, or whose failover bars it here.
+    fn split_brain(&self) -> Option<Finding> {
+        let (HopFacts { state, vm, views, .. }, home) = (self.facts, &self.chain.home);
+        // This site may have given its version up since it asked.
+        let is_conflict = |site: &&Fqdn| {
+            self.own.claim.is_some() && views.get(&(vm, (*site).clone())).is_some_and(|view| view.is_conflict)
+        };
+        let conflict = self.chain.sites().into_iter().find(is_conflict);
+        let site = other_bars(state, vm).first().map(|bar| &bar.from).or(conflict)?;
+        let message = match conflict {
+            Some(site) => format!("the VM runs both here and at {site} (split brain)"),
+            None => format!("{site} has its own version of the VM (split brain), so the VM cannot start here"),
+        };
+        let are_both_claimed = self.claims(&self.chain.near) && self.claims(&self.chain.far);
+        let choose =
+            format!("keep the version that is in production: run `landfall site resolve --keep SITE` at {home}");
+        let remedy = match self.role {
+            ChainRole::Home if are_both_claimed => choose,
+            ChainRole::Home => format!(
+                "to keep the version at {site}, run `landfall site resolve --keep {site}` at {home}, then \
+                 `landfall site failback`; to keep this site's version, use `--keep {home}`"
+            ),
+            _ => format!("{choose}; if {home} is lost, run that command at the site whose version is given up"),
+        };
+        Some(critical(codes::CLAIMED_ELSEWHERE, site, message, remedy))
+    }
+
+    fn held_points(&self, hops: &VmHops) -> Option<Finding> {
+        let (HopFacts { state, vm, now, .. }, far) = (self.facts, &self.chain.far);
+        let remove = format!("run `landfall point remove {vm} --point {}` at {far}", hops.holds.first()?);
+        // No point has this number, so its hold would need a free slot.
+        let next_hold = check_extension_step(state, vm, &ExtensionStep::Hold(u64::MAX), now);
+        Some(if next_hold.is_err_and(|why| why.code == codes::TOO_MANY_HOLDS) {
+            let message = format!(
+                "{} replaced recovery points are held, so data that would replace another one is refused",
+                hops.holds.len()
+            );
+            critical(codes::TOO_MANY_HOLDS, far, message, format!("if the oldest is not needed, {remove}"))
+        } else {
+            let message = "a recovery point is held for a week, because data that may be older has replaced it";
+            let remedy = format!("find it with `landfall point list {vm}`; if it is not needed, {remove}");
+            warning(codes::POINT_HELD, far, message.to_owned(), remedy)
+        })
+    }
+
+    /// At Home: reports that Far has the points of a failover of which this site has never heard.
+    fn unknown_mark(&self) -> Option<Finding> {
+        let (HopFacts { state, vm, .. }, Chain { home, near, far, .. }) = (self.facts, self.chain);
+        let mark = self.report(far)?.mark.filter(|_| self.role == ChainRole::Home && !self.claims(far))?;
+        let message = format!(
+            "{far} has recovery points of a failover at {near} that this site has no record of, so they may be newer \
+             than the VM's disks"
+        );
+        let remedy = format!(
+            "run `landfall status` at {near}; if that site is lost, run `landfall site failover {home}` at {far} to \
+             use that data, or `landfall site resolve --keep {home}` at {far} to give it up"
+        );
+        is_new_bar(state, vm, near, mark).then(|| critical(codes::OUTAGE_MARKED, far, message, remedy))
+    }
+
+    /// At Home: reports a site that refuses the chain. That is expected during a failover.
+    fn refused_chain(&self) -> Option<Finding> {
+        let (HopFacts { state, vm, .. }, Chain { near, far, .. }) = (self.facts, self.chain);
+        let is_in_failover = state.vm(vm).is_leaving_or_branched() || self.claims(near) || self.claims(far);
+        if self.role != ChainRole::Home || is_in_failover {
+            return None;
+        }
+        // While Near forwards, its report does not tell a refused chain from an error of the forwarder.
+        let mut sites = [far, near].into_iter().filter(|site| *site == far || self.flow() != Flow::Forwarded);
+        let (site, why) = sites.find_map(|site| Some((site, self.report(site)?.fault.as_ref()?)))?;
+        let message = format!("{site} refuses its place among the VM's three sites: {}", excerpt(why));
+        let remedy = why.remedy.clone().unwrap_or_else(|| format!("run `landfall doctor` at {site}"));
+        Some(warning(codes::THIRD_SITE_REFUSES, site, message, remedy))
+    }
+
+    /// Reports why Far or Near gets no new points. Far learns that from the health of its replica.
+    fn second_hop(&self, hops: &VmHops) -> Option<Finding> {
+        let (HopFacts { state, vm, .. }, Chain { home, near, far, .. }) = (self.facts, self.chain);
+        let check = format!("run `landfall doctor` at {near} and at {far}, and check the bandwidth between them");
+        match self.flow() {
+            Flow::Away => {
+                let message = format!("forwarding to {far} is suspended until the VM is back at {home}");
+                let remedy = "when a restart of the VM is convenient, run `landfall site failback` where it runs";
+                Some(warning(codes::FORWARDING_SUSPENDED, far, message, remedy.to_owned()))
+            }
+            Flow::Direct if self.role == ChainRole::Home && !state.vm(vm).is_leaving_or_branched() => {
+                let message = format!("{near} is stale, because this site replicates directly to {far}");
+                let remedy = format!(
+                    "once {near} is up, run `landfall site protect --to {near} --move --extend-to {far}`; if it is \
+                     permanently lost, run `landfall site protect --extend-to off`"
+                );
+                Some(warning(codes::REPLICA_SITE_STALE, near, message, remedy))
+            }
+            Flow::Forwarded if self.role != ChainRole::Far && !self.claims(far) => {
+                if let Some(why) = self.forwarding_error() {
+                    let message = format!("{near} cannot forward to {far}: {}", excerpt(why));
+                    return Some(warning(codes::FORWARDING_LATE, far, message, why.remedy.clone().unwrap_or(check)));
+                }
+                // The lag leaves out a late first hop, which has its own finding, and an initial replication.
+                let lag =
+                    hops.lag_seconds.filter(|lag| *lag > late_after(forwarding_interval(self.interval())).as_secs())?;
+                let message = format!("{far} is {} behind {near}", format_seconds(lag));
+                Some(warning(codes::FORWARDING_LATE, far, message, check))
+            }
+            _ => None,
+        }
+    }
+
+    /// Reports that `site` cannot be asked. The VM's own peer has findings of its own.
+    fn lost_contact(&self, site: &Fqdn) -> Option<Finding> {
+        let (HopFacts { state, vm, views, .. }, home) = (self.facts, &self.chain.home);
+        if self.is_here(site) || state.vm(vm).peer() == Some(site) {
+            return None;
+        }
+        let undetected = "so a split brain with that site cannot be detected";
+        let give_up = format!("if it is permanently lost, run `landfall site protect --extend-to off` at {home}");
+        if !state.peers.contains(site) {
+            let remedy = format!("pair the sites again, starting with `landfall peer invite`; {give_up}");
+            return Some(warning(
+                codes::THIRD_SITE_UNPAIRED,
+                site,
+                format!("{site} is not paired, {undetected}"),
+                remedy,
+            ));
+        }
+        let why = views.get(&(vm, site.clone()))?.report.as_ref().err()?;
+        let message = format!("{site} cannot be asked, {undetected}: {}", excerpt(why));
+        Some(warning(codes::THIRD_SITE_SILENT, site, message, format!("check that site and the link to it; {give_up}")))
+    }
+}
+
+/// Returns the VMs that the protection rule should have extended, each with its problem.
+fn unextended_vms(state: &State) -> Vec<(String, Finding)> {
+    let Some((far, rule)) = rule_extension(state).zip(state.site.protection.as_ref()) else { return Vec::new() };
+    let is_due = |vm: VmId| {
+        let record = state.vm(vm);
+        let is_settled = record.is_home && !record.is_in_failover() && !is_selftest(vm);
+        is_settled && state.site.protects(vm) && extension(state, vm).is_none()
+    };
+    let vms = state.primaries.values().filter(|primary| primary.to == rule.to && is_due(primary.vm.id));
+    let problem = |vm: VmId| {
+        let remedy = format!("run `landfall vm set {vm} --extend-to {far}`, which extends the VM or gives the reason");
+        warning(codes::VM_NOT_EXTENDED, far, format!("the protection rule has not added the third site {far}"), remedy)
+    };
+    vms.filter(|_| rule.to != *far).map(|primary| (primary.vm.name.to_string(), problem(primary.vm.id))).collect()
+}
+
+/// Returns one `doctor` finding for each cause and site, with the VMs that it affects.
+pub fn findings(state: &State, assessments: &[Assessment]) -> Vec<Finding> {
+    let mut problems = unextended_vms(state);
+    for Assessment { hops, problems: own } in assessments {
+        // The health of a replicated VM includes its split brain. An adopted one has no health.
+        let is_news =
+            |problem: &&Finding| problem.code != codes::CLAIMED_ELSEWHERE || state.vm(hops.uuid).peer().is_none();
+        problems.extend(own.iter().filter(is_news).map(|problem| (hops.name.clone(), problem.clone())));
+    }
+    let mut causes = BTreeMap::<(String, String), (Finding, Vec<String>)>::new();
+    for (name, problem) in problems {
+        let key = (problem.code.clone(), problem.about.clone());
+        causes.entry(key).or_insert((problem, Vec::new())).1.push(name);
+    }
+    let with_names = |(first, names): (Finding, Vec<String>)| Finding {
+        message: format!("{} ({}: {})", first.message, format_vm_count(names.len()), summarize_names(&names)),
+        ..first
+    };
+    causes.into_values().map(with_names).collect()
+}
+
+/// Lowers the `findings` about the links to a site to warnings if no first hop needs that site. Keeps them sorted.
+pub fn soften_third_site_findings(state: &State, findings: &mut [Finding]) {
+    let is_in_chain = |site: &Fqdn| extensions(state).any(|(_, row)| row.chain.sites().contains(&site));
+    let is_needed = |site: &Fqdn| {
+        state.primaries.values().any(|primary| primary.to == *site)
+            || state.replicas.values().any(|replica| replica.primary == *site)
+    };
+    let lists =
+        state.peers.values().map(|peer| &peer.list).filter(|list| is_in_chain(&list.cap) && !is_needed(&list.cap));
+    let names: Vec<&str> = lists
+        .flat_map(|list| list.members.iter().map(|member| member.fqdn.as_str()).chain([list.cap.as_str()]))
+        .collect();
+    let link_codes = [codes::UNREACHABLE_CONTROL, codes::UNREACHABLE_DATA, codes::PEER_LIST_OLD];
+    for finding in findings.iter_mut().filter(|finding| link_codes.contains(&finding.code.as_str())) {
+        let ends = finding.line().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
+        if ends.iter().any(|end| names.contains(&end.as_str())) {
+            finding.level = Level::Warning;
+        }
+    }
+    findings.sort_by_key(|finding| Reverse(finding.level));
+}

@@ -1,0 +1,95 @@
+//! The suggested next steps that a VM's third site changes. `tests/third_site/rules.rs` checks these remedies.
+
+use landfall_api::shapes::hops::{HopRole, HopState, VmHops};
+use landfall_api::shapes::next::{Action, NextStep};
+use landfall_api::shapes::words::Step;
+use landfall_proto::model::{PromotionState, Side};
+use landfall_store::State;
+use landfall_store::internal::other_bars;
+use landfall_store::state::{Phase, VmRecord};
+
+use super::{Observed, StepAdvisor, due_step, waiting_step, with_alternatives};
+use crate::codes;
+use crate::vms::hops::other_claimant;
+
+/// Returns the next step of `vm`, or `None` if it is the same as with two sites.
+pub(in crate::vms) fn third_site_step(state: &State, vm: &VmRecord<'_>, seen: &Observed) -> Option<NextStep> {
+    let (hops, peer) = seen.hops.as_ref().zip(vm.peer())?;
+    let advisor = StepAdvisor { state, vm, seen, peer };
+    match vm.phase() {
+        Phase::FailedOver { state: failover, .. } if failover.is_over() => None,
+        Phase::FailedOver { .. } if seen.step.is_some_and(Step::is_starting) => None,
+        Phase::FailedOver { state: failover, .. } => {
+            let step = advisor.three_way_choice(hops).or_else(|| advisor.choice_before_failback())?;
+            Some(with_alternatives(step, (failover == PromotionState::Running).then_some(Action::Cancel)))
+        }
+        Phase::Sending => advisor.three_way_choice(hops).or_else(|| advisor.lost_destination_step(hops)),
+        Phase::Receiving if hops.role != HopRole::Home => advisor.other_replica_step(hops),
+        _ => advisor.three_way_choice(hops),
+    }
+}
+
+impl StepAdvisor<'_> {
+    /// Returns the step for a split brain that involves a site other than the VM's peer.
+    fn three_way_choice(&self, hops: &VmHops) -> Option<NextStep> {
+        let is_third = !other_bars(self.state, self.vm.id).is_empty() || other_claimant(self.state, hops).is_some();
+        let problem = hops.problems.iter().find(|problem| is_third && problem.code == codes::CLAIMED_ELSEWHERE)?;
+        let site = if hops.role == HopRole::Home { Side::Here } else { Side::There };
+        Some(due_step(site, None, problem.remedy.clone()?))
+    }
+
+    /// Returns the step for a failover whose version Home must choose before it accepts a failback.
+    fn choice_before_failback(&self) -> Option<NextStep> {
+        let (home, here) = (self.peer, self.state.cap().filter(|_| self.seen.needs_choice)?);
+        let commands = format!("run `landfall site resolve --keep {here}` at {home}, then `landfall site failback`");
+        Some(match self.seen.peer_silent {
+            true => waiting_step(format!(
+                "once {home} is back, {commands}; if that site is permanently lost, run `landfall site adopt` here"
+            )),
+            false => due_step(Side::There, None, format!("if the version here is in production, {commands}")),
+        })
+    }
+
+    /// At Home: returns the step for a destination that is unreachable or unpaired.
+    fn lost_destination_step(&self, hops: &VmHops) -> Option<NextStep> {
+        let peer = self.peer;
+        let is_lost = self.seen.peer_silent || !self.state.peers.contains(peer);
+        let (other, flag) = if *peer == hops.near.site { (&hops.far, "") } else { (&hops.near, " --extend-to off") };
+        if !is_lost || !other.answers || hops.role != HopRole::Home || hops.state == HopState::Off {
+            return None;
+        }
+        let site = &other.site;
+        Some(match self.seen.may_be_down && other.age_seconds.is_some() {
+            true => {
+                let command = self.command(Action::Unplanned);
+                due_step(Side::There, None, format!("if the VM and {peer} are down, bring it up at {site}: {command}"))
+            }
+            false => due_step(
+                Side::Here,
+                None,
+                format!(
+                    "if {peer} is lost, run `landfall site protect --to {site} --move{flag}` to replicate to {site}"
+                ),
+            ),
+        })
+    }
+
+    /// At Near or Far: returns the step if the other one runs the VM, or is the better site for a failover.
+    fn other_replica_step(&self, hops: &VmHops) -> Option<NextStep> {
+        if let Some(site) = other_claimant(self.state, hops) {
+            return Some(waiting_step(format!("the VM runs at {site}, so do not fail it over here")));
+        }
+        let better = hops.fail_over_at.as_ref().filter(|site| self.state.cap() != Some(*site))?;
+        let home = self.peer;
+        let sentence = if self.seen.peer_silent {
+            format!("if {home} is down, run `landfall site failover {home}` at {better}, which has the newest data")
+        } else if self.seen.may_be_down && self.seen.refusal.is_none() && self.seen.namesake.is_none() {
+            let command = self.command(Action::Unplanned);
+            format!("if the VM is down, bring it up at {better}, which has the newest data: {command}")
+        } else {
+            return None;
+        };
+        let step = due_step(Side::There, None, sentence);
+        Some(with_alternatives(step, self.vm.is_startable().then_some(Action::Unplanned)))
+    }
+}
