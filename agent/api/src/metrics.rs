@@ -17,6 +17,7 @@ use tokio::net::TcpListener;
 
 use crate::shapes::cluster::ClusterStatus;
 use crate::shapes::delivery::{Channel, DeliveryStatus};
+use crate::shapes::hops::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
 use crate::shapes::node::NodeState;
 use crate::shapes::readiness::{Readiness, Verdict};
 use crate::shapes::run::RunState;
@@ -54,6 +55,10 @@ pub(crate) async fn handle_scrape(State(operations): State<Arc<dyn Operations>>)
         // The VM of a self-test stops and moves on purpose, which must raise no alert.
         vms.retain(|vm| !is_selftest(vm.uuid));
         text.write_vms(&vms);
+        let hops = async { operations.site()?.vm_hops().await }.await.unwrap_or_default();
+        if !hops.is_empty() {
+            text.write_hops(&hops);
+        }
     }
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.0).into_response()
 }
@@ -91,6 +96,25 @@ const VM_METRICS: [VmMetric; 13] = [
     ("vm_proven_timestamp_seconds", "When the VM last booted in a drill.", |vm| vm.proven_at.map(unix_seconds)),
     ("vm_verified_timestamp_seconds", "When a recovery point was last read back and verified.", |vm| {
         vm.last_verified_at.map(unix_seconds)
+    }),
+];
+
+/// A metric of a VM's second hop, in the form of a [`VmMetric`].
+type HopMetric = (&'static str, &'static str, fn(&VmHops) -> Option<f64>);
+
+const HOP_METRICS: [HopMetric; 5] = [
+    ("vm_forwarding_active", "Whether the VM is forwarded to its third site.", |vm| {
+        Some((vm.state == HopState::Active).into())
+    }),
+    ("vm_forwarding_lag_seconds", "How far the third site is behind the site that forwards.", |vm| {
+        Some(vm.lag_seconds? as f64)
+    }),
+    ("vm_forwarding_failing", "Whether the site that forwards reports an error.", |vm| {
+        Some(vm.forwarding_error.is_some().into())
+    }),
+    ("vm_outage_marked", "Whether the third site's newest points come from a failover.", |vm| Some(vm.marked.into())),
+    ("vm_held_points", "Number of replaced recovery points that this third site holds.", |vm| {
+        (vm.role == HopRole::Far).then_some(vm.holds.len() as f64)
     }),
 ];
 
@@ -203,6 +227,34 @@ impl MetricsWriter {
                 name,
                 help,
                 replicated_vms().filter_map(|(vm, _)| Some((format_labels([("uuid", &vm.uuid)]), value(vm)?))),
+            );
+        }
+    }
+
+    fn write_hops(&mut self, vms: &[VmHops]) {
+        let per_site = |value: fn(&ReplicaSiteStatus) -> Option<f64>| {
+            let replicas = vms.iter().flat_map(|vm| [(vm.uuid, &vm.near), (vm.uuid, &vm.far)]);
+            replicas.filter_map(move |(uuid, replica)| {
+                Some((format_labels([("uuid", &uuid), ("site", &replica.site)]), value(replica)?))
+            })
+        };
+        let age_samples = per_site(|replica| Some(replica.age_seconds? as f64));
+        self.write_family(
+            "vm_replica_site_age_seconds",
+            "Time since the newest point at one of a VM's two replica sites was captured.",
+            age_samples,
+        );
+        let current_samples = per_site(|replica| Some((replica.verdict == ReplicaVerdict::Current).into()));
+        self.write_family(
+            "vm_replica_site_current",
+            "Whether one of a VM's two replica sites answers and has a current point.",
+            current_samples,
+        );
+        for (name, help, value) in HOP_METRICS {
+            self.write_family(
+                name,
+                help,
+                vms.iter().filter_map(|vm| Some((format_labels([("uuid", &vm.uuid)]), value(vm)?))),
             );
         }
     }

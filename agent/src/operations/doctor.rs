@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::join;
 use landfall_api::shapes::doctor::{DoctorReport, Finding, Level, RouteInUse};
 use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::vm::{Health, HealthDetail, VmStatus};
@@ -29,6 +30,7 @@ use crate::decide::replica_host::placement::Candidate;
 use crate::decide::replica_host::unusual_change;
 use crate::decide::site;
 use crate::decide::site::readiness::{PeerObstacles, ReadinessInputs};
+use crate::decide::vms::hops::{self, Assessment};
 use crate::gossip::facts::Facts as NodeFacts;
 use crate::gossip::member_versions;
 use crate::latest::Latest;
@@ -67,7 +69,10 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         timeout_at(deadline, status::list(context)),
         cap_probes,
         timeout_at(deadline, storage::leftover_replicas(context)),
-        Box::pin(takeover_reports(context, deadline))
+        join(
+            Box::pin(takeover_reports(context, deadline)),
+            timeout_at(deadline, Box::pin(status::hops::assess_all(context)))
+        )
     );
     let low_space = low_space.unwrap_or_default();
     facts.vm_service_findings =
@@ -90,6 +95,8 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         Ok(vms) => facts.vms = vms.iter().map(health_problems).collect(),
         Err(_) => facts.timed_out.push("vm list".to_owned()),
     }
+    let (asked, third_sites) = asked;
+    add_third_site_findings(&state, third_sites.ok(), vms.as_deref().unwrap_or_default(), &mut facts);
     if let (Ok(site), Ok(vms)) = (&site, &vms) {
         let (peer_obstacles, notes) = &asked;
         let now = facts.now;
@@ -97,7 +104,8 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         let obstacles = inputs.findings(&findings(&facts));
         facts.vm_service_findings.extend(obstacles);
     }
-    let all_findings = findings(&facts);
+    let mut all_findings = findings(&facts);
+    hops::soften_third_site_findings(&state, &mut all_findings);
     routes.sort();
     Ok(DoctorReport {
         node: node.name.clone(),
@@ -118,6 +126,13 @@ async fn takeover_reports(context: &AgentContext, deadline: Instant) -> (PeerObs
         timeout_at(deadline, notes::collect(&context.node, None))
     );
     (obstacles.unwrap_or_default(), notes.unwrap_or_default().into_iter().map(|(_, note)| note).collect())
+}
+
+/// Adds the findings about third sites to `facts`. `assessments` is `None` if they have timed out.
+fn add_third_site_findings(state: &State, assessments: Option<Vec<Assessment>>, vms: &[VmStatus], facts: &mut Facts) {
+    let Some(assessments) = assessments else { return facts.timed_out.push("third sites".to_owned()) };
+    hops::amend_remedies(state, &assessments, vms, &mut facts.vm_service_findings);
+    facts.vm_service_findings.extend(hops::findings(state, &assessments));
 }
 
 /// Removes the VMs of self-tests from `vms`, so that they cause no findings. Returns advice about them instead.

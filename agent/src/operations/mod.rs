@@ -15,6 +15,7 @@ mod host_check;
 mod pairing;
 mod policy;
 mod reverse_connections;
+mod run_findings;
 mod site;
 mod storage;
 mod time_zone;
@@ -59,7 +60,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
 use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
 use reverse_connections::stay_reachable;
-use site::record_findings;
+use run_findings::record_findings;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::Agent;

@@ -1,5 +1,4 @@
-//! Implements the local API's [`SiteOperations`], and records `doctor` findings for the report of each *run*: one
-//! failover, move, failback, drill or restore.
+//! Implements the local API's [`SiteOperations`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +12,7 @@ use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
 use landfall_api::shapes::delivery::{DeliveryReport, DeliveryStatus, HeartbeatDue};
 use landfall_api::shapes::disks::DiskSelection;
 use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
+use landfall_api::shapes::hops::VmHops;
 use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::peer::PeerLevel;
 use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
@@ -24,9 +24,7 @@ use landfall_api::shapes::restart::{LostHost, Restart, RestartedVm};
 use landfall_api::shapes::rewind::{
     PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred,
 };
-use landfall_api::shapes::run::{
-    RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunState, RunStatus, RunSummary,
-};
+use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus, RunSummary};
 use landfall_api::shapes::seed::VmExports;
 use landfall_api::shapes::settings::SettingDeclaration;
 use landfall_api::shapes::site::{
@@ -44,15 +42,16 @@ use landfall_api::shapes::{Caller, WaitSeconds};
 use landfall_proto::id::Fqdn;
 use landfall_proto::internal::RunChoices;
 use landfall_proto::message::site::{FilesRequest, GuestSigns, MemberAnswer, MemberRequest};
-use landfall_proto::model::{SiteChange, SiteRun};
+use landfall_proto::model::SiteChange;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::launching::Starter;
 
-use super::{doctor, storage};
+use super::run_findings::{has_result, record_run_findings};
+use super::storage;
 use crate::decide::operations::setting_declarations;
 use crate::decide::site::report::Report;
 use crate::decide::site::run::repeated_commands::can_cancel;
-use crate::decide::site::run_view::{self, run_state};
+use crate::decide::site::run_view;
 use crate::decide::vms::verb::no_failover_error;
 use crate::failover::test_vm_id;
 use crate::node::network::answers::unexpected_response_error;
@@ -64,48 +63,11 @@ use crate::vms::actions::points::with_point;
 use crate::vms::actions::{options, rewind_points, storage_move};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{member_name, resolve};
-use crate::vms::status::{history, summaries};
+use crate::vms::status::{history, hops, summaries};
 use crate::{Agent, codes, site};
 
 /// Timeout for a request to another host.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often the leader checks for a finished run whose findings are not yet recorded.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of findings in a run's report.
-const FINDINGS_MAX: usize = 30;
-const FINDING_CHARS_MAX: usize = 250;
-
-fn has_result(run: &SiteRun) -> bool {
-    run_state(run) != RunState::Running
-}
-
-/// Records the findings of `doctor` after each run, while this host is the leader. Never returns.
-pub async fn record_findings(agent: Agent) {
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some(context) = agent.context().ok().filter(|context| context.node.owner.active_term().is_some()) else {
-            continue;
-        };
-        let state = context.node.state();
-        if let Ok((number, _)) =
-            commands::find_run(&state, RunSelector(None), |run| has_result(run) && run.findings.is_none())
-        {
-            drop(Box::pin(record_run_findings(&context, number)).await);
-        }
-    }
-}
-
-async fn record_run_findings(context: &AgentContext, run: u64) -> Result<Vec<(String, String)>, Refusal> {
-    let report = doctor::run_checks(context, None).await?;
-    let truncate = |text: String| text.chars().take(FINDING_CHARS_MAX).collect::<String>();
-    let findings = report.causes.into_iter().chain(report.advice).take(FINDINGS_MAX);
-    let findings: Vec<_> = findings
-        .map(|finding| (truncate(format!("{} ({})", finding.about, finding.code)), truncate(finding.message)))
-        .collect();
-    // Ignore a failed commit, so that the report is available even without a quorum.
-    drop(context.node.proposer.commit_change(SiteChange::Findings(run, findings.clone())).await);
-    Ok(findings)
-}
 
 #[async_trait]
 impl SiteOperations for Agent {
@@ -119,6 +81,10 @@ impl SiteOperations for Agent {
 
     async fn vm_summaries(&self) -> Result<Vec<VmSummary>, Refusal> {
         Ok(summaries::list(&self.context()?).await)
+    }
+
+    async fn vm_hops(&self) -> Result<Vec<VmHops>, Refusal> {
+        Ok(hops::list(&self.context()?).await)
     }
 
     async fn storage_space(&self) -> Result<Vec<StorageSpace>, Refusal> {

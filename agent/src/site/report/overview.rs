@@ -20,11 +20,12 @@ use super::free_space;
 use crate::decide::site;
 use crate::decide::site::readiness::PeerObstacles;
 use crate::decide::site::{capacity, readiness, run_view};
+use crate::decide::vms::hops::amend_site_steps;
 use crate::node::{members::member_view, network::rpc};
 use crate::site::protection::rule;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
-use crate::vms::status::{list, notes};
+use crate::vms::status::{hops, list, notes};
 
 /// Timeout for a replica site's readiness check. Stays below the ten seconds that monitoring tools allow in total.
 const PEER_DEADLINE: Duration = Duration::from_secs(6);
@@ -76,16 +77,18 @@ pub async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
 }
 
 async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Output = PeerObstacles>) -> SiteOverview {
-    let (peer_obstacles, mut status, mut vms, low_space, notes) = tokio::join!(
+    let (peer_obstacles, mut status, mut vms, low_space, notes, third_sites) = tokio::join!(
         peer_obstacles,
         status(context),
         Box::pin(list(context)),
         Box::pin(free_space::findings(context)),
-        notes::collect(&context.node, None)
+        notes::collect(&context.node, None),
+        Box::pin(hops::assess_all(context))
     );
     let state = context.node.state();
     vms.retain(|vm| !is_selftest(vm.uuid));
     site::withhold_disputed_failbacks(&state, &vms, &mut status);
+    amend_site_steps(&state, &third_sites, &vms, &mut status);
     let notes: Vec<_> = notes.into_iter().map(|(_, note)| note).collect();
     let inputs = readiness::ReadinessInputs {
         state: &state,

@@ -4,6 +4,7 @@ pub(crate) mod census;
 pub(crate) mod failover_status;
 pub(crate) mod file_locations;
 pub(crate) mod history;
+pub(crate) mod hops;
 pub(crate) mod notes;
 pub(crate) mod reports;
 pub(crate) mod summaries;
@@ -17,6 +18,7 @@ use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::control::{Consistency, HolderFigures, LocalVm, Point, PointState, SenderFigures};
 use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
+use landfall_store::internal::forwarding_site;
 use landfall_vm::naming;
 
 use self::census::{
@@ -31,6 +33,7 @@ use crate::decide::vms::view::{View, build_view};
 use crate::decide::vms::{doubts, failed_over};
 use crate::failover::test_vm_id;
 use crate::vms::context::AgentContext;
+use crate::vms::extension::claims::recent_views;
 
 /// Returns the status of every VM of this cluster, sorted by name.
 pub async fn list(context: &AgentContext) -> Vec<VmStatus> {
@@ -39,6 +42,8 @@ pub async fn list(context: &AgentContext) -> Vec<VmStatus> {
 
 /// Like [`list`], and also returns the hosts' reports on their VMs.
 async fn list_with_inventory(context: &AgentContext) -> (Vec<VmStatus>, VmInventory) {
+    // One request to each site renews the answers about all VMs that have a third site.
+    Box::pin(recent_views(context)).await;
     let node = &context.node;
     let state = node.state();
     let primaries = join_all(state.primaries.values().map(|primary| primary_status(context, &state, primary, false)));
@@ -141,6 +146,7 @@ pub(crate) async fn primary_status(
     let is_copying = |sender: &SenderFigures| sender.acknowledged.is_none() && primary.paused.is_none();
     reports.seen.is_copying = sender.as_ref().is_some_and(is_copying);
     reports.seen.may_be_down = is_down;
+    reports.seen.hops = hops::known(context, state, vm.id, None);
     let newest = sender.as_ref().and_then(|sender| sender.acknowledged.clone());
     let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
     let status = VmStatus {
@@ -187,7 +193,8 @@ async fn replica_status(
     let now = context.node.outside.clock.wall();
     let copies =
         copies.into_iter().filter_map(|(member, stats)| Some((member_name(state, member), stats.holder?))).collect();
-    let nodes = ReplicaReports { holder, copies, possible: possible_copies(state) };
+    let forwarder = forwarding_site(state, vm.id).cloned();
+    let nodes = ReplicaReports { holder, copies, possible: possible_copies(state), forwarder };
     // A stop or pause applies to replication from the primary site, so ignore it for a failed-over VM.
     let unpaused = vm.promotion.map(|_| Replica { stopped: None, paused: None, ..replica.clone() });
     let (verdict, holder) = (health::replica_health(unpaused.as_ref().unwrap_or(replica), &nodes, now), nodes.holder);
@@ -213,6 +220,7 @@ async fn replica_status(
     // Detect a point that a reversal of replication created from the stopped VM's old disks at this site.
     let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;
     reports.seen.old_disks_at = newest.filter(is_old).filter(|_| vm.lineage.is_some()).map(|point| point.taken_at);
+    reports.seen.hops = hops::known(context, state, vm.id, newest.map(|point| point.taken_at));
     (reports.seen.may_be_down, reports.failover_loss) = (is_down, rpo.map(|age| (age, loss_if_died)));
     let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
     let status = VmStatus {
@@ -244,6 +252,7 @@ async fn replica_status(
 
 /// Returns the details of a VM, including its notes and file locations.
 pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    Box::pin(recent_views(context)).await;
     let mut vm_detail = collect_detail(context, vm).await?;
     let (notes, ()) = tokio::join!(
         notes::describe_for_vm(&context.node, vm_detail.status.uuid),

@@ -15,7 +15,7 @@ use crate::decide::failover::peer_vm::PeerVmState;
 use crate::decide::vms::namesake::Namesake;
 use crate::decide::vms::next_step::Observed;
 use crate::decide::vms::reason::Verdict;
-use crate::decide::vms::reversal_status::{ReversalStatus, find_dispute};
+use crate::decide::vms::reversal_status::{ReversalStatus, find_dispute, needs_choice};
 use crate::decide::vms::view::Reports;
 use crate::failover::request_reverse_replica;
 use crate::failover::split_brain::divergence::is_active_branch;
@@ -62,13 +62,14 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
         tokio::join!(run, reversal, runs_at_home, background_percent(context, vm), old_copy_runs, namesake);
     let is_accepted = vm.peer().is_some_and(|peer| context.monitor.refusal_of(peer).is_none());
     let dispute = reversal.as_ref().filter(|_| is_accepted && vm.promotion.is_some_and(is_active_branch));
-    let dispute = dispute.and_then(find_dispute);
+    let needs_choice = needs_choice(state, vm.id, reversal.as_ref());
+    let dispute = dispute.and_then(find_dispute).filter(|_| !needs_choice);
     let reversal = match reversal.filter(|_| ReversalStatus::is_relevant(vm)) {
         Some(Ok(blockers)) => ReversalStatus::from_blockers(blockers),
         Some(Err(refusal)) if refusal.class != Class::Unreachable => ReversalStatus::Blocked(refusal),
         _ => ReversalStatus::Silent,
     };
-    let observed = Observed { reversal, dispute, verified_percent, namesake, ..Observed::default() };
+    let observed = Observed { reversal, dispute, verified_percent, namesake, needs_choice, ..Observed::default() };
     let runs_twice = runs_here || runs_at_home == Some(PeerVmState::Running);
     Reports { seen: observed, run, silent_since, runs_twice, ..Reports::default() }
 }

@@ -1,16 +1,16 @@
-//! Extends each row of `vm list` with what a table of VMs shows. Sends no more requests than that list does.
+//! Extends each row of `vm list` with what a table of VMs shows. Only a third site adds requests.
 
 use landfall_api::shapes::vm::{VmRole, VmState, VmStatus};
 use landfall_api::shapes::vm_summary::VmSummary;
 
-use super::list_with_inventory;
+use super::{hops, list_with_inventory};
 use crate::decide::replica_host::unusual_change::warning_status;
 use crate::decide::vms::protection::protection;
 use crate::vms::context::AgentContext;
 
 /// Returns the summary of every VM of this site, sorted by name.
 pub(crate) async fn list(context: &AgentContext) -> Vec<VmSummary> {
-    let (statuses, inventory) = Box::pin(list_with_inventory(context)).await;
+    let ((statuses, inventory), all_hops) = tokio::join!(Box::pin(list_with_inventory(context)), hops::list(context));
     let state = context.node.state();
     let now = context.node.outside.clock.wall();
     let summarize = |status: VmStatus| {
@@ -25,6 +25,7 @@ pub(crate) async fn list(context: &AgentContext) -> Vec<VmSummary> {
         summary.host = host;
         summary.vm_state = local.map(|local| if local.running { VmState::Running } else { VmState::Stopped });
         summary.unusual_change = warning_status(&state, id, now);
+        summary.hops = all_hops.iter().find(|each| each.uuid == id).cloned();
         summary
     };
     statuses.into_iter().map(summarize).collect()

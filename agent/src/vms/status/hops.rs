@@ -1,0 +1,49 @@
+//! Collects the status of both hops of the VMs that have a third site.
+
+use landfall_api::shapes::hops::VmHops;
+use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::internal::ClaimReport;
+use landfall_store::State;
+use landfall_store::internal::{extension, extensions};
+
+use crate::decide::vms::hops::{Assessment, HopFacts, VIEW_AGE_MAX, assess};
+use crate::vms::context::AgentContext;
+use crate::vms::extension::answers::own_reports;
+use crate::vms::extension::claims::recent_views;
+
+/// Assesses every VM that has a third site, sorted by name. Sends no request if there is none.
+pub(crate) async fn assess_all(context: &AgentContext) -> Vec<Assessment> {
+    let vms: Vec<VmId> = extensions(&context.node.state()).map(|(vm, _)| vm).collect();
+    if vms.is_empty() {
+        return Vec::new();
+    }
+    let (views, reports) = tokio::join!(Box::pin(recent_views(context)), Box::pin(own_reports(context, &vms)));
+    let (state, now) = (context.node.state(), context.node.outside.clock.wall());
+    let assess_vm = |report: &ClaimReport| {
+        let (vm, captured_at, forwarder_error) = (report.vm, report.captured_at, report.fault.as_ref());
+        assess(HopFacts { state: &state, vm, views: &views, captured_at, forwarder_error, now })
+    };
+    let mut assessments: Vec<Assessment> = reports.iter().filter_map(assess_vm).collect();
+    assessments.sort_by(|a, b| a.hops.name.cmp(&b.hops.name));
+    assessments
+}
+
+/// Returns the hops of every VM that has a third site, sorted by name.
+pub(crate) async fn list(context: &AgentContext) -> Vec<VmHops> {
+    Box::pin(assess_all(context)).await.into_iter().map(|assessment| assessment.hops).collect()
+}
+
+/// Returns the hops of `vm` from the answers that this host already has, so that no failover waits for a dead site.
+/// `captured_at` is the time of the newest point at this site.
+pub(super) fn known(
+    context: &AgentContext,
+    state: &State,
+    vm: VmId,
+    captured_at: Option<UnixMillis>,
+) -> Option<VmHops> {
+    extension(state, vm)?;
+    let saved = context.monitor.lock().site_views.clone();
+    let views = saved.filter(|(asked_at, _)| asked_at.elapsed() < VIEW_AGE_MAX).map(|(_, views)| views);
+    let (views, now) = (views.unwrap_or_default(), context.node.outside.clock.wall());
+    Some(assess(HopFacts { state, vm, views: &views, captured_at, forwarder_error: None, now })?.hops)
+}
