@@ -16,6 +16,7 @@ pub(super) mod failover;
 mod failover_allow;
 mod failover_text;
 mod failover_waits;
+pub(super) mod hops;
 pub(super) mod network;
 pub(super) mod node;
 pub(super) mod notify;

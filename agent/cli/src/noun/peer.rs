@@ -109,6 +109,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::List => session.fetch_and_print::<Vec<PeerStatus>>("/v1/peers").await,
         Verb::Remove { cap, yes } => {
             let cap = cap.paired_cap("cap", session).await?;
+            if let Some(warning) = super::hops::unpairing_warning(&cap, session).await {
+                session.console().message(&format!("Warning: {warning}\n"));
+            }
             if !yes && session.console().can_prompt() {
                 confirm_removal(&cap, session).await?;
             }

@@ -188,6 +188,7 @@ async fn fetch_rewind_journal(vm: &VmSelector, session: &mut Session<'_>) -> Opt
 /// Runs `vm show` and appends the summary of the rewind journal.
 pub(super) async fn show_vm(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     session.fetch_and_print::<VmDetail>(&vm_route(vm, &[])).await?;
+    super::hops::print_for_vm(vm, session).await?;
     let Some(trail) = fetch_rewind_journal(vm, session).await else { return Ok(()) };
     let console = session.console();
     Ok(console.write_data(format!("\n{}", format_rewind_journal(&trail, GAPS_SHOWN_MAX, &console.style)).as_bytes())?)

@@ -3,7 +3,6 @@
 use clap::{Args, Subcommand};
 use hyper::Method;
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::restart::LostHost;
 use landfall_api::shapes::run::{Goal, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
 use landfall_api::shapes::site::{SiteProtect, SiteStatus};
@@ -254,7 +253,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Connect(args) => return site_connect::run(args, session).await,
         Verb::Selftest(args) => return Box::pin(selftest::run(args, session)).await,
         Verb::Protect(args) => return protect(args, session).await,
-        Verb::Status { run: None } => return session.fetch_and_print::<SiteOverview>("/v1/site").await,
+        Verb::Status { run: None } => return super::hops::print_site_status(session).await,
         Verb::Status { run: Some(run) } => return session.fetch_and_print::<RunStatus>(&run_path(run, "")).await,
         Verb::Cancel { run, dry_run, sure, .. } => return site_run::cancel(run, dry_run, sure, session).await,
         Verb::Report { run } => return session.fetch_and_print::<RunReport>(&run_path(run, "/report")).await,

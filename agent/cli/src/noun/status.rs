@@ -2,6 +2,7 @@
 
 use landfall_api::shapes::cluster::ClusterStatus;
 use landfall_api::shapes::doctor::DoctorReport;
+use landfall_api::shapes::hops::VmHops;
 use landfall_api::shapes::loss;
 use landfall_api::shapes::next::{Action, Phase};
 use landfall_api::shapes::node::NodeState;
@@ -13,6 +14,7 @@ use landfall_api::web::Page;
 use landfall_proto::Refusal;
 use serde::Serialize;
 
+use super::hops::{self, with_hops};
 use super::vm_brief::phase_label;
 use crate::amount::seconds;
 use crate::codes;
@@ -29,13 +31,17 @@ pub(super) struct Overview {
     pub doctor: DoctorReport,
     /// `None` if the request failed, as it does with older agents.
     pub site: Option<SiteOverview>,
+    /// The VMs that have a third site.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hops: Vec<VmHops>,
 }
 
 impl Overview {
     /// Fetches all responses concurrently, to stay within the ten seconds that monitoring programs allow.
     pub(super) async fn fetch(session: &Session<'_>) -> Result<Self, Refusal> {
-        let (site, cluster, peers, mut vms, doctor) = tokio::try_join!(
+        let (site, hops, cluster, peers, mut vms, doctor) = tokio::try_join!(
             async { Ok(session.fetch("/v1/site").await.ok()) },
+            async { Ok(hops::fetch(session).await) },
             session.fetch("/v1/cluster"),
             session.fetch("/v1/peers"),
             session.fetch::<Vec<VmStatus>>("/v1/vms"),
@@ -43,7 +49,7 @@ impl Overview {
         )?;
         // The temporary VM of a self-test says nothing about the data at risk.
         vms.retain(|vm| !landfall_proto::internal::is_selftest(vm.uuid));
-        Ok(Self { cluster, peers, vms, doctor, site })
+        Ok(Self { cluster, peers, vms, doctor, site, hops })
     }
 
     /// Returns one line per site that says whether it could take over, with the first reason if not.
@@ -92,7 +98,7 @@ pub(crate) async fn run(session: &mut Session<'_>) -> Result<(), EarlyExit> {
 
 impl ToText for Overview {
     fn text(&self, style: &Style) -> String {
-        let Self { cluster, peers, vms, doctor, site } = self;
+        let Self { cluster, peers, vms, doctor, site, hops } = self;
         let not_up = cluster.members.iter().filter(|member| member.state != NodeState::Up);
         let not_up: Vec<String> =
             not_up.map(|member| format!(", {} {}", member.node, json_name(&member.state))).collect();
@@ -115,6 +121,7 @@ impl ToText for Overview {
             .fact("exposure", self.describe_rpo())
             .each("host loss", self.host_loss())
             .each("takeover", self.takeover_verdicts());
+        let facts = with_hops(facts, hops);
         let next = site.iter().flat_map(|site| &site.status.next).find(|next| next.action != SiteAction::Drill);
         let Some((top_finding, other_findings)) = doctor.shown().split_first() else {
             let unready =

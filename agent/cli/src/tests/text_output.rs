@@ -6,6 +6,22 @@ use super::*;
 use crate::table::ToText;
 
 #[test]
+fn vms_with_the_same_verdicts_share_their_rows_of_hops_which_show_the_longest_lag() {
+    use landfall_api::shapes::hops::{HopRole, ReplicaSiteStatus, VmHops};
+    let vm = |name: &str, lag_seconds: u64, advice: &str| {
+        let [near, far] = ["near.test", "far.test"].map(|site| ReplicaSiteStatus::new(site.parse().unwrap()));
+        let mut hops = VmHops::new(samples::vm(), HopRole::Near, "home.test".parse().unwrap(), near, far);
+        (hops.name, hops.lag_seconds, hops.advice) = (name.to_owned(), Some(lag_seconds), advice.to_owned());
+        hops.summary = "Forwarding to far.test".to_owned();
+        hops
+    };
+    let vms = [vm("db", 10, "at near.test"), vm("mail", 5, "at far.test"), vm("web", 20, "at near.test")];
+    let text = crate::noun::hops::with_hops(crate::table::Facts::default(), &vms).text(&Style::default());
+    assert!(text.contains("Forwarding to far.test, lag 20s (db, web)") && text.contains("lag 5s (mail)"), "{text}");
+    assert_eq!(text.matches("fail over").count(), 2, "{text}");
+}
+
+#[test]
 fn lists_are_printed_as_aligned_columns() {
     let agent = Agent::start();
     let vms = "\
