@@ -133,7 +133,7 @@ impl State {
         if self.refuse_torn(vm).is_err() {
             inbound.content = HomeContent::Torn;
         }
-        if self.take_foreign_rounds(vm) {
+        if self.take_foreign_rounds(vm, initial.id) {
             // The host's record names another site's points and branch, so it must read the disks again.
             let content = if inbound.content.is_whole() { HomeContent::Old } else { HomeContent::Torn };
             inbound = Inbound { content, ..initial };

@@ -14,7 +14,6 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::resolution::{ResolvedVm, SiteResolve, SiteResolved};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::internal::{ClaimReport, ExtensionRequest, ExtensionStep};
-use landfall_proto::message::point::PointState;
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -31,9 +30,9 @@ use crate::decide::vms::versions::version_status;
 use crate::node::quorum::confirm;
 use crate::node::vm_service::vm_locations;
 use crate::vms::context::AgentContext;
+use crate::vms::extension::answers::newest_point;
 use crate::vms::extension::ask_site;
 use crate::vms::extension::claims::{ask_afresh, update_bars};
-use crate::vms::peer::release::holder_report;
 use crate::vms::{join_bounded, versions};
 
 /// How long another site may take to commit a request.
@@ -216,9 +215,7 @@ impl Plan {
             if row.mark.is_none() || keep != home || (is_claimed == Some(true) && !is_named) {
                 return Ok(None);
             }
-            let points = holder_report(context, state, replica).await?.points;
-            let newest =
-                points.iter().rfind(|point| point.state != PointState::Unreachable).map(|point| point.sequence);
+            let newest = newest_point(context, state, replica).await?.map(|point| point.sequence);
             let line = format!(
                 "this site stops protecting the data of the failover at {other}, and holds its last point for a week"
             );

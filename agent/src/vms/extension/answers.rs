@@ -9,9 +9,9 @@ use landfall_proto::internal::FailoverReport;
 use landfall_proto::internal::{Chain, ChainState, ClaimReport, ExtensionAnswer, ExtensionRequest, ExtensionStep};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::SenderFigures;
-use landfall_proto::message::point::PointState;
+use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{Promotion, SeenDisk, SiteChange};
+use landfall_proto::model::{Promotion, Replica, SeenDisk, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::{
@@ -32,6 +32,8 @@ use crate::vms::peer::release::holder_report;
 const FIGURES_TIMEOUT: Duration = Duration::from_millis(700);
 /// The maximum age of the survey that shows whether a VM runs at Home.
 const SURVEY_MAX_AGE: Duration = Duration::from_millis(500);
+/// How old a hold must be before a repeated request renews it.
+const HOLD_RENEWAL_MS: u64 = 3_600_000;
 /// The maximum length of an error's message and of its remedy in a report, so that a batch fits a frame.
 const FAULT_TEXT_MAX: usize = 500;
 
@@ -74,7 +76,7 @@ pub(crate) async fn handle_request(
         }
         ExtensionRequest::Describe { vm, failover, point, disks, replaces } => {
             check_forwarder(&state, vm, from, failover)?;
-            prepare_for_point(node, from, vm, (point, disks), replaces).await?;
+            prepare_for_point(context, from, vm, (point, disks), replaces).await?;
         }
     }
     Ok(ExtensionAnswer::Done)
@@ -101,15 +103,25 @@ pub(super) async fn reaches(node: &Node, site: &Fqdn) -> bool {
 
 /// Records the `disks` of the next forwarded `point` of `vm`, and holds the point that it `replaces`.
 async fn prepare_for_point(
-    node: &Node,
+    context: &AgentContext,
     from: &Fqdn,
     vm: VmId,
     (point, disks): (u64, Vec<SeenDisk>),
     replaces: Option<u64>,
 ) -> Result<(), Refusal> {
+    let node = &context.node;
     let (state, now) = (node.state(), node.outside.clock.wall());
-    let is_unheld = |point: &u64| replaced_holds(&state, vm, now).iter().all(|(held, _)| held != point);
-    if let Some(replaced) = replaces.filter(is_unheld) {
+    let is_recent = |since: &UnixMillis| now.0.saturating_sub(since.0) < HOLD_RENEWAL_MS;
+    let is_held = |point: &u64| replaced_holds(&state, vm, now).iter().any(|(held, at)| held == point && is_recent(at));
+    if let Some((replaced, replica)) = replaces.filter(|point| !is_held(point)).zip(state.replicas.get(&vm)) {
+        // Only the removal of its point frees a hold, so one on a point that does not exist would block a slot.
+        if newest_point(context, &state, replica).await?.is_none_or(|newest| newest.sequence != replaced) {
+            return Err(Refusal::invalid(
+                "replaces",
+                &replaced.to_string(),
+                "name the replica's newest recovery point",
+            ));
+        }
         let step = ExtensionStep::Hold(replaced);
         check_extension_step(&state, vm, &step, now)?;
         node.proposer.commit_change(step.change(vm)).await?;
@@ -214,8 +226,18 @@ pub(crate) async fn own_reports(context: &AgentContext, vms: &[VmId]) -> Vec<Cla
 
 /// Returns when the newest point of this site's replica of `vm` was captured.
 async fn capture_time(context: &AgentContext, state: &State, vm: VmId) -> Option<UnixMillis> {
-    let holder = timeout(FIGURES_TIMEOUT, holder_report(context, state, state.replicas.get(&vm)?)).await.ok()?.ok()?;
-    holder.points.iter().rfind(|point| point.state != PointState::Unreachable).map(|point| point.taken_at)
+    let newest = timeout(FIGURES_TIMEOUT, newest_point(context, state, state.replicas.get(&vm)?)).await.ok()?.ok()?;
+    newest.map(|point| point.taken_at)
+}
+
+/// Asks the host of `replica` for its newest point.
+pub(crate) async fn newest_point(
+    context: &AgentContext,
+    state: &State,
+    replica: &Replica,
+) -> Result<Option<Point>, Refusal> {
+    let points = holder_report(context, state, replica).await?.points;
+    Ok(points.into_iter().rfind(|point| point.state != PointState::Unreachable))
 }
 
 /// Returns the status of the forwarder of `vm`, if this site has one and its host answers.

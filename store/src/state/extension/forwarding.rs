@@ -5,13 +5,15 @@
 //! - A *hold* retains Far's newest point for a week if the next one may not descend from it. Neither the capture time nor
 //!   the sender's name shows descent, so Near tracks it.
 
+use std::collections::BTreeSet;
+
 use landfall_proto::id::{Fqdn, Root, UnixMillis, VmId};
 use landfall_proto::internal::{Chain, ChainState, OutageMark};
 use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
-use super::{ALL_POINTS, ChainRole, Extension, chain_role, extension, not_extended_error};
+use super::{ALL_POINTS, ChainRole, Extension, chain_role, extension, extensions, not_extended_error};
 use crate::state::forks::failover_changed_error;
 use crate::state::replica::MAX_REPLACED_POINTS;
 use crate::state::reversal::vm_error;
@@ -123,7 +125,7 @@ impl State {
             Some(row) if row.chain.home == *home || self.replicas.contains(&vm) => row.clone(),
             // A row without a replica cannot keep another site from using the VM's ID.
             _ => {
-                Self::check_limit(self.site.extensions.len(), limits::REPLICAS + limits::PRIMARIES, "third sites")?;
+                self.make_room_for_row();
                 Extension::new(chain.clone(), entry.at)
             }
         };
@@ -135,6 +137,15 @@ impl State {
         }
         self.site.extensions.put(vm, row);
         Ok(())
+    }
+
+    /// Deletes the rows of VMs without a record if the table is full. One site could otherwise block the chains of all
+    /// others. A Home that still needs such a row sends it again.
+    fn make_room_for_row(&mut self) {
+        if self.site.extensions.len() >= limits::REPLICAS + limits::PRIMARIES {
+            let used: BTreeSet<VmId> = extensions(self).map(|(vm, _)| vm).collect();
+            self.site.extensions.remove_where(|vm, _| !used.contains(vm));
+        }
     }
 
     pub(super) fn set_mark(
@@ -184,8 +195,10 @@ impl State {
         self.require_extension(vm)?;
         self.require_replica(vm)?;
         self.refuse_promoted(vm)?;
+        let Some(point) = point else { return Ok(()) };
         let mut held = replaced_holds(self, vm, entry.at);
-        let Some(point) = point.filter(|point| held.iter().all(|(number, _)| number != point)) else { return Ok(()) };
+        // The week starts again, because the point is still the newest if an earlier transfer has failed.
+        held.retain(|(number, _)| *number != point);
         if let Some((oldest, _)) = held.first().filter(|_| held.len() >= MAX_REPLACED_POINTS) {
             let here = self.site_name();
             let message = format!(

@@ -231,6 +231,27 @@ fn far_holds_the_newest_forwarded_point_for_a_week_when_home_sends_directly() {
 }
 
 #[test]
+fn repeated_hold_of_a_point_starts_its_week_again() {
+    let mut far = marked_far();
+    for _ in 0..2 {
+        far.accept(Hold(1));
+        far.at += REPLACED_POINT_MS - 1;
+    }
+    assert_eq!(far.held_points(), [1]);
+}
+
+#[test]
+fn chains_of_vms_without_a_replica_cannot_fill_the_table() {
+    let mut far = marked_far();
+    let limit = crate::limits::REPLICAS + crate::limits::PRIMARIES;
+    for number in 0..=limit {
+        let unknown = format!("ffffffff-0000-4000-8000-{number:012x}").parse().unwrap();
+        far.ok(change(follow(Inactive).change(unknown)));
+    }
+    assert!(far.state.site.extensions.len() < limit && far.row().mark.is_some());
+}
+
+#[test]
 fn fifth_hold_is_refused_until_one_is_released_or_expires() {
     let mut far = marked_far();
     for number in 1..=4 {

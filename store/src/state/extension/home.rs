@@ -200,8 +200,20 @@ impl State {
     }
 
     /// Returns true, once, if the unfinished failback of `vm` came from another site, whose points have other numbers.
-    pub(in crate::state) fn take_foreign_rounds(&mut self, vm: VmId) -> bool {
-        self.site.extensions.edit(&vm).is_some_and(|row| std::mem::take(&mut row.has_foreign_rounds))
+    /// The failback `next` then takes its place.
+    pub(in crate::state) fn take_foreign_rounds(&mut self, vm: VmId, next: PromotionId) -> bool {
+        let is_overwritten = self.is_overwritten(vm);
+        let Some(row) = self.site.extensions.edit(&vm).filter(|row| row.has_foreign_rounds) else { return false };
+        (row.has_foreign_rounds, row.overwritten_before) = (false, is_overwritten.then_some(next));
+        true
+    }
+
+    fn is_overwritten(&self, vm: VmId) -> bool {
+        let before = extension(self, vm).and_then(|row| row.overwritten_before);
+        self.site
+            .inbound
+            .get(&vm)
+            .is_some_and(|inbound| inbound.content != HomeContent::Old || before == Some(inbound.id))
     }
 
     /// Keeps the version of `winner`, or else this site's. The losers need not answer, so their failovers are not
@@ -298,13 +310,23 @@ impl State {
 
     /// Fails if a failback has overwritten this site's version of `vm`, which has not run since.
     pub(in crate::state) fn refuse_overwritten_copy(&self, vm: VmId) -> Result<(), Refusal> {
-        let is_overwritten = self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
-        if !is_overwritten || self.site.takeovers.contains(&vm) {
+        if !self.is_overwritten(vm) || self.site.takeovers.contains(&vm) {
             return Ok(());
         }
+        let to = &self.require_primary(vm)?.to;
+        if self.site.inbound.get(&vm).is_some_and(|inbound| inbound.content == HomeContent::Old) {
+            // The disks are consistent, and they are all that is left once the winner is lost too.
+            let message =
+                format!("an unfinished failback from another site than {to} overwrote the old copy of VM {vm}");
+            let remedy = format!(
+                "run `landfall site failback`; if {to} is lost, run `landfall peer remove {to}` and repeat this command to \
+                 start from the data of that unfinished failback"
+            );
+            let refusal = vm_error(codes::OLD_COPY_OVERWRITTEN, message, &remedy);
+            return if self.peers.contains(to) { Err(refusal) } else { Ok(()) };
+        }
         let message = format!(
-            "a failback overwrote the old copy of VM {vm} at this site; the previous disks are saved as a branch at {}",
-            self.require_primary(vm)?.to
+            "a failback overwrote the old copy of VM {vm} at this site; the previous disks are saved as a branch at {to}"
         );
         let remedy = format!(
             "run `landfall site failback` to fail back with the current data, or `landfall failover status {vm}` at the \

@@ -53,6 +53,8 @@ pub struct Extension {
     overruled: Vec<PromotionId>,
     /// At Home: whether an unfinished failback came from a site that is no longer the destination.
     has_foreign_rounds: bool,
+    /// At Home: the failback that has found the disks overwritten by one from the other replica site.
+    overwritten_before: Option<PromotionId>,
     /// At Near: the failovers with which it may have marked Far.
     marked: Vec<PromotionId>,
     /// At Near: the last points that it began to forward, as long as its newest point descends from them.
@@ -77,6 +79,7 @@ impl Extension {
             bars: Vec::new(),
             overruled: Vec::new(),
             has_foreign_rounds: false,
+            overwritten_before: None,
             marked: Vec::new(),
             forwarded: Vec::new(),
             breaks: 0,

@@ -2,7 +2,7 @@
 
 use landfall_proto::internal::ExtensionStep::{self, Overrule};
 use landfall_proto::internal::{ChainState, SecondVersion};
-use landfall_proto::model::{FailoverStep, Goal, HomeContent, Side, SiteChange};
+use landfall_proto::model::{Command, FailoverStep, Goal, HomeContent, Side, SiteChange};
 
 use super::home::{bar_of, other_bars};
 use super::test_sites::{FAR, NEAR, WRITTEN, bar, change, home, keep, unextended_home};
@@ -167,6 +167,11 @@ fn failback_from_far_after_an_interrupted_one_from_near_reads_the_disks_again() 
         assert_eq!((second.content.round(), second.content.is_whole()), (None, content.is_whole()));
 
         home.ok(change(SiteChange::End(run)));
+        assert_eq!(home.reject(KEEP_HOME), "old_copy_overwritten");
+        let mut without_far = home.clone();
+        without_far.ok(Command::Unpair(cap(FAR)));
+        assert_eq!(without_far.state.refuse_overwritten_copy(vm_id()).is_ok(), content.is_whole());
+
         home.begin(Goal::Failback, FAR, true);
         assert_eq!(inbound(&home).id, second.id, "a repeated failback from Far resumes");
     }
