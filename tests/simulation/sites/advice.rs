@@ -88,7 +88,7 @@ impl History {
         }
     }
 
-    async fn advice_of_status(&self, site: usize, vm: usize) -> Vec<Advice> {
+    pub(super) async fn advice_of_status(&self, site: usize, vm: usize) -> Vec<Advice> {
         let Some(host) = self.world.agents_of(site).first().copied() else { return Vec::new() };
         let name = self.name(vm);
         let status = self.world.read(host, "status").await;

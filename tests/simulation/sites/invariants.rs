@@ -15,6 +15,7 @@ use landfall_store::state::Phase;
 use landfall_vm::launching::is_disk_of_guest;
 
 use super::History;
+use super::third_site_histories::ThirdSiteWatch;
 use crate::hypervisor::{Started, images};
 
 /// How long a connected host may take to learn that a VM has moved.
@@ -38,6 +39,8 @@ pub struct Watch {
     pub printed: String,
     /// The hosts that were restored from a backup.
     pub restored_hosts: BTreeSet<usize>,
+    /// Present in the histories that check the invariants of a third site.
+    pub third_site: Option<ThirdSiteWatch>,
 }
 
 pub fn entries(folder: &Path) -> Vec<PathBuf> {

@@ -29,6 +29,7 @@ mod restores_in_place;
 mod silent_sites;
 mod stories;
 mod terminal;
+mod third_site_histories;
 mod world;
 
 use std::collections::BTreeSet;
@@ -142,6 +143,7 @@ impl History {
         while self.now() < until {
             sleep((until - self.now()).min(Duration::from_secs(2))).await;
             self.watch();
+            Box::pin(self.watch_third_site()).await;
         }
     }
 
@@ -242,7 +244,7 @@ impl History {
     async fn report(&self) -> String {
         let mut report = self.hypervisors().steps.join("\n");
         for host in self.world.sites().filter_map(|site| self.world.agents_of(site).first().copied()) {
-            for line in ["vm list", "site status last", "doctor"] {
+            for line in ["status", "vm list", "site status last", "doctor"] {
                 let answer = self.world.call(host, line).await;
                 report += &format!("\n=== {}$ landfall {line}\n{}", self.world.nodes[host].name, answer.stdout);
             }

@@ -14,19 +14,19 @@ const HOME: usize = 0;
 const AWAY: usize = 1;
 
 impl History {
-    /// Returns true if Away has a VM that is not a replica. Such a site cannot be rebuilt from replica storage.
-    fn has_own_vm_at_away(&self) -> bool {
+    /// Returns true if `site` has a VM that is not a replica. Such a site cannot be rebuilt from replica storage.
+    pub(super) fn has_own_vm_at(&self, site: usize) -> bool {
         let all = self.hypervisors();
-        let mut domains = all.hosts.iter().filter(|host| host.site == AWAY).flat_map(|host| host.domains.values());
+        let mut domains = all.hosts.iter().filter(|host| host.site == site).flat_map(|host| host.domains.values());
         domains.any(|domain| domain.role == VmRole::Primary && self.vms.contains(&domain.definition.id))
     }
 
-    /// Deletes Landfall's state on all hosts of Away, and creates the site again. With `keeps_vms`, libvirt survives.
-    async fn reinstall_away(&mut self, keeps_vms: bool) {
-        self.record(if keeps_vms { "Away loses its state" } else { "Away loses its system disks" });
-        let hosts = self.world.hosts_of(AWAY);
+    /// Deletes Landfall's state on all hosts of `site`, and creates it again. With `keeps_vms`, libvirt survives.
+    pub(super) async fn reinstall_site(&mut self, site: usize, keeps_vms: bool) {
+        self.record(&format!("{} loses its {}", SITES[site], if keeps_vms { "state" } else { "system disks" }));
+        let hosts = self.world.hosts_of(site);
         // An unpaired site learns nothing, as if the link were down.
-        self.cut_link(HOME, AWAY);
+        self.world.peers_of(site).into_iter().for_each(|peer| self.cut_link(peer, site));
         if !keeps_vms {
             self.world.power_off(&hosts).await;
         }
@@ -44,7 +44,7 @@ impl History {
         for host in &hosts {
             self.repair_host(*host).await;
         }
-        self.run_until_success(hosts[0], &format!("cluster init --name {} --cap {}", SITES[AWAY], cap(AWAY))).await;
+        self.run_until_success(hosts[0], &format!("cluster init --name {} --cap {}", SITES[site], cap(site))).await;
         for host in &hosts[1..] {
             let token = self.run_until_success(hosts[0], "token create").await;
             self.run_until_success(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
@@ -59,14 +59,14 @@ impl History {
         self.pause(&[0, 10]).await;
     }
 
-    /// Starts the VMs whose failover was imported, if Home is down or they count as running at Away.
-    async fn continue_failovers(&mut self) {
+    /// Starts the VMs whose failover was imported, if Home is down or they count as running at `site`.
+    pub(super) async fn continue_failovers(&mut self, site: usize) {
         let is_waiting = |vm: &usize| {
-            let state = self.world.state(AWAY).unwrap();
+            let state = self.world.state(site).unwrap();
             landfall_store::internal::awaits_start(&state, self.id(*vm)).is_some()
         };
         for vm in self.vms().filter(is_waiting).collect::<Vec<_>>() {
-            self.run_command(self.world.agents_of(AWAY)[0], &format!("vm start {}", self.name(vm)), false).await;
+            self.run_command(self.world.agents_of(site)[0], &format!("vm start {}", self.name(vm)), false).await;
         }
     }
 
@@ -90,18 +90,18 @@ impl History {
     /// Reinstalls Away, and recovers in one of the orders that the manual allows.
     async fn reinstall_and_recover(&mut self) {
         let keeps_vms = self.random.one_in(3);
-        self.reinstall_away(keeps_vms).await;
+        self.reinstall_site(AWAY, keeps_vms).await;
         if self.random.one_in(3) {
             self.pair_again().await;
             self.import().await;
-            return self.continue_failovers().await;
+            return self.continue_failovers(AWAY).await;
         }
         self.import().await;
         if self.random.one_in(4) {
-            self.reinstall_away(false).await;
+            self.reinstall_site(AWAY, false).await;
             self.import().await;
         }
-        self.continue_failovers().await;
+        self.continue_failovers(AWAY).await;
         if self.random.one_in(2) {
             self.lose(HOME).await;
             self.run_command(self.world.agents_of(AWAY)[0], &format!("site failover {} --yes", cap(HOME)), false).await;
@@ -121,12 +121,12 @@ async fn history(seed: u64) -> String {
         for _ in 0..history.random.below(4) {
             history.step(History::random_event).await;
         }
-        if history.has_own_vm_at_away() {
+        if history.has_own_vm_at(AWAY) {
             history.end().await;
             history.run_command(history.world.agents_of(AWAY)[0], "site failback --yes", false).await;
             history.end().await;
         }
-        if !history.has_own_vm_at_away() {
+        if !history.has_own_vm_at(AWAY) {
             history.reinstall_and_recover().await;
         }
         for _ in 0..3 {
@@ -162,7 +162,7 @@ fn failed_over_vms_found_stopped_after_reinstall_are_reported_and_started_by_sit
             // The host does not reboot, so the VMs have already started in this boot.
             history.world.kill_agent(AWAY).await;
             history.vms().for_each(|vm| history.hypervisors().destroy(AWAY, history.id(vm)));
-            history.reinstall_away(true).await;
+            history.reinstall_site(AWAY, true).await;
             if seed == 0 {
                 history.expect(AWAY, "storage import", 0).await;
             } else {
@@ -189,7 +189,7 @@ fn replication_resumes_to_reinstalled_site_after_forced_failover_from_it() {
             history.pass(A_WHILE).await;
             history.lose(AWAY).await;
             history.expect(HOME, &format!("site failover {} --yes --force", cap(AWAY)), 0).await;
-            history.reinstall_away(false).await;
+            history.reinstall_site(AWAY, false).await;
             history.pair_again().await;
             history.expect(HOME, "site failback --yes", 0).await;
             history.end().await;

@@ -25,8 +25,9 @@ const AWAY: usize = 1;
 const HOST: usize = 0;
 const ALMOST_A_WEEK: Duration = Duration::from_secs((7 * 24 - 1) * 3600);
 
-/// A snapshot of Home's host, taken while it ran.
-struct Backup {
+/// A snapshot of a host, taken while it ran.
+pub struct Backup {
+    host: usize,
     files: PathBuf,
     store: DiskCopy,
     domains: BTreeMap<VmId, Domain>,
@@ -76,25 +77,31 @@ impl History {
         self.is_idle() && is_in(HOME, Phase::Sending) && is_in(AWAY, Phase::Receiving) && self.vms().all(is_home)
     }
 
-    fn back_up(&mut self) -> Backup {
-        self.record("h1 is backed up");
+    pub(super) fn back_up(&mut self, host: usize) -> Backup {
+        self.record(&format!("{} is backed up", self.world.nodes[host].name));
         let files = self.world.filesystems.root.join(format!("backup-{}", self.now().as_millis()));
         let all = self.hypervisors();
-        copy_folder(&all.hosts[HOST].root, &files);
-        Backup { files, store: self.world.nodes[HOST].disk.copy(), domains: all.hosts[HOST].domains.clone() }
+        copy_folder(&all.hosts[host].root, &files);
+        Backup { host, files, store: self.world.nodes[host].disk.copy(), domains: all.hosts[host].domains.clone() }
     }
 
-    async fn restore_host(&mut self, backup: Backup) {
-        self.record("h1 is restored from its backup");
-        self.world.power_off(&[HOST]).await;
+    /// Powers a host off, and replaces its files and definitions with those of its `backup`.
+    pub(super) async fn overwrite_host(&mut self, backup: Backup) {
+        let host = backup.host;
+        self.record(&format!("{} is restored from its backup", self.world.nodes[host].name));
+        self.world.power_off(&[host]).await;
         self.pass(INTERVAL).await;
-        let root = self.hypervisors().hosts[HOST].root.clone();
-        let now = self.now();
+        let root = self.hypervisors().hosts[host].root.clone();
         // Two of the folders are mount points, which cannot be removed.
         run(Command::new("find").arg(&root).args(["-mindepth", "2", "-delete"]));
         copy_folder(&backup.files, &root);
-        self.world.nodes[HOST].disk.put_back(backup.store);
-        self.hypervisors().hosts[HOST].domains = backup.domains;
+        self.world.nodes[host].disk.put_back(backup.store);
+        self.hypervisors().hosts[host].domains = backup.domains;
+    }
+
+    async fn restore_host(&mut self, backup: Backup) {
+        self.overwrite_host(backup).await;
+        let now = self.now();
         for vm in self.vms() {
             let mut all = self.hypervisors();
             let domain = all.hosts[HOST].domains.get_mut(&self.id(vm)).unwrap();
@@ -201,12 +208,17 @@ impl History {
 
     /// Backs up Home's host, runs random events, and restores the host if normal operation has resumed by then.
     async fn back_up_and_restore_host(&mut self, steps: usize) -> bool {
-        let backup = self.back_up();
+        let backup = self.back_up(HOST);
         for _ in 0..steps {
             self.step(Self::random_event).await;
         }
         self.repair(1, true).await;
         self.wait_until(20 * MINUTE, Self::is_idle).await;
+        self.restore_home_and_choose(backup).await
+    }
+
+    /// Restores Home's host, and follows the advice. Does nothing and returns false unless operation is normal.
+    pub(super) async fn restore_home_and_choose(&mut self, backup: Backup) -> bool {
         if !self.is_normal_operation() || !self.has_disks_of(&backup) {
             return false;
         }
@@ -288,7 +300,7 @@ fn host_restored_from_backup_suspends_replication_until_vms_get_newer_data() {
         1,
         |seed| async move {
             run_history(sites(seed, 1), async |history| {
-                let backup = history.back_up();
+                let backup = history.back_up(HOST);
                 history.pass(A_WHILE).await;
                 let newer = history.restore_and_wait(backup).await;
                 history.vms().for_each(|vm| _ = history.hypervisors().start(HOST, history.id(vm)));
@@ -340,7 +352,7 @@ fn resync_after_host_restore_accepts_older_disks_and_retains_newer_point() {
             run_history(sites(seed, 1), async |history| {
                 history.expect(HOME, "settings set auto_resync=never", 0).await;
                 history.expect(HOME, "vm set db --recovery-points 0", 0).await;
-                let backup = history.back_up();
+                let backup = history.back_up(HOST);
                 // The host claims the database again after the backup, so its epoch goes back too.
                 let db = history.id(0);
                 let definition = history.hypervisors().hosts[HOST].domains[&db].definition.clone();
@@ -369,7 +381,7 @@ fn failover_does_not_start_from_undo_point_of_host_restored_from_backup() {
     let name = "sites::restored_hosts::failover_does_not_start_from_undo_point_of_host_restored_from_backup";
     each_seed(name, 1, |seed| async move {
         run_history(sites(seed, 1), async |history| {
-            let backup = history.back_up();
+            let backup = history.back_up(HOST);
             history.pass(A_WHILE).await;
             let newer = history.restore_and_wait(backup).await;
             history.hypervisors().hosts[HOST].holds_shutdowns = true;
@@ -403,7 +415,7 @@ fn cancelled_failover_does_not_let_restored_host_overwrite_newer_replica() {
         1,
         |seed| async move {
             run_history(sites(seed, 1), async |history| {
-                let backup = history.back_up();
+                let backup = history.back_up(HOST);
                 history.pass(A_WHILE).await;
                 let newer = history.restore_and_wait(backup).await;
                 let answer = history.run_command(HOST, "failover planned db --yes", false).await;
