@@ -84,9 +84,10 @@ impl Location<'_> {
 
     /// Cuts the power. The write `number` reaches the VM's disk, but no recovery point.
     fn lose_after_write(&self, number: u8) {
-        self.node().lose();
+        self.node().kill_agent();
         self.write(number);
         self.host.kill_qemu(MAIL);
+        self.node().lose();
         // libvirtd finds Landfall's hook only when it starts or reloads.
         self.host.reload_daemon();
     }

@@ -54,13 +54,13 @@ fn interactive_peer_removal_lists_affected_vms_and_needs_confirmation() {
     let cap = samples::vm_status().connection_point.unwrap();
     let remove = ["peer", "remove", cap.as_str()];
     let (done, asked) = run_interactively(&agent, "n\n", &remove);
-    assert_eq!((done.code, asked), (3, vec!["vm_list"]), "{}", done.err);
+    assert_eq!((done.code, asked), (3, vec!["vm_hops", "vm_list"]), "{}", done.err);
     assert!(done.err.contains("Replication will stop for VirtualMachine_Workload"), "{}", done.err);
     let (done, asked) = run_interactively(&agent, "y\n", &remove);
-    assert_eq!((done.code, asked), (0, vec!["vm_list", "peer_remove"]), "{}", done.err);
+    assert_eq!((done.code, asked), (0, vec!["vm_hops", "vm_list", "peer_remove"]), "{}", done.err);
     let (done, asked) = run_interactively(&agent, "n\n", &["peer", "remove", "other.contoso.com"]);
     assert!(done.code == 3 && done.err.contains("No VM is replicated to or from this peer"), "{asked:?} {}", done.err);
     let (done, asked) = run_interactively(&agent, "", &[&remove[..], &["--yes"]].concat());
-    assert_eq!((done.code, asked), (0, vec!["peer_remove"]), "{}", done.err);
-    assert_eq!((agent.ask(&remove).code, agent.calls().len()), (0, 1), "a script is not asked");
+    assert_eq!((done.code, asked), (0, vec!["vm_hops", "peer_remove"]), "{}", done.err);
+    assert_eq!((agent.ask(&remove).code, agent.calls().len()), (0, 2), "a script is not asked");
 }

@@ -10,6 +10,7 @@ use landfall_proto::model::{Command, DiskSpec, Goal, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::{check_selftest_run, choices_of, refuse_takeover};
+use landfall_store::internal::{choice_needed_error, is_other_replica_site};
 use landfall_store::state::VmRecord;
 
 use super::failover;
@@ -80,6 +81,9 @@ pub(in crate::site) async fn plan_arrival(
         context.node.proposer.commit(Command::Probe).await?;
     }
     let state = context.node.state();
+    if let Some(vm) = remote_rows.keys().find(|vm| is_other_replica_site(&state, **vm, from)) {
+        return Err(choice_needed_error(&state, *vm, from));
+    }
     let incoming: Vec<VmRecord<'_>> =
         vms_shared_with(&state, from).into_iter().filter(|vm| remote_rows.contains_key(&vm.id)).collect();
     if !remote.goal.has_two_halves() || incoming.is_empty() || incoming.len() != remote.taking_part().count() {
