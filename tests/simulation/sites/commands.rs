@@ -297,7 +297,10 @@ impl History {
             _ if is("site resolve") => {
                 // Keeping the authoritative version selects no old copy.
                 let kept = self.world.sites().find(|kept| word_after(line, "--keep") == Some(&cap(*kept)));
-                let is_changed = |vm: &usize| kept != Some(self.hypervisors().ledger.counts_at(*vm).0);
+                // A failover that has not started its VM yet loses too.
+                let is_failed_over = |vm: usize| self.phases(vm, site).contains(&"failed_over") && kept != Some(site);
+                let is_changed =
+                    |vm: &usize| is_failed_over(*vm) || kept != Some(self.hypervisors().ledger.counts_at(*vm).0);
                 let is_selected = |vm: &usize| named.is_none_or(|named| (named == *vm) != line.contains("--except"));
                 (self.vms().filter(|vm| is_changed(vm) && is_selected(vm)).collect(), Permit::Return)
             }

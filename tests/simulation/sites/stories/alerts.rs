@@ -7,7 +7,9 @@ use hyper::Method;
 use landfall_api::client::{Client, Patience};
 use landfall_api::shapes::notice::{Notice, NoticeDue, NoticePoll};
 
+use super::third_site::{FAR, NEAR};
 use super::{A_WHILE, ONE_HOST, run_scenario};
+use crate::sites::world::cap;
 use crate::sites::{History, run_history};
 
 const HOME: usize = 0;
@@ -17,7 +19,7 @@ const REAL_MINUTE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The alerts of each site.
-type Inboxes = [Vec<Notice>; 2];
+type Inboxes = Vec<Vec<Notice>>;
 
 /// Polls as `landfall notify` does with a hook that works. An agent that is still starting returns an error.
 async fn poll(client: Client) -> Option<Notice> {
@@ -42,7 +44,7 @@ fn two_sites(seed: u64) -> History {
 impl History {
     /// Lets `time` pass while a notifier runs beside every agent, and returns the alerts.
     async fn alerts_during(&mut self, time: Duration) -> Inboxes {
-        let mut inboxes = Inboxes::default();
+        let mut inboxes = vec![Vec::new(); self.world.sites().count()];
         let until = self.now() + time;
         while self.now() < until {
             let running = self.world.nodes.iter().filter_map(|node| Some((node.site, node.life.as_ref()?)));
@@ -157,6 +159,29 @@ fn opting_a_vm_out_of_replication_clears_its_unprotected_alert_while_auto_protec
             assert!(history.world.state(HOME).unwrap().site.protection.is_none(), "new VMs would be protected");
             history.hypervisors().create(HOME, "mail", &["vda"], false);
             history.expect_unprotected_finding(true).await;
+        })
+        .await
+    });
+}
+
+/// With seed 0 the link between Near and Far breaks, and with seed 1 Far is switched off.
+#[test]
+fn home_and_near_alert_once_when_the_second_hop_stays_down() {
+    run_scenario(2, |seed| async move {
+        let mut history = History::new(seed, &[ONE_HOST; 3], vec![[HOME, NEAR], [NEAR, FAR], [HOME, FAR]]);
+        history.world.minute = REAL_MINUTE;
+        run_history(history, async |history| {
+            history.expect(HOME, &format!("site protect --to {} --extend-to {} --yes", cap(NEAR), cap(FAR)), 0).await;
+            history.expect_no_alert(6 * REAL_MINUTE).await;
+            match seed % 2 {
+                0 => history.cut_link(NEAR, FAR),
+                _ => history.lose(FAR).await,
+            }
+            let inboxes = history.alerts_during(8 * REAL_MINUTE).await;
+            for site in [HOME, NEAR] {
+                let findings = inboxes[site].iter().flat_map(|notice| &notice.findings);
+                assert_eq!(Vec::from_iter(findings.map(|finding| &*finding.about)), [cap(FAR)], "{inboxes:#?}");
+            }
         })
         .await
     });
