@@ -10,7 +10,7 @@ use landfall_proto::internal::ExtensionStep;
 use landfall_proto::model::{HistoryStep, OldCopy};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{check_extension_step, extension, live_chain};
+use landfall_store::internal::{check_extension_step, live_chain};
 
 use crate::codes;
 use crate::decide::vms::claims::check_new_destination;
@@ -82,16 +82,14 @@ pub(in crate::site) async fn place_replica(
         Some(host) => file_locations::images_on(context, &member_name(state, host), vm).await,
         None => Vec::new(),
     };
-    // The other replica site of a failed-over VM has a replica that still belongs to the VM's home.
-    let take_over = record.is_failed_over() && extension(state, vm).is_some_and(|row| row.chain.has_replica_site(to));
-    let request = VmEnable { take_over, ..enable_request(to, frequency, points)? };
-    initial_placement::place_replica(context, &request, spec, &images).await.map(drop)
+    initial_placement::place_replica(context, &enable_request(to, frequency, points)?, spec, &images).await.map(drop)
 }
 
 /// Returns true if `to` has the replica of the primary `vm`, or will get it from its sender. A third site refuses a
 /// placement until it has learned that it is the destination.
 fn has_replica_at(state: &State, vm: VmId, to: &Fqdn) -> bool {
-    let is_in_chain = live_chain(state, vm).is_some_and(|chain| chain.has_replica_site(to));
+    let is_in_chain =
+        live_chain(state, vm).is_some_and(|chain| chain.has_replica_site(to) && state.cap() == Some(&chain.home));
     state.primaries.get(&vm).is_some_and(|primary| primary.to == *to || is_in_chain)
 }
 

@@ -7,6 +7,7 @@ use landfall_api::shapes::vm::{PassedOver, RecoveryPoints, VmEnable};
 use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, VmId};
+use landfall_proto::internal::Chain;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalImage;
@@ -15,6 +16,7 @@ use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{HeldPoint, HoldReason, VmSpec};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::folder::manifest::RECOVERY_POINTS_MAX;
+use landfall_store::internal::extension;
 use tokio::time::Instant;
 
 use crate::codes;
@@ -130,10 +132,12 @@ async fn request_placement(
 ) -> Result<Location, Refusal> {
     let VmEnable { to, frequency_seconds: frequency, recovery_points, take_over, .. } = request;
     let recovery_points = recovery_points.get();
-    if *take_over {
+    let state = context.node.state();
+    // The replica at the other replica site of a failed-over or adopted VM still belongs to the VM's former home.
+    let is_in_chain = |chain: &Chain| chain.has_replica_site(to) && state.cap() != Some(&chain.home);
+    if *take_over || extension(&state, vm.id).is_some_and(|row| is_in_chain(&row.chain)) {
         return context.senders.take_over(to, vm, *frequency, recovery_points).await;
     }
-    let state = context.node.state();
     let peer = state.peers.get(to).filter(|peer| peer.list.level.0 >= feature::IMAGE_FORMATS);
     let (Some(peer), Some(allocated)) = (peer, allocated_bytes(vm, images)) else {
         return context.senders.place(to, vm, *frequency, recovery_points).await;
