@@ -47,7 +47,6 @@ landfall_proto::declare_codes! {
     NOT_GIVEN_BACK = "not_given_back", Stays, "The former leader did not release the CAP's address in time.";
     NOT_ON_TEST_NETWORK = "not_on_test_network", Stays, "The test VM has no adapter on the test network.";
     NOT_REGISTERED = "not_registered", Stays, "The VM service has not registered the replica.";
-    NOT_SENT = "not_sent", Stays, "The other site has not acknowledged the VM's latest changes yet.";
     NOT_TAKEN_OVER = "not_taken_over", Stays, "The chosen host did not take over as the site's leader.";
     NOT_THE_SENDER = "not_the_sender", Stays, "The VM is not replicated from this host.";
     NOTHING_TO_ADOPT = "nothing_to_adopt", Stays, "No VM of another site runs here.";

@@ -204,6 +204,10 @@ pub struct ClaimReport {
     pub captured_at: Option<UnixMillis>,
     /// At Far: the failover of its outage mark.
     pub mark: Option<PromotionId>,
+    /// Whether Home has chosen the failover of `claim`, at some time.
+    pub is_chosen: bool,
+    /// The recent failovers whose data the site knows to be out of date. This changes only advice.
+    pub superseded: Vec<PromotionId>,
     /// Why the site has refused Home's chain, or why Near cannot forward.
     pub fault: Option<Refusal>,
 }
@@ -220,6 +224,8 @@ impl ClaimReport {
             has_replica: false,
             captured_at: None,
             mark: None,
+            is_chosen: false,
+            superseded: Vec::new(),
             fault: None,
         }
     }

@@ -11,7 +11,7 @@ pub use crate::state::consent::has_consent;
 pub use crate::state::disks::append_excluded_disks;
 pub use crate::state::downtime::downtime_seconds;
 pub use crate::state::exclusions::exclusions;
-pub use crate::state::extension::choices::{committed_claim, reported_failover};
+pub use crate::state::extension::choices::{committed_claim, is_chosen, reported_failover};
 pub use crate::state::extension::forwarding::{
     REPLACED_POINT_MS, check_forwarder, forwarded_ancestor, forwarding_site, forwarding_target, marked_failovers,
     refuse_direct, replaced_holds, wanted_mark,
@@ -21,6 +21,7 @@ pub use crate::state::extension::home::{
 };
 pub use crate::state::extension::{
     ChainRole, Extension, chain_role, check_extension_step, extension, extensions, live_chain, rule_extension,
+    superseded_failovers,
 };
 pub use crate::state::imports::{
     Imported, UNKNOWN_HOME, awaits_start, imported, imported_until, is_definition_trusted, is_live, known_sites,

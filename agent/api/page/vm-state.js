@@ -53,6 +53,7 @@ const STATES = {
 /** The verdicts about one of a VM's two replica sites, the worst first. @type {Record<string, [Tone, string]>} */
 const REPLICA_VERDICTS = {
   unknown: ["warning", "No answer"],
+  superseded: ["warning", "Outdated failover"],
   no_replica: ["warning", "No replica"],
   stale: ["warning", "Not replicating"],
   late: ["warning", "Behind"],

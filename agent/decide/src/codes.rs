@@ -113,6 +113,8 @@ landfall_proto::declare_codes! {
     PEER_REMOVED = "peer_removed", Stays, "The other site is no longer paired.";
     PEER_SILENT = "peer_silent", Stays, "The other site is unreachable.";
     POINT_DAMAGED = "point_damaged", Stays, "A recovery point is damaged on every host that has it.", AlertsAtOnce;
+    FAILOVER_SUPERSEDED = "failover_superseded", Stays, "One of a VM's two replica sites still has a failover, although another version has been chosen since.";
+    NOT_SENT = "not_sent", Stays, "The other site has not acknowledged the VM's latest changes yet.";
     POINT_HELD = "point_held", Stays, "The third site holds a recovery point for a week, because data that may be older has replaced it.";
     POINT_LATE = "point_late", Stays, "The newest recovery point is older than it should be.", Alerts;
     POINT_UNCONFIRMED = "point_unconfirmed", Stays, "The recovery point was acknowledged while the replica host had no quorum.";

@@ -24,7 +24,7 @@ use crate::node::workers::blocking::blocking;
 use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::answers;
-use crate::vms::versions;
+use crate::vms::versions::{self, recording::local_activity};
 
 fn unsupported_error() -> Refusal {
     Refusal::new(Class::Refused, codes::OLDER_VERSION, "this host's version of Landfall does not support the request")
@@ -38,7 +38,7 @@ fn empty_reply() -> MemberAnswer {
 
 /// Handles a request from a host of this site. Returns `None` on success if there is no reply value.
 pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
-    let (failover, replicas, inventory) = (&context.failover, &context.replicas, &context.replicas.inventory);
+    let (AgentContext { failover, replicas, senders, .. }, inventory) = (context, &context.replicas.inventory);
     Ok(Some(match request {
         MemberRequest::Signs(vms) => observe_vms(context, vms),
         MemberRequest::Screenshot { run, vm, offset } => read_screenshot(context, run, vm, offset).await?,
@@ -98,15 +98,11 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::HasTestFiles(_, vm, id) => {
             MemberAnswer::HasTestFiles(Form, failover.failed_over.has_test_files(vm, id).await?)
         }
-        MemberRequest::Activity(_, vm, failover) => {
-            MemberAnswer::Activity(Form, versions::recording::local_activity(context, vm, failover).await)
-        }
+        MemberRequest::Activity(_, vm, id) => MemberAnswer::Activity(Form, local_activity(context, vm, id).await),
         MemberRequest::Folders(_, first, last) => Box::pin(find_folders(context, first, last)).await?,
         MemberRequest::Import(_, request) => Box::pin(import_folder(context, *request)).await?,
         MemberRequest::Listen(_, peer) => crate::node::network::keep_alives::answer_query(&context.node, &peer).await,
-        MemberRequest::Forwarder(_, vm) => {
-            MemberAnswer::Forwarder(Form, context.senders.forwarder_status(vm).map(Box::new))
-        }
+        MemberRequest::Forwarder(_, vm) => MemberAnswer::Forwarder(Form, senders.forwarder_status(vm).map(Box::new)),
         _ => return Err(unsupported_error()),
     }))
 }

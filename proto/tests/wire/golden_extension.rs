@@ -43,6 +43,8 @@ fn claim() -> ClaimReport {
         has_replica: false,
         captured_at: Some(UnixMillis(72)),
         mark: Some(EARLIER),
+        is_chosen: true,
+        superseded: vec![EARLIER],
         fault: Some(refusal()),
     }
 }

@@ -181,6 +181,7 @@ impl State {
                 let started_at = self.departures.get(&vm).map_or(entry.at, |departure| departure.started_at);
                 let state = DepartureState::Departed(point);
                 self.departures.put(vm, Departure { id, order, state, started_at });
+                self.note_bar(vm, id);
                 self.rivals.take(&vm);
             }
             Resolution::Theirs | Resolution::Stands => {}

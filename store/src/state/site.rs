@@ -257,9 +257,7 @@ impl State {
             SiteChange::ExcludedAgain(_, vm, id, disks) => self.record_excluded_again(*vm, *id, disks),
             SiteChange::Dated(_, holder, all) => all.iter().for_each(|dating| self.record_point_dates(*holder, dating)),
             SiteChange::History(_, vm, step) => return self.apply_history_step(entry, *vm, step),
-            SiteChange::GoBack(_, run, vm, progress, rewind) => {
-                self.rewind_in_run(entry, *run, *vm, progress, rewind)?
-            }
+            SiteChange::GoBack(_, run, vm, progress, to) => self.rewind_in_run(entry, *run, *vm, progress, to)?,
             SiteChange::BeginPart(_, part, before, all) => {
                 self.add_run_batch(entry, part, *before as usize, *all as usize, None)?;
             }

@@ -124,7 +124,7 @@ pub struct ReplicaSiteStatus {
     pub claims: bool,
     /// The machine-readable verdict.
     pub verdict: ReplicaVerdict,
-    /// The human-readable verdict, without the site's name, such as "current, captured 4m10s ago".
+    /// The human-readable verdict, without the site's name, such as "is current".
     pub sentence: String,
 }
 
@@ -152,6 +152,8 @@ pub enum ReplicaVerdict {
     Pending,
     /// It has failed the VM over or adopted it.
     FailedOver,
+    /// It still has a failover of the VM, although another version has been chosen since.
+    Superseded,
     /// It has no replica, or its replication has ended.
     NoReplica,
     /// It does not answer. Values from newer versions also map to this.

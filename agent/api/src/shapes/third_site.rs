@@ -37,12 +37,15 @@ pub struct ReplicaSitesSet {
     /// The VMs whose third site could not be changed, and why.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_extended: Vec<UnprotectedVm>,
+    /// The VMs that keep their present replica site because they could not be moved, and why.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_moved: Vec<UnprotectedVm>,
 }
 
 impl ReplicaSitesSet {
     /// Creates a response without a third site.
     pub fn new(protected: SiteProtected) -> Self {
-        Self { protected, third_site: None, extended: Vec::new(), not_extended: Vec::new() }
+        Self { protected, third_site: None, extended: Vec::new(), not_extended: Vec::new(), not_moved: Vec::new() }
     }
 }
 

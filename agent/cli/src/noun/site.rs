@@ -291,14 +291,19 @@ async fn protect(args: Protect, session: &mut Session<'_>) -> Result<(), EarlyEx
     }
     let answer = request_protection(&request, "placing the replicas", session).await?;
     let limit = waiting.transfer_limit(session.console().can_prompt());
+    let result: ReplicaSitesSet = answer.shape()?;
+    let refused = result.not_moved.iter().chain(&result.not_extended).find_map(|vm| vm.fault.as_ref());
     if session.prints_tables() {
         let next =
             "follow initial replication with `landfall vm list`, then run `landfall site drill` at the other site";
-        let summary = site_text::protection_summary(&answer.shape()?, false);
-        let text = summary.each("Next: ", limit.is_none().then_some(next)).text(&session.console().style);
+        let next = (limit.is_none() && refused.is_none()).then_some(next);
+        let text = site_text::protection_summary(&result, false).each("Next: ", next).text(&session.console().style);
         session.console().write_data(text.as_bytes())?;
     } else {
         session.console().write_data(&answer.line())?;
+    }
+    if let Some(why) = refused {
+        return Err(EarlyExit::Exit(site_text::to_refusal(why).class.exit_code()));
     }
     let Some(limit) = limit else { return Ok(()) };
     let vm_count = site_run::wait_for_first_points(limit, session).await?;

@@ -49,13 +49,15 @@ fn describe_unprotected(vm: &UnprotectedVm) -> String {
 pub(super) fn protection_summary(sites: &ReplicaSitesSet, is_planned: bool) -> Summary {
     let result = &sites.protected;
     let will = if is_planned { "would" } else { "will" };
-    let changed = vm_names(sites.extended.iter());
     let forwarding = match &sites.third_site {
         Some(far) => {
-            let vms = changed.map_or("every new VM".to_owned(), |names| format!("{names} and every new VM"));
+            let is_refused = |name: &&String| sites.not_extended.iter().any(|vm| vm.name == **name);
+            let moved = result.enabled.iter().map(|vm| &vm.name).filter(|name| !is_refused(name));
+            let names: std::collections::BTreeSet<&String> = sites.extended.iter().chain(moved).collect();
+            let vms = vm_names(names).map_or("every new VM".to_owned(), |names| format!("{names} and every new VM"));
             Some(format!("{} {will} forward {vms} to {far}.", result.protection.to))
         }
-        None => changed.map(|names| {
+        None => vm_names(sites.extended.iter()).map(|names| {
             format!("{names} {will} have only one replica site; the other keeps the points that it retains.")
         }),
     };
@@ -64,14 +66,17 @@ pub(super) fn protection_summary(sites: &ReplicaSitesSet, is_planned: bool) -> S
     let vms = name_list.map_or("Every new VM".to_owned(), |names| {
         format!("{} ({names}; {size}) and every new one", pluralize(result.enabled.len(), "VM"))
     });
-    let unchanged = pluralize(result.replicated as usize, "VM");
+    let only_extended = sites.extended.iter().filter(|name| result.enabled.iter().all(|vm| vm.name != **name)).count();
+    let unchanged_count = (result.replicated as usize).saturating_sub(only_extended);
+    let unchanged = pluralize(unchanged_count, "VM");
     Summary::new(format!("{vms} {will} replicate {}.", format_rule(&result.protection)))
         .and(forwarding)
         .and(
-            (result.replicated > 0)
+            (unchanged_count > 0)
                 .then(|| format!("Unchanged: {unchanged} with a replica, whose site and options stay as they are.")),
         )
         .each("Without a replica: ", result.unprotected.iter().map(describe_unprotected))
+        .each("Not moved: ", sites.not_moved.iter().map(describe_unprotected))
         .each("Third site unchanged: ", sites.not_extended.iter().map(describe_unprotected))
         .each("Warning: ", &result.warnings)
 }

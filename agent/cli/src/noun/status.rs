@@ -2,7 +2,7 @@
 
 use landfall_api::shapes::cluster::ClusterStatus;
 use landfall_api::shapes::doctor::DoctorReport;
-use landfall_api::shapes::hops::VmHops;
+use landfall_api::shapes::hops::{HopState, VmHops};
 use landfall_api::shapes::loss;
 use landfall_api::shapes::next::{Action, Phase};
 use landfall_api::shapes::node::NodeState;
@@ -68,6 +68,9 @@ impl Overview {
     pub(super) fn describe_rpo(&self) -> String {
         let vms_at_risk = self.vms.iter().filter_map(|vm| Some((vm.exposure()?, vm)));
         match vms_at_risk.max_by_key(|(age, vm)| (*age, &vm.name)) {
+            None if self.hops.iter().any(|vm| vm.state == HopState::Active && vm.near.claims && !vm.far.claims) => {
+                "the failed-over VMs are replicated only to their third site".to_owned()
+            }
             None if self.host_loss().is_some() => "no VM is being replicated to another site".to_owned(),
             None => "no VM is being replicated".to_owned(),
             Some((u64::MAX, vm)) => format!("this site knows of no recovery point for {}", vm.name),

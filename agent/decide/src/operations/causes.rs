@@ -79,6 +79,8 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
         // Without quorum, no other remedy for a failed-over VM works.
         codes::NO_QUORUM if is_outage => 0,
         codes::RUNS_TWICE | codes::CLAIMED_ELSEWHERE => 1,
+        // The remedies of the other findings would start or keep older data.
+        codes::FAILOVER_SUPERSEDED | codes::OUTAGE_MARKED if finding.level == Level::Critical => 1,
         // This finding's remedy starts all affected VMs with one command.
         codes::PEER_SILENT if !orphaned_vms.is_empty() && state.level >= feature::RUNS => 2,
         codes::PRIMARY_SILENT | codes::SENDER_SILENT | codes::FAILED_OVER_STOPPED => 3,

@@ -12,6 +12,7 @@ use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::message::reading::Note;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::internal::forwarding_target;
 
 use super::run_view::format_vm_count;
 use super::summarize_names;
@@ -143,7 +144,10 @@ impl ReadinessInputs<'_> {
         let without_point: Vec<String> = without_point.map(|vm| vm.name.clone()).collect();
         let single_copy = replicas().filter(|replica| replica.in_sync.len() == 1);
         let single_copy: Vec<String> = single_copy.map(|replica| replica.vm.name.to_string()).collect();
-        let total_loss = "so losing a host would lose all writes since the failover";
+        let total_loss = match vms.iter().all(|vm| forwarding_target(self.state, vm.uuid).is_some()) {
+            true => "so losing a host would lose the writes that have not been forwarded to the third site",
+            false => "so losing a host would lose all writes since the failover",
+        };
         let (verdict, sentence) = if !reasons.is_empty() {
             (Verdict::NotReady, "Failed-over VMs are not protected against the loss of a host".to_owned())
         } else if !self.state.knows_own_points() {

@@ -54,7 +54,7 @@ pub fn warnings(vms: &[ElsewhereVm], to: &Fqdn, limit_kbit: Option<u64>, moves: 
         names.sort();
         let names = summarize_names(&names);
         warnings.push(match moves {
-            true if is_extended => format!("{old} keeps its recovery points of {names}, but gets no new ones from this site"),
+            true if is_extended => format!("{old} keeps its recovery points of {names}, but this site stops sending to it directly"),
             true => format!(
                 "{old} keeps its replicas of {names} until {to} has a new recovery point, and then only the points that \
                  it retains"

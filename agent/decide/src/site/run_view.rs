@@ -7,7 +7,7 @@ use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{Goal, Primary, Progress, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{awaits_choice, choices_of, downtime_seconds};
+use landfall_store::internal::{awaits_choice, choices_of, downtime_seconds, live_chain};
 use landfall_store::state::departure_in;
 
 use super::run::obstacles;
@@ -354,6 +354,9 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: b
             "{vm_count} moved to {to}. Replication of {} has not resumed, because a disk is full.",
             summarize_names(&unprotected)
         ),
+        (_, Goal::Move, _) if run.options.keep && run.taking_part().any(|row| live_chain(state, row.vm).is_some()) => {
+            format!("{vm_count} moved to {to}, which keeps forwarding to the third site. Replication is not reversed.")
+        }
         _ => format!("{vm_count} moved to {to}, protected by {}.", status.from),
     };
     hook_error.map(|fault| format!("A hook script failed ({}). ", fault.message)).unwrap_or_default() + &sentence

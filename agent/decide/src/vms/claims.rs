@@ -10,7 +10,9 @@ use landfall_proto::internal::{ClaimReport, ExtensionStep};
 use landfall_proto::model::{FailoverStep, PromotionId, Rival};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{ChainRole, bar_of, chain_role, extension, is_new_bar, is_other_replica_site};
+use landfall_store::internal::{
+    ChainRole, bar_of, chain_role, extension, is_new_bar, is_other_replica_site, superseded_failovers,
+};
 
 use crate::codes;
 
@@ -83,6 +85,8 @@ pub struct FailoverFacts<'a> {
     pub home: &'a Fqdn,
     /// The other replica site, and its answer.
     pub other: (&'a Fqdn, &'a SiteView),
+    /// The failovers whose data this site knows to be out of date.
+    pub superseded: &'a [PromotionId],
     /// When the point from which the VM would start was captured.
     pub captured_at: Option<UnixMillis>,
     /// Whether the other replica site reaches Home although this site does not.
@@ -93,10 +97,14 @@ pub struct FailoverFacts<'a> {
 
 /// Checks an unplanned failover against the answer of the VM's other replica site.
 pub fn check_failover(facts: FailoverFacts<'_>) -> PlanCheck {
-    let FailoverFacts { home, other: (other, view), captured_at, is_home_heard, force } = facts;
+    let FailoverFacts { home, other: (other, view), superseded, captured_at, is_home_heard, force } = facts;
     let Ok(report) = &view.report else { return PlanCheck { warnings: vec![unknown_warning(other)], blocker: None } };
     let twice = "with --force, the VM runs at both sites (split brain)";
-    let blocker = if report.claim.is_some() {
+    let blocker = if !report.is_chosen && report.claim.is_some_and(|id| superseded.contains(&id)) {
+        let message = format!("{other} still has an earlier failover of the VM, whose data is out of date");
+        let remedy = format!("run `landfall site resolve --keep {home}` at {other}, then repeat this command; {twice}");
+        Some(Refusal::new(Class::Refused, codes::CLAIMED_ELSEWHERE, message).remedy(remedy))
+    } else if report.claim.is_some() {
         let message = format!("the VM is already failed over to {other}");
         Some(Refusal::new(Class::Refused, codes::CLAIMED_ELSEWHERE, message).remedy(format!("use it there; {twice}")))
     } else if is_home_heard {
@@ -119,6 +127,15 @@ pub fn check_failover(facts: FailoverFacts<'_>) -> PlanCheck {
         warnings: forced_warning.into_iter().chain(newer_warning).collect(),
         blocker: blocker.filter(|_| !force),
     }
+}
+
+/// Returns the note for a failover at a marked Far while `vm` is off at its `home`, whose disks may be the older ones.
+pub fn marked_note(state: &State, vm: VmId, home: &Fqdn) -> Option<String> {
+    let near = &extension(state, vm).filter(|row| row.mark.is_some())?.chain.near;
+    Some(format!(
+        "the VM is off at {home}, and the points here come from its failover at {near}; `landfall status` shows which \
+         site has the newest data"
+    ))
 }
 
 /// Checks a move, failback or takeover between two sites of a VM against the answer of the `third`. `home` is where a
@@ -149,6 +166,11 @@ pub fn check_new_destination(state: &State, vm: VmId, to: &Fqdn, view: &SiteView
             Some(why.clone().remedy(format!("repeat the command once `landfall status` shows {to} as reachable")))
         }
         Ok(report) if report.claim.is_some() => check_transfer(home, to, view).blocker,
+        Ok(report) if report.mark.is_some_and(|id| superseded_failovers(state, vm).contains(&id)) => {
+            let message = format!("{to} still has the outage mark of a failover that is over");
+            let remedy = format!("run `landfall site resolve --keep {home}` at {to}, then repeat this command");
+            Some(Refusal::new(Class::Refused, codes::OUTAGE_MARKED, message).remedy(remedy))
+        }
         Ok(report) if report.mark.is_some() && state.primaries.contains(&vm) => {
             let message = format!("{to} has recovery points of a failover, which may be newer than the VM's disks");
             Some(Refusal::new(Class::Refused, codes::OUTAGE_MARKED, message).remedy(format!(

@@ -72,7 +72,14 @@ fn bar(home: &State, site: &str) -> Option<u128> {
 /// Checks a failover at Far from a point that was captured at 10 s.
 fn failover_check(near: &SiteView, is_home_heard: bool, force: bool) -> PlanCheck {
     let (home, other, captured_at) = (name(HOME), name(NEAR), Some(UnixMillis(10_000)));
-    check_failover(FailoverFacts { home: &home, other: (&other, near), captured_at, is_home_heard, force })
+    check_failover(FailoverFacts {
+        home: &home,
+        other: (&other, near),
+        superseded: &[],
+        captured_at,
+        is_home_heard,
+        force,
+    })
 }
 
 fn code(check: &PlanCheck) -> Option<&str> {

@@ -7,6 +7,7 @@ use landfall_proto::id::{NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{PromotionState, Replica};
 use landfall_store::State;
+use landfall_store::internal::forwarding_target;
 use landfall_store::internal::{awaits_start, is_barred_by_takeover, second_version, takeover_at_home};
 use landfall_store::state::VmRecord;
 
@@ -118,8 +119,11 @@ fn add_runtime_errors(reasons: &mut Reasons, state: &State, vm: VmId, reports: &
     }
 }
 
-fn total_loss_text(host: &NodeName) -> String {
-    format!("losing {host} would lose all writes since the failover")
+fn total_loss_text(state: &State, vm: VmId, host: &NodeName) -> String {
+    match forwarding_target(state, vm) {
+        Some(far) => format!("losing {host} would lose the writes that have not been forwarded to {far}"),
+        None => format!("losing {host} would lose all writes since the failover"),
+    }
 }
 
 fn paused_since(state: &State, replica: &Replica) -> Option<UnixMillis> {
@@ -139,7 +143,7 @@ fn wants_second_copy(state: &State) -> bool {
 /// Describes the data that losing `host` would cost, as a message suffix. Returns `None` if that is unknown or worse
 /// than normal.
 fn normal_loss_text(state: &State, replica: &Replica, host: &NodeName, reports: &Reports) -> Option<String> {
-    let total_loss = total_loss_text(host);
+    let total_loss = total_loss_text(state, replica.vm.id, host);
     if !state.knows_own_points() {
         return Some(format!(
             "; no recovery points are created while a host of this site runs an older version, so {total_loss}"
@@ -182,7 +186,10 @@ fn add_data_at_risk(reasons: &mut Reasons, state: &State, replica: &Replica, hos
     if replica.in_sync.len() == 1 && wants_second_copy(state) {
         let copy_status =
             if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
-        let message = format!("only {host} has the VM's data ({copy_status}), so {}", total_loss_text(host));
+        let message = format!(
+            "only {host} has the VM's data ({copy_status}), so {}",
+            total_loss_text(state, replica.vm.id, host)
+        );
         reasons.warning(codes::SINGLE_COPY, message, "landfall node list");
         reasons.advise(missing_copy_remedy(replica.joiner.is_some()));
     }

@@ -272,6 +272,7 @@ impl StepAdvisor<'_> {
             }
             DepartureState::Released(_) => waiting_step(format!("waiting for {peer} to take over the VM")),
             DepartureState::Recalling(_) => return waiting_step(format!("waiting for {peer} to hand the VM back")),
+            DepartureState::Departed(_) if self.is_forwarded() => return self.forwarded_failback_step(Side::There),
             DepartureState::Departed(_) => {
                 return self
                     .permission_step()
@@ -342,6 +343,7 @@ impl StepAdvisor<'_> {
                 }
                 None => format!("waiting for {peer} to create the VM's replica"),
             }),
+            ReversalStatus::Open if self.is_forwarded() => self.forwarded_failback_step(Side::Here),
             ReversalStatus::Open => self.due_command(Side::Here, Action::Reverse, "protect the VM again"),
             ReversalStatus::OldCopyRuns => {
                 let what = format!("the VM's old copy at {peer} may still be running; stop that copy and keep the VM");

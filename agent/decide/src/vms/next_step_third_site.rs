@@ -1,7 +1,7 @@
 //! The suggested next steps that a VM's third site changes. `tests/third_site/rules.rs` checks these remedies.
 
 use landfall_api::shapes::hops::{HopRole, HopState, VmHops};
-use landfall_api::shapes::next::{Action, NextStep};
+use landfall_api::shapes::next::{Action, Need, NextStep};
 use landfall_api::shapes::words::Step;
 use landfall_proto::model::{PromotionState, Side};
 use landfall_store::State;
@@ -20,13 +20,25 @@ pub(in crate::vms) fn third_site_step(state: &State, vm: &VmRecord<'_>, seen: &O
         Phase::FailedOver { state: failover, .. } if failover.is_over() => None,
         Phase::FailedOver { .. } if seen.step.is_some_and(Step::is_starting) => None,
         Phase::FailedOver { state: failover, .. } => {
-            let step = advisor.three_way_choice(hops).or_else(|| advisor.choice_before_failback())?;
+            let step = advisor.three_way_choice(hops).or_else(|| outdated_data_step(hops));
+            let step = step.or_else(|| advisor.choice_before_failback()).or_else(|| advisor.forwarded_outage(hops))?;
             Some(with_alternatives(step, (failover == PromotionState::Running).then_some(Action::Cancel)))
         }
-        Phase::Sending => advisor.three_way_choice(hops).or_else(|| advisor.lost_destination_step(hops)),
-        Phase::Receiving if hops.role != HopRole::Home => advisor.other_replica_step(hops),
-        _ => advisor.three_way_choice(hops),
+        Phase::Receiving if hops.role != HopRole::Home => {
+            outdated_data_step(hops).or_else(|| advisor.other_replica_step(hops))
+        }
+        phase => {
+            let step = advisor.three_way_choice(hops).or_else(|| outdated_data_step(hops));
+            step.or_else(|| advisor.lost_destination_step(hops).filter(|_| phase == Phase::Sending))
+        }
     }
+}
+
+/// Returns the remedy for an outage mark or an outdated failover. The usual step would fail, or use the wrong data.
+fn outdated_data_step(hops: &VmHops) -> Option<NextStep> {
+    let codes = [codes::FAILOVER_SUPERSEDED, codes::OUTAGE_MARKED];
+    let problem = hops.problems.iter().find(|problem| codes.contains(&problem.code.as_str()))?;
+    Some(due_step(Side::There, None, problem.remedy.clone()?))
 }
 
 impl StepAdvisor<'_> {
@@ -48,6 +60,29 @@ impl StepAdvisor<'_> {
             )),
             false => due_step(Side::There, None, format!("if the version here is in production, {commands}")),
         })
+    }
+
+    /// At Near: returns the step while Home is down and Far receives the failed-over VM's changes.
+    fn forwarded_outage(&self, hops: &VmHops) -> Option<NextStep> {
+        let (home, far) = (self.peer, &hops.far.site);
+        (self.seen.peer_silent && self.is_forwarded() && hops.role == HopRole::Near).then(|| {
+            waiting_step(format!(
+                "once {home} is back, run `landfall site failback --peer {home}`; until then, the VM is forwarded to {far}; \
+                 if {home} is permanently lost, run `landfall site adopt`, then `landfall site protect --to {far}`"
+            ))
+        })
+    }
+
+    /// Returns true if the VM's changes reach a third site, which a reversal would stop.
+    pub(super) fn is_forwarded(&self) -> bool {
+        self.seen.hops.as_ref().is_some_and(|hops| hops.state == HopState::Active && !hops.far.claims)
+    }
+
+    /// Returns the step for a VM that is failed over to Near and forwarded from there, while Home is up.
+    pub(super) fn forwarded_failback_step(&self, site: Side) -> NextStep {
+        let sentence = "when a restart of the VM is convenient, run `landfall site failback`; until then, the VM is \
+                        forwarded to its third site";
+        NextStep { need: Need::Optional, ..due_step(site, None, sentence.to_owned()) }
     }
 
     /// At Home: returns the step for a destination that is unreachable or unpaired.
@@ -77,7 +112,7 @@ impl StepAdvisor<'_> {
     /// At Near or Far: returns the step if the other one runs the VM, or is the better site for a failover.
     fn other_replica_step(&self, hops: &VmHops) -> Option<NextStep> {
         if let Some(site) = other_claimant(self.state, hops) {
-            return Some(waiting_step(format!("the VM runs at {site}, so do not fail it over here")));
+            return Some(waiting_step(format!("the VM is at {site}, so do not fail it over here")));
         }
         let better = hops.fail_over_at.as_ref().filter(|site| self.state.cap() != Some(*site))?;
         let home = self.peer;

@@ -1,7 +1,7 @@
 //! Checks whether the VMs of a site failover may still run at their primary site or at their third site.
 
 use landfall_api::shapes::Utc;
-use landfall_proto::id::Fqdn;
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{RunStep, SiteRun};
 use landfall_proto::{Class, Refusal};
@@ -11,6 +11,7 @@ use landfall_store::internal::{awaits_start, choices_of};
 use super::failover::leave_out;
 use crate::codes;
 use crate::decide::failover::peer_vm::{PeerVmState, describe_refusal, refused_error};
+use crate::decide::vms::claims::marked_note;
 use crate::node::network::peers::{self, NoAnswer};
 use crate::node::{Node, network::peer_contact};
 use crate::vms::actions::failover::start_verification;
@@ -74,6 +75,12 @@ pub(super) async fn check_other_sites(context: &AgentContext, state: &State, pla
     }
 }
 
+fn shut_off_note(state: &State, vm: VmId, site: &Fqdn) -> String {
+    marked_note(state, vm, site).unwrap_or_else(|| {
+        format!("the VM is shut off, but {site} is reachable, so a planned failover from that site would lose nothing")
+    })
+}
+
 /// Asks the primary site which VMs still run there and, unless forced, skips those VMs to avoid split brain.
 async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut RunPlan, dry_run: bool) {
     let (node, site) = (&context.node, plan.run.peer.clone());
@@ -129,12 +136,7 @@ async fn check_primary_site(context: &AgentContext, state: &State, plan: &mut Ru
                 continue;
             }
             PeerVmState::Refused(why) => describe_refusal(site, &why),
-            PeerVmState::Off => damage.map(|why| why.message).unwrap_or_else(|| {
-                format!(
-                    "the VM is shut off, but {site} is reachable, so a planned failover from that site would lose \
-                     nothing"
-                )
-            }),
+            PeerVmState::Off => damage.map_or_else(|| shut_off_note(state, row.vm, site), |why| why.message),
             PeerVmState::Unknown | PeerVmState::Unreachable => format!(
                 "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at \
                  that site"

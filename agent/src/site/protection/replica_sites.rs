@@ -41,6 +41,7 @@ pub async fn protect(context: &AgentContext, request: ReplicaSites) -> Result<Re
     let dry_run = protect.dry_run;
     let mut result = ReplicaSitesSet::new(rule::protect(context, protect, moves).await?);
     result.protected.warnings.extend(warnings);
+    result.not_moved = result.protected.unprotected.extract_if(.., |vm| state.primaries.contains(&vm.uuid)).collect();
     result.third_site = far.clone().unwrap_or_else(|| rule_extension(&state).filter(|far| **far != near).cloned());
     let Some(far) = far else { return Ok(result) };
     if !dry_run {

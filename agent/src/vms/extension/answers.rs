@@ -15,7 +15,8 @@ use landfall_proto::model::{Promotion, Replica, SeenDisk, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::{
-    check_extension_step, check_forwarder, extension, forwarding_target, replaced_holds, reported_failover,
+    check_extension_step, check_forwarder, extension, forwarding_target, is_chosen, replaced_holds, reported_failover,
+    superseded_failovers,
 };
 use tokio::time::timeout;
 
@@ -198,7 +199,7 @@ async fn follow(node: &Node, from: &Fqdn, vm: VmId, chain: Option<&Chain>) -> Re
 }
 
 fn shorten(why: Refusal) -> Refusal {
-    let cut = |text: String| text[..text.floor_char_boundary(FAULT_TEXT_MAX)].to_owned();
+    let cut = |text: String| text.char_indices().take_while(|(at, _)| *at < FAULT_TEXT_MAX).map(|(_, c)| c).collect();
     Refusal { message: cut(why.message), remedy: why.remedy.map(cut), ..why }
 }
 
@@ -218,6 +219,8 @@ pub(crate) async fn own_reports(context: &AgentContext, vms: &[VmId]) -> Vec<Cla
         has_replica: state.replicas.contains(vm) && !state.site.ended.contains(vm),
         captured_at,
         mark: extension(state, *vm).and_then(|row| row.mark).map(|mark| mark.failover),
+        is_chosen: is_chosen(state, *vm),
+        superseded: superseded_failovers(state, *vm),
         fault: forwarder.and_then(|forwarder| forwarder.fault),
         ..ClaimReport::empty(*vm)
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::{ExtensionAnswer, ExtensionRequest};
-use landfall_store::internal::{ChainRole, chain_role, extension, live_chain};
+use landfall_store::internal::{ChainRole, chain_role, extension, live_chain, superseded_failovers};
 
 use super::claims::ask_afresh;
 use super::{answers, ask_site};
@@ -40,7 +40,8 @@ pub(crate) async fn check_failovers(
     };
     let check = |((vm, other), view): (&(VmId, Fqdn), _)| {
         let captured_at = vms.get(vm).copied().flatten();
-        let facts = FailoverFacts { home: home_of(*vm)?, other: (other, view), captured_at, is_home_heard, force };
+        let (home, superseded) = (home_of(*vm)?, &superseded_failovers(&state, *vm));
+        let facts = FailoverFacts { home, other: (other, view), superseded, captured_at, is_home_heard, force };
         Some((*vm, claims::check_failover(facts)))
     };
     views.iter().filter_map(check).collect()

@@ -29,6 +29,12 @@ pub fn reported_failover(state: &State, vm: VmId) -> Option<FailoverReport> {
     old.map(|old| FailoverReport { id: old.back.id, parent: old.parent, point: old.back.point }).or(row.yielded)
 }
 
+/// Returns true if Home has, at some time, chosen the failover by which this site has `vm`.
+pub fn is_chosen(state: &State, vm: VmId) -> bool {
+    let fence = extension(state, vm).and_then(|row| row.fence);
+    fence.is_some_and(|(winner, _)| committed_claim(state, vm) == Some(winner))
+}
+
 impl State {
     /// Stops the failed-over `vm` in any kind of failover, and even if a failback has overwritten Home's disks: Home is
     /// then barred until it has chosen another version.

@@ -168,7 +168,7 @@ impl State {
 
     pub(super) fn clear_mark(&mut self, entry: Entry, vm: VmId, newest: Option<u64>) -> Result<(), Refusal> {
         self.hold_replaced(entry, vm, newest)?;
-        self.edit_extension(vm)?.mark = None;
+        self.edit_extension(vm)?.overrule_mark();
         Ok(())
     }
 
@@ -246,7 +246,7 @@ impl State {
             && let Some(row) = self.site.extensions.edit(&vm)
         {
             row.deactivate(entry.at);
-            row.mark = None;
+            row.overrule_mark();
             row.forwarded_up_to = row.forwarded_up_to.min(newest.unwrap_or(ALL_POINTS));
         }
     }

@@ -115,8 +115,9 @@ impl State {
         }
         let state = if planted::is(Bug::EarlyActivation) { ChainState::Active } else { ChainState::Inactive };
         let chain = Chain { home, near, far: far.clone(), state };
-        let overruled = extension(self, vm).map(|row| row.overruled.clone()).unwrap_or_default();
-        self.site.extensions.put(vm, Extension { overruled, ..Extension::new(chain, entry.at) });
+        let (overruled, known) =
+            extension(self, vm).map(|row| (row.overruled.clone(), row.known.clone())).unwrap_or_default();
+        self.site.extensions.put(vm, Extension { overruled, known, ..Extension::new(chain, entry.at) });
         self.cancel_disable_notice(vm, far);
         previous.iter().for_each(|chain| self.end_replica_outside_chain(entry, vm, &chain.near));
         Ok(())
@@ -191,6 +192,7 @@ impl State {
 
     /// Updates the row of `vm` for its new rival, the failover `id` at its destination.
     pub(in crate::state) fn note_rival(&mut self, vm: VmId, id: PromotionId) {
+        self.note_bar(vm, id);
         let Some(row) = self.site.extensions.edit(&vm) else { return };
         row.bars.retain(|bar| bar.id != id);
         if row.overruled.contains(&id) {
@@ -232,22 +234,25 @@ impl State {
             self.refuse_run(&run.peer, run.goal)?;
         }
         let at_destination = bar_of(self, vm, &destination);
-        let mut losers: Vec<PromotionId> =
-            other_bars(self, vm).iter().map(|bar| bar.id).chain(at_destination).collect();
+        let kept = winner.map(|(_, report)| report.id);
+        let bars = other_bars(self, vm).iter().map(|bar| bar.id).chain(at_destination);
+        let losers: Vec<PromotionId> = bars.filter(|id| Some(*id) != kept).collect();
         match winner {
-            None => self.keep_own_version(entry, vm, &losers)?,
+            None => self.keep_own_version(entry, vm)?,
             Some((site, report)) => self.keep_version_of(entry, vm, site, report)?,
         }
-        self.edit_extension(vm)?.bars.clear();
+        let row = self.edit_extension(vm)?;
+        row.bars.clear();
+        row.overruled.retain(|id| Some(*id) != kept);
+        losers.iter().for_each(|id| remember(&mut row.overruled, *id));
         self.unknown_rights.take(&vm);
         if planted::is(Bug::OverruledDropped) {
-            losers.retain(|id| winner.is_none_or(|(_, report)| report.id != *id));
             self.dropped.put(vm, losers);
         }
         Ok(())
     }
 
-    fn keep_own_version(&mut self, entry: Entry, vm: VmId, losers: &[PromotionId]) -> Result<(), Refusal> {
+    fn keep_own_version(&mut self, entry: Entry, vm: VmId) -> Result<(), Refusal> {
         if self.vm(vm).is_leaving_or_branched() {
             self.refuse_overwritten_copy(vm)?;
         }
@@ -256,8 +261,6 @@ impl State {
             self.forget_rival(entry, vm);
         }
         self.site.takeovers.take(&vm);
-        let row = self.edit_extension(vm)?;
-        losers.iter().for_each(|id| remember(&mut row.overruled, *id));
         Ok(())
     }
 

@@ -49,8 +49,10 @@ pub struct Extension {
     /// At Home: the failovers at those replica sites that are not the destination. They block starts, but replication
     /// continues.
     pub bars: Vec<Rival>,
-    /// At Home: the failovers over which an operator has chosen Home's version.
+    /// The failovers that have lost a choice at Home, or whose mark a choice or a failback has cleared at Far.
     overruled: Vec<PromotionId>,
+    /// At Home: the last departures and rivals.
+    known: Vec<PromotionId>,
     /// At Home: whether an unfinished failback came from a site that is no longer the destination.
     has_foreign_rounds: bool,
     /// At Home: the failback that has found the disks overwritten by one from the other replica site.
@@ -78,6 +80,7 @@ impl Extension {
             since,
             bars: Vec::new(),
             overruled: Vec::new(),
+            known: Vec::new(),
             has_foreign_rounds: false,
             overwritten_before: None,
             marked: Vec::new(),
@@ -99,6 +102,11 @@ impl Extension {
         if self.chain.state != state {
             (self.chain.state, self.since) = (state, at);
         }
+    }
+
+    /// Clears the outage mark, because another version takes the place of its failover's.
+    fn overrule_mark(&mut self) {
+        self.mark.take().into_iter().for_each(|mark| remember(&mut self.overruled, mark.failover));
     }
 
     fn deactivate(&mut self, at: UnixMillis) {
@@ -135,6 +143,17 @@ pub fn chain_role(state: &State, vm: VmId) -> Option<ChainRole> {
     let mut roles =
         extension(state, vm)?.chain.sites().into_iter().zip([ChainRole::Home, ChainRole::Near, ChainRole::Far]);
     roles.find(|(site, _)| state.cap() == Some(site)).map(|(_, role)| role)
+}
+
+/// Returns the recent failovers of `vm` whose data this site knows to be out of date: they have ended, or another version
+/// was chosen. A site that has been away may still have one, or its mark.
+pub fn superseded_failovers(state: &State, vm: VmId) -> Vec<PromotionId> {
+    let Some(row) = extension(state, vm) else { return Vec::new() };
+    let bars = [&row.chain.near, &row.chain.far].map(|site| home::bar_of(state, vm, site));
+    // After a reversal or `cluster recover`, a failover can be in production without being a bar.
+    let ended = row.known.iter().filter(|id| state.may_run(vm) && !bars.contains(&Some(**id)));
+    let is_marked = |id: &PromotionId| row.mark.is_some_and(|mark| mark.failover == *id);
+    row.overruled.iter().chain(ended).copied().filter(|id| !is_marked(id)).collect()
 }
 
 /// Returns the site to which the protection rule extends every VM.
@@ -203,6 +222,11 @@ impl State {
         far.map_or(Ok(()), |far| self.require_peer(far).map(drop))?;
         self.site.extension_rule = far.cloned();
         Ok(())
+    }
+
+    /// Remembers the departure or rival `id` of `vm`, so that its outage mark is recognized after it has ended.
+    pub(super) fn note_bar(&mut self, vm: VmId, id: PromotionId) {
+        self.site.extensions.edit(&vm).into_iter().for_each(|row| remember(&mut row.known, id));
     }
 
     /// Stops the forwarding of `vm` until Home activates its chain again.

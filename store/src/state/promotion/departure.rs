@@ -26,6 +26,7 @@ impl State {
         }
         let state = DepartureState::Preparing;
         self.departures.put(vm, Departure { id, order: entry.position, state, started_at: entry.at });
+        self.note_bar(vm, id);
         Ok(Outcome::Done)
     }
 

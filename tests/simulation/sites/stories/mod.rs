@@ -20,6 +20,7 @@ mod selftests;
 mod split_brain;
 mod takeovers;
 mod third_site;
+mod third_site_advice;
 mod third_site_guards;
 mod three_sites;
 mod unlisted_vms;

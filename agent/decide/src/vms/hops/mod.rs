@@ -15,8 +15,11 @@ use landfall_api::shapes::hops::{HopRole, HopState, ReplicaSiteStatus, ReplicaVe
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::{Chain, ChainState, ClaimReport};
+use landfall_proto::model::PromotionId;
 use landfall_store::State;
-use landfall_store::internal::{ChainRole, chain_role, committed_claim, extension, replaced_holds};
+use landfall_store::internal::{
+    ChainRole, chain_role, committed_claim, extension, is_chosen, replaced_holds, superseded_failovers,
+};
 
 pub use self::problems::{findings, soften_third_site_findings};
 pub use self::site_advice::{amend_remedies, amend_site_steps};
@@ -77,6 +80,8 @@ pub fn assess(facts: HopFacts<'_>) -> Option<Assessment> {
         has_replica: state.replicas.contains(&vm) && !state.site.ended.contains(&vm),
         captured_at,
         mark: row.mark.map(|mark| mark.failover),
+        is_chosen: is_chosen(state, vm),
+        superseded: superseded_failovers(state, vm),
         fault: forwarder_error.cloned(),
         ..ClaimReport::empty(vm)
     };
@@ -87,9 +92,9 @@ pub fn assess(facts: HopFacts<'_>) -> Option<Assessment> {
     (hops.state != HopState::Off || !problems.is_empty()).then_some(Assessment { hops, problems })
 }
 
-/// Returns the replica site that claims the VM of `hops`, unless that is this site or the VM's peer.
+/// Returns the replica site that has the VM of `hops` in production, unless that is this site or the VM's peer.
 pub(super) fn other_claimant<'a>(state: &State, hops: &'a VmHops) -> Option<&'a Fqdn> {
-    let claimants = [&hops.near, &hops.far].into_iter().filter(|replica| replica.claims);
+    let claimants = [&hops.near, &hops.far].into_iter().filter(|replica| replica.verdict == ReplicaVerdict::FailedOver);
     let known = [state.cap(), state.vm(hops.uuid).peer()];
     claimants.map(|replica| &replica.site).find(|site| !known.contains(&Some(*site)))
 }
@@ -118,6 +123,32 @@ impl ThreeSites<'_> {
         self.report(site).is_some_and(|report| report.claim.is_some())
     }
 
+    /// Returns true if the data of the failover `id` is out of date. A choice at Home outweighs what Far says, and Home
+    /// believes only its destination.
+    fn is_superseded(&self, id: PromotionId) -> bool {
+        let Chain { home, near, far, .. } = self.chain;
+        let says_so = |site: &Fqdn| self.report(site).is_some_and(|report| report.superseded.contains(&id));
+        let is_chosen = self.report(near).is_some_and(|report| report.claim == Some(id) && report.is_chosen);
+        let believes_far = self.role != ChainRole::Home || self.facts.state.vm(self.facts.vm).peer() == Some(far);
+        says_so(home) || (says_so(far) && believes_far && !is_chosen)
+    }
+
+    fn has_superseded_claim(&self, site: &Fqdn) -> bool {
+        self.report(site).and_then(|report| report.claim).is_some_and(|id| self.is_superseded(id))
+    }
+
+    /// Returns true if Near does not answer, and Far's points come from a failover there that may still be in production.
+    fn has_lost_failover(&self) -> bool {
+        let Chain { near, far, .. } = self.chain;
+        let mark = self.report(far).and_then(|report| report.mark).filter(|id| !self.is_superseded(*id));
+        mark.is_some() && self.report(near).is_none() && !self.claims(far)
+    }
+
+    /// Returns true if replication is reversed, so that Home has a replica.
+    fn is_reversed(&self) -> bool {
+        self.report(&self.chain.home).is_some_and(|report| report.has_replica)
+    }
+
     fn captured_at(&self, site: &Fqdn) -> Option<UnixMillis> {
         self.report(site)?.captured_at
     }
@@ -136,9 +167,10 @@ impl ThreeSites<'_> {
         let is_home = self.role == ChainRole::Home;
         match state {
             ChainState::Off => Flow::Off,
-            _ if is_home != destination.is_some() => Flow::Away,
+            _ if is_home != destination.is_some() || self.is_reversed() => Flow::Away,
             _ if is_home && destination == Some(far) => Flow::Direct,
             ChainState::Active => Flow::Forwarded,
+            ChainState::Inactive if !is_home && self.has_superseded_claim(near) => Flow::Direct,
             ChainState::Inactive if self.claims(near) => Flow::Away,
             // The chain does not name Home's destination, but only that site gets new points.
             ChainState::Inactive if !is_home && self.captured_at(far) > self.captured_at(near) => Flow::Direct,
@@ -150,6 +182,8 @@ impl ThreeSites<'_> {
     fn forwarding_error(&self) -> Option<&Refusal> {
         let Chain { near, far, .. } = self.chain;
         let error = self.report(near)?.fault.as_ref().filter(|error| !codes::is_transient(&error.code));
+        // A point that is not ready, as after a change of the disks, matters only once Far is behind.
+        let error = error.filter(|error| error.code != codes::NOT_SENT);
         error.filter(|_| self.flow() == Flow::Forwarded && !self.claims(far))
     }
 
@@ -172,7 +206,8 @@ impl ThreeSites<'_> {
         let age = report.captured_at.map(|at| self.facts.now.0.saturating_sub(at.0) / 1000);
         let is_unfed = self.flow() == Flow::Away || (self.flow() == Flow::Direct && *site == self.chain.near);
         let (verdict, words) = match age {
-            _ if report.claim.is_some() => (ReplicaVerdict::FailedOver, "runs the VM after a failover"),
+            _ if self.has_superseded_claim(site) => (ReplicaVerdict::Superseded, "has an outdated failover of the VM"),
+            _ if report.claim.is_some() => (ReplicaVerdict::FailedOver, "has the VM after a failover"),
             _ if !report.has_replica => (ReplicaVerdict::NoReplica, "has no active replica"),
             None => (ReplicaVerdict::Pending, "has no recovery point yet, or its replica host does not answer"),
             Some(_) if is_unfed => (ReplicaVerdict::Stale, "is stale, because nothing is sent to it"),
@@ -202,20 +237,41 @@ impl ThreeSites<'_> {
     /// Returns the site at which to fail over, and a sentence that says so.
     fn failover_advice(&self, is_marked: bool) -> (Option<Fqdn>, String) {
         let Chain { home, near, far, .. } = self.chain;
+        let failover = format!("`landfall site failover {home}`");
+        let mut pairs = [(near, far), (far, near)].into_iter();
+        if let Some((old, site)) = pairs.find(|(old, site)| self.has_superseded_claim(old) && !self.claims(site)) {
+            let choice = format!("`landfall site resolve --keep {home}`");
+            return (
+                Some(site.clone()),
+                format!("if {home} is lost, run {choice} at {old}, then {failover} at {site}"),
+            );
+        }
         match (self.claims(near), self.claims(far), self.newest_site(is_marked)) {
-            (true, true, _) => (None, format!("do not fail over: {near} and {far} both run the VM (split brain)")),
-            (true, false, _) => (None, format!("the VM runs at {near}; fail over at {far} only if {near} is lost")),
-            (false, true, _) => (None, format!("the VM runs at {far}; do not fail over at {near}")),
+            (true, true, _) => (None, format!("do not fail over: {near} and {far} both have a version (split brain)")),
+            (true, false, _) if self.is_reversed() => (
+                None,
+                format!("if {near} is lost, run `landfall site failover {near}` at {home}; {far} has older data"),
+            ),
+            (true, false, _) => {
+                (None, format!("the VM is at {near}; only if that site is lost, run {failover} at {far}"))
+            }
+            (false, true, _) => (None, format!("the VM is at {far}; do not fail over at {near}")),
+            (false, false, _) if self.is_reversed() => {
+                (None, format!("{home} has the VM's replica, so fail over there; {far} has older data"))
+            }
             (false, false, None) => (None, "no replica site that answers has a recovery point".to_owned()),
+            (false, false, Some(site)) if self.has_lost_failover() => (
+                Some(site.clone()),
+                format!("the VM was failed over to {near}; if that site is lost, run {failover} at {site}"),
+            ),
             (false, false, Some(site)) => {
                 let other = if site == near { far } else { near };
-                let is_usual = site == if self.flow() == Flow::Direct { far } else { near };
+                let is_usual = self.flow() == Flow::Off || site == if self.flow() == Flow::Direct { far } else { near };
                 let doubt = match is_usual || self.report(other).is_some() {
                     true => String::new(),
                     false => format!("; but if {other} is up, it probably has newer data"),
                 };
-                let advice = format!("if {home} is lost, run `landfall site failover {home}` at {site}{doubt}");
-                (Some(site.clone()), advice)
+                (Some(site.clone()), format!("if {home} is lost, run {failover} at {site}{doubt}"))
             }
         }
     }

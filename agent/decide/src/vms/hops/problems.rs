@@ -42,9 +42,11 @@ pub(super) fn to_detail(vm: VmId, problem: &Finding) -> HealthDetail {
 impl ThreeSites<'_> {
     /// Returns the VM's problems, worst first.
     pub(super) fn problems(&self, hops: &VmHops) -> Vec<Finding> {
-        let mut problems = Vec::from_iter(self.split_brain().into_iter().chain(self.held_points(hops)));
+        let mut problems = Vec::from_iter(
+            self.split_brain().or_else(|| self.superseded_failover()).into_iter().chain(self.held_points(hops)),
+        );
         if self.flow() != Flow::Off {
-            problems.extend(self.unknown_mark().or_else(|| self.refused_chain()).or_else(|| self.second_hop(hops)));
+            problems.extend(self.outage_mark().or_else(|| self.refused_chain()).or_else(|| self.second_hop(hops)));
             problems.extend(self.chain.sites().into_iter().filter_map(|site| self.lost_contact(site)));
         }
         problems.sort_by_key(|problem| Reverse(problem.level));
@@ -61,7 +63,7 @@ impl ThreeSites<'_> {
         let conflict = self.chain.sites().into_iter().find(is_conflict);
         let site = other_bars(state, vm).first().map(|bar| &bar.from).or(conflict)?;
         let message = match conflict {
-            Some(site) => format!("the VM runs both here and at {site} (split brain)"),
+            Some(site) => format!("both this site and {site} have a version of the VM (split brain)"),
             None => format!("{site} has its own version of the VM (split brain), so the VM cannot start here"),
         };
         let are_both_claimed = self.claims(&self.chain.near) && self.claims(&self.chain.far);
@@ -69,6 +71,10 @@ impl ThreeSites<'_> {
             format!("keep the version that is in production: run `landfall site resolve --keep SITE` at {home}");
         let remedy = match self.role {
             ChainRole::Home if are_both_claimed => choose,
+            ChainRole::Home if self.has_superseded_claim(site) && !state.vm(vm).is_leaving_or_branched() => format!(
+                "an operator has already chosen another version than that at {site}; to stop it and save it as a branch, \
+                 run `landfall site resolve --keep {home}` at {home}"
+            ),
             ChainRole::Home => format!(
                 "to keep the version at {site}, run `landfall site resolve --keep {site}` at {home}, then \
                  `landfall site failback`; to keep this site's version, use `--keep {home}`"
@@ -96,19 +102,46 @@ impl ThreeSites<'_> {
         })
     }
 
-    /// At Home: reports that Far has the points of a failover of which this site has never heard.
-    fn unknown_mark(&self) -> Option<Finding> {
-        let (HopFacts { state, vm, .. }, Chain { home, near, far, .. }) = (self.facts, self.chain);
-        let mark = self.report(far)?.mark.filter(|_| self.role == ChainRole::Home && !self.claims(far))?;
-        let message = format!(
-            "{far} has recovery points of a failover at {near} that this site has no record of, so they may be newer \
-             than the VM's disks"
-        );
+    /// At Near or Far: reports a failover that has missed the choice of another version. It blocks the next failover.
+    fn superseded_failover(&self) -> Option<Finding> {
+        let Chain { home, near, far, .. } = self.chain;
+        let site =
+            [near, far].into_iter().find(|site| self.role != ChainRole::Home && self.has_superseded_claim(site))?;
+        let message =
+            format!("{site} still has a failover of the VM, but another site reports a later choice of a version");
+        let message =
+            if self.is_here(site) { message } else { format!("{site} still has an outdated failover of the VM") };
         let remedy = format!(
-            "run `landfall status` at {near}; if that site is lost, run `landfall site failover {home}` at {far} to \
-             use that data, or `landfall site resolve --keep {home}` at {far} to give it up"
+            "unless the version at {site} is in production, run `landfall site resolve --keep {home}` at {home}; if \
+             {home} is lost, run that at {site}, and then fail over at the other replica site"
         );
-        is_new_bar(state, vm, near, mark).then(|| critical(codes::OUTAGE_MARKED, far, message, remedy))
+        Some(critical(codes::FAILOVER_SUPERSEDED, site, message, remedy))
+    }
+
+    /// Reports Far's outage mark if Near, which would clear it, does not answer, or if Home does not know its failover.
+    fn outage_mark(&self) -> Option<Finding> {
+        let (HopFacts { state, vm, .. }, Chain { home, near, far, .. }) = (self.facts, self.chain);
+        let mark = self.report(far)?.mark.filter(|_| self.role != ChainRole::Near && !self.claims(far))?;
+        let give_up = format!("`landfall site resolve --keep {home}` at {far}");
+        if self.is_superseded(mark) {
+            let message = format!("{far} still has the outage mark of a failover at {near} that is over");
+            let remedy = format!("if {near} is lost, run {give_up}, then `landfall site protect --to {far}` at {home}");
+            return self.report(near).is_none().then(|| warning(codes::OUTAGE_MARKED, far, message, remedy));
+        }
+        let is_unknown = self.role == ChainRole::Home && is_new_bar(state, vm, near, mark);
+        let message = match is_unknown {
+            true => format!(
+                "{far} has recovery points of a failover at {near} that this site has no record of, so they may be newer \
+                 than the VM's disks here"
+            ),
+            false => format!("the VM was failed over to {near}, which does not answer; {far} has what it wrote there"),
+        };
+        let stop = if self.claims(home) { format!("keep the VM shut off at {home} and ") } else { String::new() };
+        let remedy = format!(
+            "check {near}; if it is lost, {stop}run `landfall site failover {home}` at {far}; or, to give that data up, \
+             run {give_up}"
+        );
+        (is_unknown || self.has_lost_failover()).then(|| critical(codes::OUTAGE_MARKED, far, message, remedy))
     }
 
     /// At Home: reports a site that refuses the chain. That is expected during a failover.
@@ -140,7 +173,7 @@ impl ThreeSites<'_> {
                 let message = format!("{near} is stale, because this site replicates directly to {far}");
                 let remedy = format!(
                     "once {near} is up, run `landfall site protect --to {near} --move --extend-to {far}`; if it is \
-                     permanently lost, run `landfall site protect --extend-to off`"
+                     permanently lost, run `landfall site protect --to {far} --extend-to off`"
                 );
                 Some(warning(codes::REPLICA_SITE_STALE, near, message, remedy))
             }
@@ -166,7 +199,9 @@ impl ThreeSites<'_> {
             return None;
         }
         let undetected = "so a split brain with that site cannot be detected";
-        let give_up = format!("if it is permanently lost, run `landfall site protect --extend-to off` at {home}");
+        let other = if *site == self.chain.near { &self.chain.far } else { &self.chain.near };
+        let give_up =
+            format!("if it is permanently lost, run `landfall site protect --to {other} --extend-to off` at {home}");
         if !state.peers.contains(site) {
             let remedy = format!("pair the sites again, starting with `landfall peer invite`; {give_up}");
             return Some(warning(

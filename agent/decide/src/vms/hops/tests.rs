@@ -3,7 +3,7 @@
 use landfall_api::shapes::doctor::Level;
 use landfall_api::shapes::next::{Action, Need};
 use landfall_api::shapes::vm::{Health, ReplicationState};
-use landfall_proto::internal::ExtensionStep;
+use landfall_proto::internal::{ExtensionStep, OutageMark};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, FailoverStep, PromotionId, Rival};
 use landfall_proto::{Class, feature};
@@ -145,12 +145,29 @@ fn error_of_near_is_a_forwarding_problem_and_one_of_far_is_a_refused_chain() {
 }
 
 #[test]
-fn mark_of_an_unknown_failover_is_critical_at_home_until_home_records_that_failover() {
+fn mark_is_critical_at_home_while_its_failover_is_unknown_or_near_is_silent() {
     let marked = ClaimReport { mark: Some(FAILOVER), ..replica(30) };
     let mut home = Site::home().misses("away.test").hears("third.test", marked);
     assert_eq!(home.codes(), [codes::OUTAGE_MARKED]);
+    assert!(home.hops().problems[0].message.contains("has no record of"));
     record_failover(&mut home, "away.test");
-    assert!(home.codes().is_empty());
+    assert!(home.hops().problems[0].message.contains("away.test, which does not answer"));
+    assert!(home.hears("away.test", ClaimReport { claim: Some(FAILOVER), ..replica(5) }).codes().is_empty());
+}
+
+#[test]
+fn far_cannot_call_a_failover_outdated_at_home_or_once_home_has_chosen_it() {
+    let claim = ClaimReport { claim: Some(FAILOVER), ..replica(5) };
+    let denial = ClaimReport { superseded: vec![FAILOVER], ..replica(30) };
+    let home = Site::home().hears("away.test", claim.clone()).hears("third.test", denial);
+    assert_eq!(home.hops().near.verdict, ReplicaVerdict::FailedOver);
+
+    let mark = OutageMark { failover: FAILOVER, is_home_suspect: false };
+    let far = Site::far(30).after(ExtensionStep::Mark(name("third.test"), Some(mark), Vec::new()));
+    let far = far.after(ExtensionStep::ClearMark(None)).hears("third.test", claim.clone());
+    assert_eq!(far.hops().near.verdict, ReplicaVerdict::Superseded);
+    let far = far.hears("third.test", ClaimReport { is_chosen: true, ..claim });
+    assert_eq!(far.hops().near.verdict, ReplicaVerdict::FailedOver);
 }
 
 fn record_failover(home: &mut Site, site: &str) {
@@ -198,7 +215,7 @@ fn far_advises_no_failover_for_the_vm_or_its_site_while_near_claims_it() {
     let silent = crate::operations::causes::unreachable_peer_finding(far.state(), &name("home.test"), NOW);
     let mut found = [silent];
     amend_remedies(far.state(), &[far.assessment()], &[], &mut found);
-    assert_eq!(found[0].remedy, "the VM runs at third.test, so do not fail it over here");
+    assert_eq!(found[0].remedy, "the VM is at third.test, so do not fail it over here");
     assert_eq!(far.advice(peer_down()), found[0].remedy);
 }
 

@@ -9,6 +9,7 @@ use super::PreparedAction;
 use crate::codes;
 use crate::decide::failover::peer_vm::{PeerVmState, describe_refusal, refused_error};
 use crate::decide::operations::unreachable_peer;
+use crate::decide::vms::claims::marked_note;
 use crate::decide::vms::namesake;
 use crate::node::network::peer_contact::ask_and_listen;
 use crate::node::network::peers;
@@ -51,9 +52,9 @@ pub(super) async fn check_primary_site(
                  (split brain)",
             ))
         }
-        PeerVmState::Off => Ok(format!(
-            "the VM is off, but {site} is reachable, so a planned failover from that site would lose no data"
-        )),
+        PeerVmState::Off => Ok(marked_note(&context.node.state(), replica.vm.id, site).unwrap_or_else(|| {
+            format!("the VM is off, but {site} is reachable, so a planned failover from that site would lose no data")
+        })),
         PeerVmState::Refused(why) if force => Ok(describe_refusal(site, &why)),
         PeerVmState::Refused(why) => Err(refused_error(site, &why)),
         PeerVmState::Unknown => Ok(format!(
