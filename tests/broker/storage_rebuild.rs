@@ -41,6 +41,8 @@ fn lost_replica_is_rebuilt_and_its_labelled_recovery_point_reappears_when_the_ol
     let (p, r) = one_to_one();
     let (r1, p1) = (r.first(), p.first());
     r1.cli(["settings", "set", "keep_days=35"]);
+    // The old disk may be too far behind for the sender's history, and by default a resync waits for the night.
+    p1.cli(["settings", "set", "auto_resync=always"]);
     let labelled = number(&p1.cli(["point", "create", WORK, "--label", "before the loss"])["point"]);
     let before = r.folder().join("before");
     export(r1, WORK, Some(labelled), &before).unwrap();

@@ -244,11 +244,11 @@ fn repeated_hold_of_a_point_starts_its_week_again() {
 fn chains_of_vms_without_a_replica_cannot_fill_the_table() {
     let mut far = marked_far();
     let limit = crate::limits::REPLICAS + crate::limits::PRIMARIES;
-    for number in 0..=limit {
-        let unknown = format!("ffffffff-0000-4000-8000-{number:012x}").parse().unwrap();
-        far.ok(change(follow(Inactive).change(unknown)));
-    }
-    assert!(far.state.site.extensions.len() < limit && far.row().mark.is_some());
+    let unknown = |number: usize| format!("ffffffff-0000-4000-8000-{number:012x}").parse().unwrap();
+    let row = far.row().clone();
+    (1..limit).for_each(|number| far.state.site.extensions.put(unknown(number), row.clone()));
+    far.ok(change(follow(Inactive).change(unknown(0))));
+    assert_eq!((far.state.site.extensions.len(), far.row()), (2, &row));
 }
 
 #[test]
