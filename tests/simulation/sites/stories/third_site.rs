@@ -93,12 +93,20 @@ impl History {
         assert_eq!(self.hypervisors().start(0, self.id(DB)), Err("it is barred".to_owned()));
     }
 
+    async fn expect_site_action(&self, site: usize, action: &str) {
+        let status = self.world.read(self.world.agents_of(site)[0], "site status").await;
+        assert_eq!(status["next"]["action"], action, "{status}");
+    }
+
     /// Fails over at Near, and then at Far while Near is lost too. Both end up running the VMs.
     pub(super) async fn fail_over_at_both(&mut self) {
         self.lose_and_fail_over(HOME, NEAR).await;
         self.expect_current_at(FAR).await;
         assert!(self.row_at(FAR).mark.is_some());
+        self.expect_site_action(NEAR, "failback").await;
         self.lose(NEAR).await;
+        self.pass(A_WHILE).await;
+        self.expect_site_action(FAR, "failover").await;
         let plan =
             self.world.call(self.world.agents_of(FAR)[0], &format!("site failover {} --dry-run", cap(HOME))).await;
         assert!(plan.stdout.contains(&format!("{} does not answer", cap(NEAR))), "{plan:?}");

@@ -1,6 +1,7 @@
 //! Adapts the advice about a paired site to those of its VMs that have a third site.
 
 use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::hops::{HopRole, VmHops};
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::{SiteAction, SiteStatus, SiteStep};
 use landfall_api::shapes::vm::VmStatus;
@@ -40,8 +41,19 @@ fn step_for_peer(
         true => format!("{}: {}{}", summarize_names(&names), step.sentence, others.unwrap_or_default()),
         false => step.sentence.clone(),
     };
-    // No single command at this site performs the step.
-    Some(SiteStep { need: step.need, action: SiteAction::Status, sentence })
+    // An action stands for one command at this site, which must suit all VMs.
+    let all_are = |fits: fn(&VmHops) -> bool| {
+        let mut own = assessments.iter().map(|each| &each.hops).filter(|hops| is_of_peer(hops.uuid));
+        peer_silent && names.len() == vm_count && own.all(fits)
+    };
+    let action = if all_are(|hops| hops.role == HopRole::Far && !hops.near.answers && !hops.far.claims) {
+        SiteAction::Failover
+    } else if step.need == Need::Waiting && all_are(|hops| hops.role == HopRole::Near && hops.near.claims) {
+        SiteAction::Failback
+    } else {
+        SiteAction::Status
+    };
+    Some(SiteStep { need: step.need, action, sentence })
 }
 
 /// Replaces the next steps in `status` that a third site changes.
