@@ -273,10 +273,26 @@ impl History {
         {
             self.hypervisors().restored(host, vm);
         }
+        self.renew_choice(host, line, &answer, &permits);
         self.conclude(host, line, named, &answer, expected);
         self.disabled.extend(named.filter(|_| line.starts_with("vm disable") && !answer.is_refused()));
         self.typed_at = self.now();
         answer
+    }
+
+    /// Grants the `permits` of a choice against the site of `host` again. A failover whose start was under way when the
+    /// command was entered has cancelled them, although the command has then stopped that VM too.
+    fn renew_choice(&self, host: usize, line: &str, answer: &Answer, permits: &[(usize, Permit)]) {
+        let site = self.world.nodes[host].site;
+        let has_lost = line.starts_with("site resolve")
+            && answer.code == Some(0)
+            && word_after(line, "--keep") != Some(&cap(site));
+        for (vm, permit) in permits.iter().filter(|(vm, _)| has_lost && self.runs_at(*vm, site) == 0) {
+            let mut all = self.hypervisors();
+            if all.ledger.counts_at(*vm).0 == site {
+                all.ledger.permit(*vm, *permit);
+            }
+        }
     }
 
     /// Returns the rollbacks that a command permits for each VM.
