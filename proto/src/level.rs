@@ -24,7 +24,7 @@ impl Level {
     pub const FIRST: Self = Self(1);
 
     /// The highest level that this version supports. Raise it with the first format change after a release.
-    pub const OWN: Self = Self(9);
+    pub const OWN: Self = Self(10);
 
     /// Returns all supported levels, highest first.
     pub fn all() -> impl Iterator<Item = Self> {
