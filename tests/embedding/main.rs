@@ -1,18 +1,13 @@
-//! Programs that were written against a release compile and run as they are.
+//! Programs that follow the last release's documentation compile and run unchanged.
 //!
-//! `released` has each version of the examples once, unchanged but for a line that allows old names. Those of the first release
-//! are examples of this package too, so that cargo builds them with the tests. Only those that need no other
-//! process run here.
-//! The script `api` compares the rest of the public API.
+//! `released` has that release's examples and its `openapi.json`. The examples are examples of this package too, so
+//! that cargo builds them with the tests. Only those that need no other process run here.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
+
+mod openapi;
 
 use std::path::PathBuf;
 use std::process::Command;
-
-// The only example that later releases have changed. As a module it is checked without linking another program.
-#[allow(dead_code, reason = "it only has to compile")]
-#[path = "released/ask_cap_47ecfc9.rs"]
-mod ask_cap_47ecfc9;
 
 /// Runs an example, which must succeed, and returns its output.
 fn run(example: &str) -> String {
@@ -25,34 +20,31 @@ fn run(example: &str) -> String {
 }
 
 #[test]
-fn example_code_from_the_first_release_still_runs_the_agent_as_a_library() {
+fn released_example_still_runs_the_agent_as_a_library() {
     assert!(run("released_embed_agent").starts_with("Example: owner Some("));
 }
 
 #[test]
-fn example_code_from_the_first_release_still_plugs_in_a_custom_vm_backend() {
+fn released_example_still_plugs_in_a_custom_vm_backend() {
     let printed = run("released_own_vm_service");
     assert!(printed.contains("Example_VM is Disabled on Some("), "{printed}");
 }
 
 #[test]
-fn examples_of_every_release_are_archived_unchanged() {
+fn frozen_files_are_those_of_the_last_release() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let git = |arguments: &[&str]| {
         let answer = Command::new("git").current_dir(&root).args(arguments).output().ok()?;
         answer.status.success().then(|| String::from_utf8(answer.stdout).unwrap())
     };
-    let code = |text: &str| text.lines().filter(|line| !line.contains("keep their old names")).collect::<String>();
-    let files = std::fs::read_dir(root.join("tests/embedding/released")).unwrap();
-    let kept: Vec<String> = files.map(|file| code(&std::fs::read_to_string(file.unwrap().path()).unwrap())).collect();
     let (_, releases) = include_str!("../versions/build").lines().find_map(|line| line.split_once("set -- ")).unwrap();
-    for commit in releases.split(' ') {
-        let Some(examples) = git(&["ls-tree", "--name-only", commit, "examples/"]) else {
-            return landfall_kit::say_skipped("the examples of each release", "this clone lacks their commits");
-        };
-        for example in examples.lines() {
-            let released = code(&git(&["show", &format!("{commit}:{example}")]).unwrap());
-            assert!(kept.contains(&released), "tests/embedding/released lacks {example} of {commit}");
-        }
+    let commit = releases.split(' ').next_back().unwrap();
+    let Some(files) = git(&["ls-tree", "--name-only", commit, "examples/", "docs/openapi.json"]) else {
+        return landfall_kit::say_skipped("the files of the last release", "this clone lacks its commit");
+    };
+    for file in files.lines() {
+        let frozen = root.join("tests/embedding/released").join(file.rsplit('/').next().unwrap());
+        let is_unchanged = std::fs::read_to_string(&frozen).ok() == git(&["show", &format!("{commit}:{file}")]);
+        assert!(is_unchanged, "{} is not {file} of {commit}", frozen.display());
     }
 }

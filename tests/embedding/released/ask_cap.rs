@@ -10,7 +10,6 @@
 //! ADDRESS is this machine's, as the cluster's nodes reach it; without one, only a cluster on this very machine can be asked.
 //! The answer to the probe says whether this server may replicate there, and if not, what would allow it. Afterwards
 //! `landfall peer remove asker.example.org` forgets it.
-#![allow(deprecated, reason = "items that were renamed since keep their old names")]
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -21,7 +20,7 @@ use landfall_agent::surface::Operations;
 use landfall_agent::surface::cluster::ClusterInit;
 use landfall_agent::surface::peer::PeerAccept;
 use landfall_agent::{Agent, Seams};
-use landfall_proto::client::{BrokerClient, Wish};
+use landfall_proto::client::{BrokerClient, ReplicaRequest};
 use landfall_proto::id::VmId;
 use landfall_proto::model::{DiskSpec, Frequency, VmSpec};
 
@@ -75,8 +74,9 @@ async fn place(broker: &BrokerClient) -> Result<(), Box<dyn std::error::Error>> 
         adapters: Vec::new(),
         launch: Default::default(),
     };
-    let wish = Wish { vm, frequency: Frequency::FiveMinutes, recovery_points: 0, instead_of: None, lineage: None };
-    let (at, passed_over) = broker.place(wish, DEADLINE).await?;
+    let request =
+        ReplicaRequest { vm, frequency: Frequency::FiveMinutes, recovery_points: 0, instead_of: None, lineage: None };
+    let (at, passed_over) = broker.place(request, DEADLINE).await?;
     println!("{} would receive a replica, at {}", at.node, at.data);
     for node in passed_over {
         println!("{} was passed over: {}", node.node, node.reason);

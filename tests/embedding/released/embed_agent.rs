@@ -5,7 +5,6 @@
 //! ```
 //!
 //! The program brings no VM service, so the agent says so; see `own_vm_service` for one that does.
-#![allow(deprecated, reason = "items that were renamed since keep their old names")]
 
 use std::path::Path;
 

@@ -5,7 +5,6 @@
 //! ```
 //!
 //! It has one VM that never runs, whose disk is a file, and applies settings by printing them.
-#![allow(deprecated, reason = "items that were renamed since keep their old names")]
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

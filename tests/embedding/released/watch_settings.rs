@@ -6,7 +6,6 @@
 //!
 //! With `apply` it also says that it has applied each revision, which `landfall settings set --wait` waits for: only for a node
 //! without another VM service, in whose name that would be said.
-#![allow(deprecated, reason = "items that were renamed since keep their old names")]
 
 use futures_util::StreamExt;
 use landfall_agent::attach::{AgentLink, SocketLink, wire::FeedEvent};
