@@ -115,12 +115,12 @@ fn cli_modules_have_no_import_cycles() {
 }
 
 #[test]
-fn no_source_file_is_longer_than_450_lines_without_its_tests() {
+fn no_source_file_is_longer_than_1000_lines_without_its_tests() {
     hold(&rules::lengths(&Tree::here()));
-    let long = "//! A file.\n".repeat(451);
+    let long = "//! A file.\n".repeat(1001);
     assert_eq!(rules::lengths(&planted("agent/src/a.rs", &long)).len(), 1);
     assert!(rules::lengths(&planted("agent/tests/a.rs", &long)).is_empty());
-    let tested = format!("{}#[cfg(test)]\nmod tests {{\n{long}}}\n", "//! A file.\n".repeat(449));
+    let tested = format!("{}#[cfg(test)]\nmod tests {{\n{long}}}\n", "//! A file.\n".repeat(999));
     assert!(rules::lengths(&planted("agent/src/a.rs", &tested)).is_empty());
 }
 

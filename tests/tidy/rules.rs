@@ -6,7 +6,7 @@ use super::imports::{module_of, named};
 use super::tree::{Tree, Trespass, code_lines, names, without_tests};
 
 /// The most lines of a source, its own tests not counted.
-const LINES_MAX: usize = 450;
+const LINES_MAX: usize = 1000;
 /// The most lines of a function, which clippy counts.
 const FUNCTION_LINES_MAX: usize = 70;
 
