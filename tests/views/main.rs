@@ -79,6 +79,28 @@ async fn failures(agent: &Agent) -> Option<u64> {
     shown.statistics.map(|statistics| statistics.failures)
 }
 
+async fn find_missed_writes(hypervisor: &Tracked, at_p: &Path, r: &Agent) {
+    // The weekly check, which is due since 1970, finds a missed write in its second slice. The resync that follows
+    // brings another one, long before the check reaches it.
+    hypervisor.write_unseen(100 << 20, 6);
+    hypervisor.write_unseen(550 << 20, 7);
+    let cursor = at_p.join("data/senders").join(tracked::vm().id.to_string()).join("tracking-checked");
+    // Replace the file by a rename, because a cycle that finds it empty restarts the weekly timer.
+    std::fs::write(at_p.join("overdue"), "0").unwrap();
+    std::fs::rename(at_p.join("overdue"), &cursor).unwrap();
+    replicated(r, hypervisor.root(), "after a check").await;
+    let checked = || -> u64 {
+        let text = std::fs::read_to_string(&cursor).unwrap();
+        text.split_once(" vda ").map_or(u64::MAX, |(_, offset)| offset.parse().unwrap())
+    };
+    let reached = checked();
+    assert!(reached < 550 << 20, "the second write had to wait for the check");
+
+    let before = hypervisor.asked().len();
+    until("the check to go on", async || holds(checked() > reached, reached)).await;
+    assert!(hypervisor.asked()[before..].iter().all(|asked| asked.known), "no instant but those of cycles");
+}
+
 async fn story(folder: &Path) {
     let (at_p, at_r) = (folder.join("p"), folder.join("r"));
     let hypervisor = Arc::new(Tracked::with_vm(&at_p, BYTES));
@@ -137,16 +159,7 @@ async fn story(folder: &Path) {
     replicated(&r, hypervisor.root(), "after tracking was lost").await;
     assert_eq!(p.vm_show(vm.into()).await.unwrap().source.as_deref(), Some("index"));
 
-    // A write that tracking has missed comes with the weekly check, which is due since 1970.
-    // Each of its slices is part of a cycle: the second write lies in the second one.
-    hypervisor.write_unseen(33 << 20, 6);
-    hypervisor.write_unseen(100 << 20, 7);
-    let before = hypervisor.asked().len();
-    std::fs::write(at_p.join("data/senders").join(vm.to_string()).join("tracking-checked"), "0").unwrap();
-    replicated(&r, hypervisor.root(), "after a check").await;
-    assert!(hypervisor.asked()[before..].iter().all(|asked| asked.known), "no instant but those of cycles");
-    let cursor = at_p.join("data/senders").join(vm.to_string()).join("tracking-checked");
-    assert!(std::fs::read_to_string(cursor).unwrap().contains(" vda "), "points are made while the check goes on");
+    find_missed_writes(&hypervisor, &at_p, &r).await;
     p.stop().await;
     r.stop().await;
 }

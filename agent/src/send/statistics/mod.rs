@@ -89,10 +89,11 @@ impl Reporter {
 
     pub(super) fn warn_missed_writes(&self, disk: &DiskTarget, bytes: u64) {
         let message = format!(
-            "change tracking missed {bytes} bytes on disk {disk} of {}; they are being replicated now. Run \
-             `landfall vm resync {}` to check all of the VM's disks",
-            self.primary.vm.name, self.primary.vm.id
+            "disk {disk} of {} is being resynced, because the weekly check found {bytes} changed bytes that change \
+             tracking had missed. Its earlier recovery points may lack such changes",
+            self.primary.vm.name
         );
+        self.record_full_scan("tracking_lost", message.clone());
         self.node.events.record(Happening::warning("tracking_wrong", message).vm(self.primary.vm.id));
     }
 

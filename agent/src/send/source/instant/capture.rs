@@ -31,6 +31,8 @@ pub(super) enum CaptureOutcome {
     Deferred {
         written: Vec<Option<Blocks>>,
         mark: Mark,
+        /// The disk on which change tracking has missed writes, and their bytes.
+        missed: Option<(DiskTarget, u64)>,
     },
 }
 
@@ -45,8 +47,6 @@ pub struct CapturedPoint {
     pub method: FreezeMethod,
     /// How long the VM was paused.
     pub paused_micros: u64,
-    /// Bytes that differ although change tracking did not report them, by disk.
-    pub missed: Vec<(DiskTarget, u64)>,
     /// How each disk was read.
     pub readings: Vec<DiskReading>,
     /// The file metadata at the time of each scan, used to skip unchanged disks later.
@@ -77,9 +77,10 @@ impl SourceReader {
         let consistency_check = ensure_not_running_elsewhere(node, primary.vm.id, method, Duration::ZERO).await;
         let scanned = match consistency_check.and(scanned).flatten() {
             Ok(ScanOutcome::Spooled(scanned)) => *scanned,
-            Ok(ScanOutcome::Deferred(written)) => {
+            Ok(ScanOutcome::Deferred { written, missed }) => {
                 return Ok(CaptureOutcome::Deferred {
                     written,
+                    missed,
                     mark: release_with_new_mark(node, standstill, backlog.mark_to_keep()).await?,
                 });
             }
@@ -95,8 +96,7 @@ impl SourceReader {
         if let Some(needed) = scanned.writer.lacks() {
             sender_folder.shortage.record(needed, node.outside.clock.now());
         }
-        let SpooledScan { mut writer, guard, results: ScanResults { disks, scans, missed, readings, replaced } } =
-            scanned;
+        let SpooledScan { mut writer, guard, results: ScanResults { disks, scans, readings, replaced, .. } } = scanned;
         // Announce before sealing. A sealed change set is sent after a crash, but the list of replaced disks would be
         // lost.
         let announced = match announcement {
@@ -121,7 +121,7 @@ impl SourceReader {
         })
         .await?;
         let paused_micros = thawed.stood_still_micros;
-        Ok(CaptureOutcome::Point(CapturedPoint { change_set, bytes, method, paused_micros, missed, readings, scans }))
+        Ok(CaptureOutcome::Point(CapturedPoint { change_set, bytes, method, paused_micros, readings, scans }))
     }
 }
 

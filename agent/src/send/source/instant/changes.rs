@@ -164,7 +164,12 @@ impl SourceReader {
                 }
                 Ok(backlog)
             }
-            Ok(CaptureOutcome::Deferred { written, mark }) => {
+            Ok(CaptureOutcome::Deferred { written, mark, missed }) => {
+                if let Some((disk, bytes)) = missed {
+                    self.reporter.warn_missed_writes(&disk, bytes);
+                    // As for any lost bitmap, the scan decides whether parts are needed.
+                    backlog.in_round = false;
+                }
                 backlog.add_dirty_blocks(&written, mark);
                 let is_sent = |target: &DiskTarget| backlog.disks.iter().any(|disk| disk.spec.target == *target);
                 self.direct_disks =
@@ -189,7 +194,6 @@ impl SourceReader {
     /// Makes `captured` the change set in flight, and publishes its statistics.
     fn record_point(&mut self, spool: &mut Spool, instant: &Instant, captured: CapturedPoint) {
         let is_tracked = instant.views.iter().any(|view| view.is_tracked());
-        captured.missed.iter().for_each(|(disk, bytes)| self.reporter.warn_missed_writes(disk, *bytes));
         self.reporter.status.send_modify(|status| {
             status.freeze = Some(match captured.method {
                 FreezeMethod::Cloned if is_tracked => "tracked".to_owned(),
@@ -240,8 +244,8 @@ impl SourceReader {
         if !lost.is_empty() && !just_marked {
             let disks = lost.join(", ");
             let why = format!(
-                "change tracking was lost for {disks}, which happens after a QEMU or host crash, or for a raw \
-                 disk after a shutdown or migration"
+                "change tracking was lost for {disks}, which happens after a QEMU or host crash, after a write to \
+                 a backing file, or for a raw disk after a shutdown or migration"
             );
             self.reporter.record_full_scan("tracking_lost", why);
         }

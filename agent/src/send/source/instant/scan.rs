@@ -52,8 +52,13 @@ pub(super) struct ScanJob {
 /// The result of a scan job.
 pub(super) enum ScanOutcome {
     Spooled(Box<SpooledScan>),
-    /// Nothing was spooled, so the changes go to the backlog. Holds each disk's dirty blocks, if known.
-    Deferred(Vec<Option<Blocks>>),
+    /// Nothing was spooled, so the changes go to the backlog.
+    Deferred {
+        /// Each disk's dirty blocks, if known.
+        written: Vec<Option<Blocks>>,
+        /// See [`ScanResults::missed`]. That disk's dirty blocks count as unknown.
+        missed: Option<(DiskTarget, u64)>,
+    },
 }
 
 pub(super) struct SpooledScan {
@@ -69,8 +74,8 @@ pub(super) struct ScanResults {
     pub(super) readings: Vec<DiskReading>,
     pub(super) disks: Vec<(DiskSpec, Root)>,
     pub(super) scans: Vec<(DiskTarget, LastScan)>,
-    /// The bytes that differ although the VM service did not report them.
-    pub(super) missed: Vec<(DiskTarget, u64)>,
+    /// The disk on which the tracking check has found writes that the VM service did not report, and their bytes.
+    pub(super) missed: Option<(DiskTarget, u64)>,
     /// The disks that share almost no data with the same-named disks in the replica.
     pub(super) replaced: Vec<DiskTarget>,
 }
@@ -146,21 +151,30 @@ impl ScanJob {
     pub(super) fn run(self) -> Result<ScanOutcome, Refusal> {
         let guard = self.sender_folder.lock_blocking();
         let mut disks = self.backlog.disks.iter().map(|disk| self.open_disk(disk)).collect::<Result<Vec<_>, _>>()?;
+        let mut missed: Option<(DiskTarget, u64)> = None;
         if let Some(mut spool) = self.create_spool(&mut disks)? {
             let mut results = ScanResults::default();
             let scanned = (0u16..)
                 .zip(&disks)
                 .try_for_each(|(number, disk)| self.scan_disk(number, disk, &mut spool, &mut results));
             let SpoolWriter { writer, is_full, .. } = spool;
-            let Err(refusal) = scanned else {
+            // A bitmap that has missed one write may have missed others, so a point made from it could be corrupt.
+            missed = results.missed.take();
+            if scanned.is_ok() && missed.is_none() {
                 return Ok(ScanOutcome::Spooled(Box::new(SpooledScan { writer, guard, results })));
-            };
+            }
             drop(writer);
             // An incomplete spool only wastes disk space.
             let removed = self.sender_folder.discard_capture(&self.backlog.roots());
-            if is_full { removed? } else { return Err(refusal) }
+            if !is_full {
+                scanned?;
+            }
+            removed?;
         }
-        Ok(ScanOutcome::Deferred(disks.into_iter().map(|disk| disk.to_read).collect()))
+        let is_trusted = |target: &DiskTarget| missed.as_ref().is_none_or(|(other, _)| other != target);
+        let written =
+            disks.into_iter().map(|disk| disk.to_read.filter(|_| is_trusted(&disk.backlog.spec.target))).collect();
+        Ok(ScanOutcome::Deferred { written, missed })
     }
 
     /// Opens a disk and determines which of its blocks must be read.
@@ -277,7 +291,13 @@ impl ScanJob {
             let mut expected = reported.clone();
             expected.extend([0..slice.range.start, slice.range.end..spec.bytes]);
             let missed = differing.bytes_outside(&expected);
-            results.missed.extend((missed > 0).then(|| (target.clone(), missed)));
+            if missed > 0 {
+                // An index may tell only that a node differs, so a reported write explains its whole node.
+                let node_bytes = self.sender_folder.open_index(disk.backlog)?.node_bytes();
+                let explained_bytes = expected.bytes_in(node_bytes);
+                expected.join(&differing);
+                results.missed = (expected.bytes_in(node_bytes) > explained_bytes).then(|| (target.clone(), missed));
+            }
         }
         results.replaced.extend(is_replaced.then(|| target.clone()));
         let tracked = disk.reported.is_some();

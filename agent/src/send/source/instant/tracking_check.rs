@@ -1,7 +1,8 @@
 //! The weekly check of change tracking.
 //!
 //! If a dirty bitmap misses a write, recovery points are wrong even though their root hashes verify. To detect this
-//! without delaying replication, each cycle reads one slice of the disks in addition to the dirty blocks.
+//! without delaying replication, each cycle reads one slice of the disks in addition to the dirty blocks. A cycle
+//! that finds a missed write makes no point, and resyncs that disk as if its bitmap were lost.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
