@@ -49,10 +49,7 @@ fn writes_to_a_raw_disk_are_tracked_as_the_data_file_of_a_qcow2_image() {
 
     // This is why `create` must be given a different file first.
     create(&raw);
-    assert!(
-        fs::read(&raw).unwrap() != content,
-        "`qemu-img create` no longer overwrites the data file: update docs/reference/libvirt.md"
-    );
+    assert!(fs::read(&raw).unwrap() != content, "`qemu-img create` no longer overwrites the data file");
 }
 
 #[test]

@@ -8,6 +8,7 @@
 
 mod admission;
 mod application_consistency;
+mod backing_files;
 mod backup_jobs;
 mod checkpoints;
 mod clustering;

@@ -29,7 +29,7 @@ fn device(path: &str, format: &str, target: &str) -> String {
     format!("<disk type='block'>{driver}<source dev='{path}'/><target dev='{target}' bus='virtio'/></disk>")
 }
 
-/// Creates a qcow2 image whose data file is `volume`, as the error for an untracked volume recommends.
+/// Creates a qcow2 image whose data file is `volume`.
 fn front_of(volume: &Volume, machine: &Machine<'_>) -> PathBuf {
     let front = machine.folder.join("front.qcow2");
     let options = format!("data_file={}.none,data_file_raw=on", front.display());

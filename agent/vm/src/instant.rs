@@ -89,10 +89,10 @@ pub struct Instant {
     /// and the VM was not shut down while it was blocked from starting.
     #[serde(default)]
     pub may_be_outdated: bool,
-    /// Whether a disk stores its dirty bitmaps in a local qcow2 file, but its data in an external file or volume.
-    /// Another host could write the data without updating the bitmaps.
+    /// Whether a disk is a qcow2 image whose external data file is a volume. As on a raw volume, writes by another host
+    /// leave no trace.
     #[serde(default)]
-    pub has_local_front: bool,
+    pub has_front_on_volume: bool,
     /// The VM's own images at the time of the view, of which [`Frozen::images`] may be clones. Empty if the service
     /// does not report them.
     #[serde(default)]
@@ -108,7 +108,7 @@ impl From<Frozen> for Instant {
             at_rest_micros: 0,
             has_migrated: false,
             may_be_outdated: false,
-            has_local_front: false,
+            has_front_on_volume: false,
             originals: Vec::new(),
         }
     }

@@ -2,9 +2,7 @@
 
 use std::path::Path;
 
-use landfall_api::events::Happening;
 use landfall_proto::Refusal;
-use landfall_proto::id::MemberId;
 use landfall_proto::model::Goal;
 use landfall_replica::image::durable;
 use landfall_replica::image::indirect::{network_name, stored_in};
@@ -22,11 +20,11 @@ use crate::send::spool::Spool;
 /// The file in the sender's folder with the last [`Observation`].
 const OBSERVATION_FILE: &str = "observation.json";
 
-/// Returns true if the VM is off and has a raw volume, on which writes by other hosts leave no trace.
+/// Returns true if the VM is off and has a raw volume or a front on one. Other hosts write those without a trace.
 fn has_untracked_raw_volume(instant: &Instant) -> bool {
     let is_volume = |path: &Path| network_name(path).is_some() || stored_in(path).starts_with("/dev");
-    instant.frozen.method == FreezeMethod::Off
-        && instant.originals.iter().any(|image| image.format == ImageFormat::Raw && is_volume(&image.path))
+    let has_raw = instant.originals.iter().any(|image| image.format == ImageFormat::Raw && is_volume(&image.path));
+    instant.frozen.method == FreezeMethod::Off && (has_raw || instant.has_front_on_volume)
 }
 
 impl SourceReader {
@@ -38,7 +36,7 @@ impl SourceReader {
         standstill: Standstill,
         instant: &Instant,
     ) -> Result<Option<Standstill>, Refusal> {
-        if !self.destination.allows_other_hosts() || !(instant.has_local_front || has_untracked_raw_volume(instant)) {
+        if !self.destination.allows_other_hosts() || !has_untracked_raw_volume(instant) {
             return self.ensure_not_stale(spool, instant).await.map(|()| Some(standstill));
         }
         let current = self.observe_hosts(instant).await;
@@ -50,22 +48,11 @@ impl SourceReader {
             }
             return Err(refusal);
         }
-        let is_stale = match previous {
-            Some(previous) if instant.has_local_front => current.may_have_used_other_front(&previous),
-            Some(previous) => current.may_have_run_unseen(&previous),
-            // Earlier versions recorded nothing, and may have missed writes already.
-            None => {
-                instant.has_local_front
-                    && self.node.state().members.values().filter(|member| !member.witness).count() > 1
-            }
-        };
+        let is_stale = previous.is_some_and(|previous| current.may_have_run_unseen(&previous));
         let mut standstill = Some(standstill);
         if let Some(stale) = standstill.take_if(|_| is_stale) {
             drop(stale.end().await);
             self.node.vms.service()?.forget_marks(self.primary.vm.id).await?;
-            if instant.has_local_front && instant.views.iter().any(|view| view.is_tracked()) {
-                self.warn_unshared_front_file();
-            }
         }
         // Save the observation last, so that a crash cannot pair it with stale dirty bitmaps.
         if previous != Some(current) {
@@ -77,22 +64,17 @@ impl SourceReader {
     async fn observe_hosts(&self, instant: &Instant) -> Observation {
         let vm = self.primary.vm.id;
         let state = self.node.state();
-        let mut other_hosts = OtherHosts::Without;
+        let mut other_hosts = OtherHosts::Reachable;
         let mut hosts_changed_at = None;
         if state.members.values().any(|member| !member.witness && member.id != self.node.me) {
             let reports = vm_locations::recent_survey(&self.node, MAX_REPORT_AGE).await;
             hosts_changed_at = Some(vm_locations::last_change_of_hosts(&self.node));
-            let has_other = |hosts: &[MemberId]| hosts.iter().any(|host| *host != self.node.me);
-            let locations = reports.locate(vm);
-            if has_other(&reports.unreachable) {
+            if reports.unreachable.iter().any(|host| *host != self.node.me) {
                 other_hosts = OtherHosts::Unreachable;
-            } else if has_other(&locations.runs_on) || has_other(&locations.off_on) {
-                other_hosts = OtherHosts::WithDefinition;
             }
         }
         Observation {
             run: instant.frozen.run,
-            is_running: instant.frozen.method != FreezeMethod::Off,
             sender_epoch: self.primary.sender_epoch,
             departure: state.vm(vm).departure.map(|departure| departure.id),
             other_hosts,
@@ -130,14 +112,5 @@ impl SourceReader {
     async fn save_observation(&self, observation: Observation) -> Result<(), Refusal> {
         let bytes = serde_json::to_vec(&observation).unwrap_or_default();
         self.sender_folder.run_locked(move |folder| durable::replace(&folder.path.join(OBSERVATION_FILE), &bytes)).await
-    }
-
-    fn warn_unshared_front_file(&self) {
-        let message = format!(
-            "{} is being resynced because another host may have run it without the qcow2 front file that tracks \
-             its writes on {}. To avoid these resyncs, put the front file on shared storage",
-            self.primary.vm.name, self.node.name
-        );
-        self.node.events.record(Happening::warning("front_not_shared", message).vm(self.primary.vm.id));
     }
 }

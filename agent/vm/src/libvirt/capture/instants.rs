@@ -20,14 +20,12 @@ use super::job::{Job, LiveSource};
 use super::reader_locks::{VmGuard, VmLocks, shutdown_error};
 use super::scratch::CHECK_INTERVAL;
 use super::stopped_vm::{OfflineInstant, is_off, may_be_outdated};
-use crate::aside::blocking;
 use crate::codes;
 use crate::instant::{Asked, Instant, Mark};
 use crate::libvirt::catalog::Catalog;
 use crate::libvirt::daemon::guard::RENEW_INTERVAL;
 use crate::libvirt::daemon::virsh::{ASK, CHANGE};
 use crate::libvirt::disks::image::DiskImage;
-use crate::libvirt::disks::shared_storage;
 use crate::libvirt::guests::fs_freeze::FrozenGuest;
 use crate::libvirt::host::{DomainState, Host};
 use crate::libvirt::tracking::last_writes::ShutdownJob;
@@ -218,8 +216,7 @@ impl Instants {
         // Copy the definition before the view opens. A change in between is rare, and reaches the next recovery point.
         let machine = host.write_machine(vm, vm_state.description.clone()).await?;
         let running = vm_state.domain.run.map(|_| vm_state.domain.clone());
-        let disks = disk_images.clone();
-        let has_local_front = blocking(move || Ok::<_, Refusal>(shared_storage::has_local_front(&disks))).await?;
+        let has_front_on_volume = disk_images.iter().any(DiskImage::is_front_on_volume);
         let originals: Vec<_> = disk_images.iter().map(|disk| disk.image.clone()).collect();
         let (source, mut instant, min_free) = if vm_state.domain.run.is_some()
             && (request.is_none() || !is_off(&vm_state, &disk_images).await)
@@ -259,7 +256,7 @@ impl Instants {
         }
         instant.frozen.images.extend(machine);
         instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
-        Ok((source, Instant { has_local_front, originals, ..instant }, min_free))
+        Ok((source, Instant { has_front_on_volume, originals, ..instant }, min_free))
     }
 
     /// Starts the backup job of a running VM, freezing the guest if application consistency is requested.

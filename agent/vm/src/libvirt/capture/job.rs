@@ -23,7 +23,7 @@ use crate::libvirt::disks::image::DiskImage;
 use crate::libvirt::host::{DomainState, Host, TempFile};
 use crate::libvirt::shutdown::kill_hung_qemu;
 use crate::libvirt::tracking::checkpoints::{Script, stale_bitmaps, write_checkpoint_xml};
-use crate::libvirt::tracking::marks::{BITMAP_PREFIX, MarkRecord, layers};
+use crate::libvirt::tracking::marks::{BITMAP_PREFIX, MarkRecord, bases, layers};
 use crate::libvirt::tracking::memory::{MemoryBitmaps, remove_unmarked_bitmaps};
 use crate::libvirt::tracking::offline_marks;
 use crate::service::Image;
@@ -56,7 +56,7 @@ pub(in crate::libvirt) enum LiveSource {
     /// A backup job serves the disks.
     Job(Box<Job>),
     /// Nothing was written, so no job was started.
-    Idle(IdleInstant),
+    Idle(Box<IdleInstant>),
 }
 
 /// The inputs for the XML of a backup job and its checkpoint.
@@ -92,7 +92,13 @@ impl Job {
             let started = since.checkpoint.strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
             let watched = started.zip(watched).is_some_and(|(started, watched)| started >= watched);
             let covered_disks = disk_images.iter().filter(|disk| disk.tracked && since.layers(disk, watched).is_some());
-            MarkRecord { disks: covered_disks.map(layers).collect(), ..since.clone() }
+            let in_memory = disk_images.iter().filter(|disk| since.covers_in_memory(disk, watched));
+            MarkRecord {
+                disks: covered_disks.map(layers).collect(),
+                in_memory: in_memory.map(|disk| disk.image.target.to_string()).collect(),
+                bases: bases(&disk_images),
+                ..since.clone()
+            }
         });
         let files =
             served_disks(&disk_images).map(|disk| host.scratch.file(number, disk.image.target.as_str())).collect();
@@ -102,7 +108,7 @@ impl Job {
             Ok((views, None)) => Ok((LiveSource::Job(Box::new(job)), views)),
             Ok((views, Some(idle))) => {
                 job.release(host);
-                Ok((LiveSource::Idle(idle), views))
+                Ok((LiveSource::Idle(Box::new(idle)), views))
             }
             Err(refusal) => {
                 job.close(host, false).await;
@@ -273,6 +279,7 @@ impl Job {
             checkpoint,
             disks,
             in_memory: self.memory.tracked_disks(),
+            bases: bases(&self.disks),
             shared: false,
             stamp: idle::modification_stamp(served_disks(&self.disks)),
         };

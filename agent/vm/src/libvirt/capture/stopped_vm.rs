@@ -128,7 +128,7 @@ impl OfflineInstant {
         let mut views = Vec::new();
         for disk in disk_images.iter().filter(|_| request.is_some()) {
             // Avoid opening unchanged disks: on DRBD, an open volume keeps other hosts from starting the VM.
-            let view = match skips_reading && !disk.can_store_bitmaps() {
+            let view = match skips_reading && (!disk.can_store_bitmaps() || disk.data_file().is_some()) {
                 true => Ok(IdleInstant::view(disk)),
                 false => instant.serve_disk(host, disk, overlays.get(disk.image.target.as_str())).await,
             };

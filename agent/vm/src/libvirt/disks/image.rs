@@ -62,7 +62,9 @@ impl DiskImage {
         let was_in_memory = marks.iter().any(|mark| mark.in_memory.contains(self.image.target.as_str()));
         let is_small = || self.file_bytes().is_some_and(|bytes| bytes <= MAX_REVERTIBLE_BYTES);
         // QEMU refuses to revert an image that stores a bitmap, and libvirt then leaves the VM off.
-        let needs_memory = uses_monitor && self.snapshots > 0 && (was_in_memory || is_small());
+        let must_revert = self.snapshots > 0 && (was_in_memory || is_small());
+        // A front's stored bitmap would not outlast this run of QEMU either. One in memory can follow a shutdown.
+        let needs_memory = uses_monitor && (must_revert || self.data_file().is_some());
         let tracked = self.tracked && !needs_memory;
         Self { tracked, in_memory: uses_monitor && !tracked && !self.read_only, ..self }
     }
@@ -72,6 +74,21 @@ impl DiskImage {
         let allocated =
             |layer: &Layer| Some(layer.path.metadata().ok().filter(Metadata::is_file)?.blocks() * SECTOR_BYTES);
         Some(self.layers.iter().map(allocated).sum::<Option<u64>>()?.min(self.image.bytes))
+    }
+
+    /// Returns the image's external data file, if the image is a front; see [`Layer::data_file`].
+    pub(in crate::libvirt) fn data_file(&self) -> Option<&Path> {
+        self.layers.first()?.data_file.as_deref()
+    }
+
+    /// Returns true if the image is a writable front whose data file is a block device.
+    pub(in crate::libvirt) fn is_front_on_volume(&self) -> bool {
+        !self.read_only && self.data_file().is_some_and(|file| file.starts_with("/dev"))
+    }
+
+    /// Returns the paths of the image, its backing files and their data files.
+    pub(in crate::libvirt) fn files(&self) -> Vec<PathBuf> {
+        self.layers.iter().flat_map(|layer| std::iter::once(&layer.path).chain(&layer.data_file)).cloned().collect()
     }
 
     /// Returns true if the image can store dirty bitmaps.
@@ -301,31 +318,16 @@ pub(in crate::libvirt) fn untracked_disk_error(domain: &Domain, image: &Image) -
     let why = format!(
         "disk '{target}' is a raw image without change tracking, so all {size} are read for each recovery point"
     );
-    let is_device = path.starts_with("/dev");
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let remedy = if is_device {
-        let wrapper = format!("FOLDER/{name}.qcow2");
-        let (wrapper, dummy) = (shell_quote(Path::new(&wrapper)), shell_quote(Path::new(&format!("{wrapper}.none"))));
-        let (bytes, device) = (image.bytes, shell_quote(path));
-        format!(
-            "with libvirt 10.10 or newer, stop the VM and wrap the device, which is not modified, in a small \
-             qcow2 file: `qemu-img create -f qcow2 -o data_file={dummy},data_file_raw=on {wrapper} {bytes} && \
-             qemu-img amend -f qcow2 -o data_file={device} {wrapper} && rm {dummy}`; then point disk {target} at \
-             {wrapper} with type='qcow2' (`virsh edit {id}`). If several hosts can run the VM, FOLDER must be on \
-             shared storage",
-            id = domain.id
-        )
-    } else {
+    let mut remedy =
+        "remove `qemu_monitor = false` from this host's configuration file and restart the VM service".to_owned();
+    if !path.starts_with("/dev") {
         let copy = shell_quote(&path.with_extension("qcow2"));
-        format!(
-            "convert the disk to qcow2 while the VM runs, with `virsh blockcopy {} {target} --dest {copy} \
+        remedy.push_str(&format!(
+            "; or convert the disk to qcow2 while the VM runs, with `virsh blockcopy {} {target} --dest {copy} \
              --format qcow2 --transient-job --wait --pivot`",
             domain.id
-        )
-    };
-    let remedy = format!(
-        "remove `qemu_monitor = false` from this host's configuration file and restart the VM service; or {remedy}"
-    );
+        ));
+    }
     Refusal::new(Class::Refused, Code::UntrackedDisk.word(), why).field(&format!("disk.{target}")).remedy(remedy)
 }
 
@@ -401,6 +403,19 @@ mod tests {
         let without_snapshots = DiskImage { snapshots: 0, ..found.clone() };
         assert!(found.clone().choose_tracking(true, &[]).in_memory && found.choose_tracking(false, &[]).tracked);
         assert!(on_volume.choose_tracking(true, &[]).tracked && without_snapshots.choose_tracking(true, &[]).tracked);
+    }
+
+    #[test]
+    fn front_is_tracked_in_memory_like_a_raw_volume_and_is_never_recommended() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("front.qcow2");
+        std::fs::write(&path, header(3, 0)).unwrap();
+        let mut front = DiskImage { snapshots: 0, ..inspect(&disk(|_| {}), &path).unwrap() };
+        front.layers[0].data_file = Some("/dev/vg/mail".into());
+        assert!(front.clone().choose_tracking(true, &[]).in_memory);
+        let volume = Image { path: "/dev/vg/mail".into(), format: ImageFormat::Raw, ..front.image };
+        let remedy = untracked_disk_error(&parse(EXAMPLE), &volume).remedy.unwrap();
+        assert!(remedy.contains("qemu_monitor") && !remedy.contains("qcow2"), "{remedy}");
     }
 
     #[test]

@@ -3,12 +3,13 @@
 //! QEMU saves bitmaps when it stops writing an image. So the list is exact except in the top layer of a running VM,
 //! which shows the bitmaps of earlier runs. See QEMU's `docs/interop/qcow2.rst` for the format. Performs blocking I/O.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use landfall_replica::image::links;
 use landfall_replica::image::qcow2::{CHAIN_MAX, MAGIC};
 
 use crate::libvirt::tracking::marks::BITMAP_PREFIX;
@@ -22,6 +23,8 @@ const MAX_HEADER_BYTES: usize = 8 << 10;
 const MAX_DIRECTORY_BYTES: u64 = 256 << 10;
 /// The flags of a usable bitmap: `auto` is set and `in_use` is clear, so the image's last writer has saved it.
 const USABLE_BITMAP_FLAGS: u64 = 0b10;
+/// The incompatible feature bit of an image with an external data file.
+const DATA_FILE_FEATURE: u64 = 0b100;
 
 /// One file in a disk's backing chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,6 +37,14 @@ pub struct Layer {
     pub bytes: u64,
     /// The name of each Landfall dirty bitmap in the file, with true if it is *complete*: QEMU saved it cleanly.
     pub bitmaps: Vec<(String, bool)>,
+    /// The number of dirty bitmaps in the file, including those of other programs.
+    pub bitmap_count: usize,
+    /// The external data file, if this layer is a *front*: a qcow2 image that keeps its data in another file or volume.
+    /// The path is empty if the header does not name it.
+    pub data_file: Option<PathBuf>,
+    /// A hash of the size and modification time of a backing file and its data file. `None` for the top layer, and
+    /// where writes leave no such trace, as on a block device or a network disk.
+    pub stamp: Option<String>,
 }
 
 impl Layer {
@@ -49,9 +60,24 @@ pub fn chain(path: &Path, is_qcow2: bool) -> Vec<Layer> {
     while let Some((path, is_qcow2)) = next.take().filter(|_| layers.len() < CHAIN_MAX) {
         let mut layer = Layer { id: file_id(&path), path, ..Layer::default() };
         next = is_qcow2.then(|| read_header(&mut layer)).flatten();
+        if !layers.is_empty() {
+            layer.stamp = stamp(&layer);
+        }
         layers.push(layer);
     }
     layers
+}
+
+/// Computes [`Layer::stamp`]. It omits the ctime, which changes when libvirt relabels a file or a point is linked.
+fn stamp(layer: &Layer) -> Option<String> {
+    let mut hasher = blake3::Hasher::new();
+    for path in std::iter::once(&layer.path).chain(&layer.data_file) {
+        fs::metadata(path).ok().filter(Metadata::is_file)?;
+        // Opening the file makes NFS refresh its cached attributes.
+        let file = File::open(path).ok()?.metadata().ok()?;
+        hasher.update(format!("{} {} {};", file.size(), file.mtime(), file.mtime_nsec()).as_bytes());
+    }
+    Some(hasher.finalize().to_hex()[..16].to_owned())
 }
 
 fn file_id(path: &Path) -> String {
@@ -75,7 +101,12 @@ fn read_header(layer: &mut Layer) -> Option<(PathBuf, bool)> {
     let (file, header) = open_qcow2(&layer.path)?;
     layer.bytes = read_be_uint(&header, 24, 8)?;
     let start = extensions_offset(&header)?;
+    if read_be_uint(&header, 4, 4)? >= 3 && read_be_uint(&header, 72, 8)? & DATA_FILE_FEATURE != 0 {
+        let written = links::written(&layer.path).unwrap_or_default();
+        layer.data_file = Some(written.into_iter().nth(1).unwrap_or_default());
+    }
     let bitmaps = read_bitmaps(&file, &header).unwrap_or_default().into_iter();
+    layer.bitmap_count = bitmaps.len();
     let own_bitmaps = bitmaps.filter(|(name, _)| name.starts_with(BITMAP_PREFIX));
     layer.bitmaps = own_bitmaps.map(|(name, flags)| (name, flags == USABLE_BITMAP_FLAGS)).collect();
     let at = read_be_uint(&header, 8, 8).filter(|at| *at > 0)? as usize;
@@ -144,4 +175,59 @@ fn read_bytes_at(file: &File, at: u64, max_bytes: usize) -> Option<Vec<u8>> {
 
 fn read_be_uint(bytes: &[u8], at: usize, length: usize) -> Option<u64> {
     Some(bytes.get(at..)?.get(..length)?.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Writes the header of a qcow2 image, with a raw `backing` file or a `data_file` unless the name is empty.
+    fn write_image(path: &Path, backing: &str, data_file: &str) {
+        let mut header = vec![0; 512];
+        header[..4].copy_from_slice(&MAGIC);
+        (header[7], header[28], header[103]) = (3, 0x40, 104);
+        if !backing.is_empty() {
+            (header[14], header[19]) = (1, backing.len() as u8);
+            header[256..256 + backing.len()].copy_from_slice(backing.as_bytes());
+        }
+        if !data_file.is_empty() {
+            (header[79], header[111]) = (4, data_file.len() as u8);
+            header[104..108].copy_from_slice(b"DATA");
+            header[112..112 + data_file.len()].copy_from_slice(data_file.as_bytes());
+        }
+        fs::write(path, header).unwrap();
+    }
+
+    #[test]
+    fn backing_file_stamp_shows_writes_and_is_missing_for_devices_and_network_disks() {
+        let folder = tempfile::tempdir().unwrap();
+        let top = folder.path().join("top");
+        let base = File::create(folder.path().join("base")).unwrap();
+        let stamp_of = |backing: &str| {
+            write_image(&top, backing, "");
+            chain(&top, true).remove(1).stamp
+        };
+        let first = stamp_of("base");
+        fs::hard_link(folder.path().join("base"), folder.path().join("link")).unwrap();
+        assert!(first.is_some() && stamp_of("base") == first);
+        base.set_modified(UNIX_EPOCH).unwrap();
+        let second = stamp_of("base");
+        base.set_len(512).unwrap();
+        base.set_modified(UNIX_EPOCH).unwrap();
+        assert!(second != first && stamp_of("base") != second);
+        assert_eq!((stamp_of("/dev/null"), stamp_of("rbd:pool/base")), (None, None));
+    }
+
+    #[test]
+    fn stamp_of_a_front_includes_its_data_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let (front, data) = (folder.path().join("front"), folder.path().join("data"));
+        let file = File::create(&data).unwrap();
+        write_image(&front, "", "data");
+        let layer = chain(&front, true).remove(0);
+        assert_eq!(layer.data_file, Some(data));
+        let before = stamp(&layer);
+        file.set_modified(UNIX_EPOCH).unwrap();
+        assert!(before.is_some() && stamp(&layer) != before);
+    }
 }

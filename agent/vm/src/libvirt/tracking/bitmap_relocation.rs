@@ -1,4 +1,5 @@
 //! Moves a disk's dirty bitmaps into QEMU's memory while it has internal snapshots, and back into the image afterwards.
+//! Also moves those that a front has from an earlier version, or from a host without the QEMU monitor.
 //!
 //! A moved bitmap keeps its name and contents, so a running VM needs no resync. A possibly incomplete bitmap is dropped
 //! instead. Reverting to a snapshot starts a new QEMU without bitmaps, so every revert causes a resync.
@@ -37,6 +38,7 @@ pub(in crate::libvirt) fn is_due(host: &Host, domain: &Domain, disk: &DiskImage)
         // An incomplete bitmap may be in use on another host. The images of a start-blocked VM must not change.
         None => {
             disk.in_memory
+                && disk.snapshots > 0
                 && is_stored
                 && disk.stored_bitmaps().iter().all(|(_, is_complete)| *is_complete)
                 && !is_locked(&host.private_dir.join(REPLICAS_FOLDER), domain.id)

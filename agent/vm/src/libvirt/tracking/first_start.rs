@@ -11,7 +11,7 @@ use landfall_proto::id::VmId;
 use landfall_replica::image::{links, qemu};
 use parking_lot::Mutex;
 
-use super::marks::{BITMAP_PREFIX, MarkRecord, layers};
+use super::marks::{BITMAP_PREFIX, MarkRecord, bases, layers};
 use super::memory::MemoryBitmaps;
 use super::offline_writes::Stamps;
 use crate::aside::blocking;
@@ -62,7 +62,15 @@ pub(in crate::libvirt) async fn create_initial_bitmaps(
         }
         // Check again, to rule out a write just before the bitmap was added.
         let disks = unwritten.into_iter().filter(is_unwritten).map(layers).collect();
-        Ok(MarkRecord { mark, checkpoint, disks, in_memory: Default::default(), shared: false, stamp: None })
+        Ok(MarkRecord {
+            mark,
+            checkpoint,
+            disks,
+            in_memory: Default::default(),
+            bases: bases(&images),
+            shared: false,
+            stamp: None,
+        })
     })
     .await?;
     if !mark_record.disks.is_empty() {

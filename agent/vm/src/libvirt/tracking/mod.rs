@@ -4,7 +4,7 @@
 //!
 //! | evidence | module | why it is complete |
 //! |---|---|---|
-//! | a bitmap in a qcow2 image | [`marks`] | QEMU flags it as unusable after a crash, and the mark records the backing chain |
+//! | a bitmap in a qcow2 image | [`marks`] | QEMU flags it as unusable after a crash, and the mark stamps the backing chain |
 //! | a bitmap in QEMU's memory | [`memory`] | it is still recording, on the node that the guest writes to |
 //! | a bitmap that moved between the two | [`bitmap_relocation`] | each step is one transaction, and only complete bitmaps move |
 //! | an older bitmap, for a mark set while the VM was off | [`offline_marks`] | it still has every bit that it had then |

@@ -18,7 +18,6 @@ use parking_lot::Mutex;
 use crate::aside::aside;
 use crate::instant::Mark;
 use crate::libvirt::disks::image::DiskImage;
-use crate::libvirt::disks::shared_storage::data_files;
 use crate::libvirt::host::Host;
 use crate::libvirt::replicas::is_locked;
 use crate::retired::REPLICAS_FOLDER;
@@ -51,12 +50,8 @@ pub(in crate::libvirt) struct Stamps {
 impl Stamps {
     /// Reads the current stamps of the given disks.
     pub(in crate::libvirt) async fn collect(host: &Host, vm: VmId, run: u64, disk_images: &[DiskImage]) -> Self {
-        let disks = disk_images.to_vec();
-        let paths = aside(move || {
-            let layers = disks.iter().flat_map(|disk| &disk.layers).map(|layer| layer.path.clone());
-            layers.chain(disks.iter().flat_map(data_files).map(|(_, data)| data)).collect()
-        });
-        let all = read_stamps(paths.await.unwrap_or_default()).await;
+        let paths: Vec<PathBuf> = disk_images.iter().flat_map(DiskImage::files).collect();
+        let all = read_stamps(paths).await;
         let has_device = all.iter().any(|(_, stamp)| !matches!(stamp, Stamp::File(_)));
         Self { run, all, is_leaving: has_device && is_locked(&host.private_dir.join(REPLICAS_FOLDER), vm) }
     }
