@@ -359,3 +359,49 @@ fn import_picks_the_newer_of_two_replica_copies_and_replication_leaves_their_met
         assert_eq!(newest_stored(host, vm), newest, "the outdated copy of {vm} was not replaced");
     }
 }
+
+#[test]
+fn replica_folder_without_a_record_that_the_import_missed_is_renamed_instead_of_replaced() {
+    let (r, p) = sites(&["r1", "r2"], "");
+    let r1 = r.first();
+    let wait_for_two_copies =
+        || until(r1, &["vm", "show", "db"], "two copies", |shown| shown["in_sync"] == json!(["r1", "r2"]));
+    replicate_small_vms(&r, &p, &["db"]);
+    wait_for_two_copies();
+    r.nodes().iter().for_each(|host| drop(wait_for_record(host, "db", |record| record["home"] == P_CAP)));
+    r.nodes().iter().for_each(Node::lose);
+    let unmounted = |host: &Node| r.folder().join(format!("unmounted-{}", host.name()));
+    for host in r.nodes() {
+        // Version 0.6.0 stored only the VM's name.
+        fs::remove_file(folder(host, "db").join("record")).unwrap();
+        fs::write(folder(host, "db").join("vm-name"), "db").unwrap();
+        fs::rename(folder(host, "db"), unmounted(host)).unwrap();
+    }
+    reinstall(&r);
+    r1.cli(["settings", "set", "copies=1"]);
+    pair_again(&p, &r);
+    are_sent(r1, 1);
+    let holder = r.node(r1.cli(["vm", "locate", "db"])["node"].as_str().unwrap());
+    let other = r.nodes().iter().find(|host| host.name() != holder.name()).unwrap();
+
+    let manifest = |folder: &Path| fs::read(folder.join("manifest")).ok();
+    let mount = |host: &Node| {
+        let old = manifest(&unmounted(host)).unwrap();
+        drop(fs::remove_dir_all(folder(host, "db")));
+        fs::rename(unmounted(host), folder(host, "db")).unwrap();
+        Some(old)
+    };
+    let renamed = |host: &Node| host.storage_path().join(format!("{}-earlier-1", VmFolder::new("db").uuid()));
+
+    let old = mount(other);
+    r1.cli(["settings", "set", "copies=2"]);
+    wait_for_two_copies();
+    assert!(manifest(&renamed(other)) == old, "the second copy has replaced the old recovery points");
+    assert!(r1.cli(["storage", "list"]).to_string().contains("-earlier-1"));
+    eventually(LONG, "the finding", || other.call(["doctor"]).to_string().contains("renamed to make room"));
+
+    holder.lose();
+    let old = mount(holder);
+    holder.start_and_wait();
+    eventually(LONG, "the replica host to rename the old directory", || manifest(&renamed(holder)) == old);
+}

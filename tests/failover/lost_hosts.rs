@@ -1,7 +1,11 @@
 //! Hosts that are lost during a failover: the one that runs the VM, or the original primary host.
 
-use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair_both_ways, quick};
+use std::fs;
+use std::process::Command;
 
+use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually, pair_both_ways, quick};
+
+use crate::imports::newest_stored;
 use crate::stage::{
     LANDFALL, LONG, P_CAP, R_CAP, WORK, at_step, enable, failover, goes_on, guests, is, node_of, refused, replicated,
     run_images, runs, twice, workload,
@@ -93,4 +97,50 @@ fn reverse_replication_goes_to_another_host_once_the_lost_primary_host_is_remove
     goes_on(p2);
     is(p2, "replica");
     assert_eq!((guests(r1), guests(p2)), (1, 0));
+}
+
+#[test]
+fn old_disk_mounted_over_a_failed_over_vm_neither_starts_it_nor_replaces_its_second_copy() {
+    let r = Cluster::of(LANDFALL, "Cluster-R", R_CAP).quick_nodes(&["r1", "r2"]).spec(NodeSpec::witness("rw")).start();
+    let p = Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(quick("p1")).start();
+    pair_both_ways(&p, &r);
+    workload("").create_in(&p.first().vm_path()).unwrap();
+    runs(p.first());
+    enable(&p, &["--timeout", "55s"]);
+    twice(r.first());
+    goes_on(r.first());
+    let host = node_of(&r, &r.first().cli(["vm", "locate", WORK]));
+    let second = r.data_nodes().find(|node| node.name() != host.name()).unwrap();
+    let copies = || host.try_cli(["vm", "show", WORK]).ok().and_then(|shown| Some(shown["in_sync"].as_array()?.len()));
+    let folder = host.storage_path().join(VmFolder::new(WORK).uuid().to_string());
+    let old_disk = r.folder().join("old-disk");
+    host.freeze();
+    let copied = Command::new("cp").arg("-a").arg(&folder).arg(&old_disk).status();
+    host.thaw();
+    assert!(copied.unwrap().success());
+    goes_on(host);
+    twice(host);
+
+    p.first().lose();
+    failover(host, &["unplanned", WORK, "--yes", "--timeout", "50s"]).unwrap();
+    assert_eq!(node_of(&r, &at_step(host, "running")).name(), host.name());
+    goes_on(host);
+    second.lose();
+    eventually(LONG, "the second copy to be out of sync", || copies() == Some(1));
+    let newest = newest_stored(second, WORK);
+
+    host.lose();
+    fs::rename(&folder, r.folder().join("hidden")).unwrap();
+    fs::rename(&old_disk, &folder).unwrap();
+    host.start_and_wait();
+    host.wait_for(LONG, "the images to be missed", ["failover", "status", WORK], |status| {
+        status["fault"]["code"] == "run_lost"
+    });
+    assert_eq!((guests(host), run_images(host, "run").len()), (0, 0));
+
+    second.start_and_wait();
+    eventually(LONG, "the second copy to try to catch up", || {
+        copies() == Some(2) || second.log().contains("lacks the images of the VM's failover")
+    });
+    assert!(newest_stored(second, WORK) >= newest, "the recovery points of the outage were replaced");
 }

@@ -253,3 +253,30 @@ fn failback_without_enough_space_is_warned_of_early_and_refused_without_changes(
     let done = r1.call_within(3 * LONG, ["site", "failback", "--yes"]);
     assert!(done.code == Some(0) && disks.map(|disk| fs::read(disk).unwrap()) == contents, "{done}");
 }
+
+#[test]
+fn planned_failover_and_site_move_count_the_changes_that_are_not_sent_yet() {
+    let [p, r] = sites();
+    let [p1, r1] = [p.first(), r.first()];
+    let storage_path = r1.storage_path();
+    let Some(storage) = small(&storage_path) else { return };
+    let [disk] = protect(&p, &r, ["work"]);
+    let commands = [["failover", "planned", "work", "--dry-run"], ["site", "failover", p.cap(), "--dry-run"]];
+    let wait_for_plans = |is_short: bool| {
+        for command in commands {
+            eventually(LONG, &format!("the plan of {command:?}"), || {
+                let plan = p1.call(command).to_string();
+                let names_storage = plan.contains(&format!("the file system of {}", storage_path.display()));
+                if names_storage == is_short { Ok(()) } else { Err(plan) }
+            });
+        }
+    };
+
+    storage.leave(4 * MIB);
+    let content = write(&disk, 2);
+    wait_for_plans(true);
+
+    storage.enlarge();
+    wait_for_content(r1, "work", &content);
+    wait_for_plans(false);
+}

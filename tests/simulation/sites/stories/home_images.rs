@@ -107,3 +107,29 @@ fn failback_does_not_overwrite_image_of_vm_defined_during_in_use_check() {
         .await
     });
 }
+
+#[test]
+fn failback_does_not_overwrite_what_may_be_the_backing_file_of_an_unreadable_image() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(0, "site protect --off", 0).await;
+            let images = history.images_of_db();
+            let read = || images.iter().map(|image| std::fs::read(image).unwrap()).collect::<Vec<_>>();
+            history.after_an_outage().await;
+            history.hypervisors().destroy(0, history.id(DB));
+            history.hypervisors().define_on_dead_mount(0);
+            history.pass(A_WHILE).await;
+            let before = read();
+
+            let answer = history.run_command(1, "site failback --yes", false).await;
+            assert!(read() == before, "a possible backing file was overwritten: {answer:?}");
+            assert!(answer.is_refused() && format!("{answer:?}").contains("the VM dead0 uses"), "{answer:?}");
+
+            history.hypervisors().undefine(0, landfall_proto::id::VmId(uuid::Uuid::from_u128(1))).unwrap();
+            history.pass(A_WHILE).await;
+            history.expect(1, "site failback --yes", 0).await;
+            assert_eq!((history.host_of_db(), history.images_of_db()), (0, images));
+        })
+        .await
+    });
+}

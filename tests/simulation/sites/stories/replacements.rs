@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 
 use super::{A_WHILE, DB, ONE_HOST, run_scenario};
@@ -95,6 +96,47 @@ fn removing_an_unreplicated_vms_storage_deletes_all_its_images_unless_one_may_be
             let removed = history.run_until_success(1, "storage remove db --yes").await;
             assert_eq!(removed["branches"], serde_json::json!([first.to_string(), second.to_string()]));
             assert!(!own.exists() && !replaced.exists());
+        })
+        .await
+    });
+}
+
+#[test]
+fn vm_cannot_start_from_an_image_that_storage_remove_has_found_unused() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            let db = history.id(DB);
+            history.expect(0, "vm disable db", 0).await;
+            history.pass(A_WHILE).await;
+            if history.world.state(1).unwrap().replicas.contains(&db) {
+                history.expect(1, "vm disable db", 0).await;
+                history.pass(A_WHILE).await;
+            }
+            let clone = VmId(uuid::Uuid::from_u128(7));
+            history.hypervisors().define_without_ledger(1, clone, "clone");
+            let mut definition = history.hypervisors().hosts[1].domains[&clone].definition.clone();
+            history.hypervisors().undefine(1, clone).unwrap();
+            let folder = history.hypervisors().hosts[1].storage().join(db.to_string());
+            let disk = definition.disks["vda"].clone();
+            let image = plant_branch(&folder, PromotionId(1)).with_file_name(disk.file_name().unwrap());
+            fs::copy(&disk, &image).unwrap();
+            definition.disks.insert("vda".to_owned(), image);
+
+            history.hypervisors().hosts[1].holds_file_searches = true;
+            let removal = history.world.call(1, "storage remove db --yes");
+            let start = async {
+                // The worker that lifts stale reservations runs in this time.
+                tokio::time::sleep(A_WHILE / 5).await;
+                let mut hypervisors = history.hypervisors();
+                assert!(hypervisors.hosts[1].has_held_file_search);
+                hypervisors.hosts[1].holds_file_searches = false;
+                hypervisors.define(1, definition);
+                hypervisors.start(1, clone)
+            };
+            let (answer, started) = tokio::join!(Box::pin(removal), start);
+            assert_eq!(started, Err("an image of it is half written".to_owned()), "{answer:?}");
+            assert!(answer.code == Some(0) && !folder.exists(), "{answer:?}");
+            history.hypervisors().undefine(1, clone).unwrap();
         })
         .await
     });

@@ -52,7 +52,7 @@ pub struct Trail {
 impl Trail {
     /// Loads the journal in `folder`, reading only the first and last record of each segment.
     pub fn of(folder: &Path) -> Self {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        let entries = durable::read_folder(folder).into_iter().flatten().flatten();
         Self::from_names(folder, entries.filter_map(|entry| entry.file_name().into_string().ok()))
     }
 

@@ -405,6 +405,16 @@ fn temporarily_unreadable_journal_segment_keeps_its_recovery_points() {
     holder.check([2, 4]);
 }
 
+#[test]
+fn journal_that_cannot_be_listed_is_neither_left_out_of_a_copy_nor_reported_as_missing() {
+    let mut holder = Holder::new(3600, 1);
+    holder.cycles(5);
+    let copy = faults::without_listings(|| holder.store.copy_source(false).map(drop));
+    assert_eq!(copy.unwrap_err().code, "io_error");
+    assert_eq!(faults::without_listings(|| holder.make(3)).unwrap_err().code, "io_error");
+    holder.check([3]);
+}
+
 proptest! {
     #[test]
     fn arbitrary_journal_records_are_listed_without_panic(

@@ -268,3 +268,52 @@ async fn corrupt_state_file_prevents_autostart_of_possibly_failed_over_vms() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_state_file_prevents_autostart_of_possibly_failed_over_vms() {
+    let path = tempfile::tempdir().unwrap();
+    write_vm(&path.path().join("one"), 1, &guest_command());
+    let service = Directory::open(options("p1", path.path())).await.unwrap();
+    running(&service, 1).await;
+    service.lock(vm_id(1), true).await.unwrap();
+    service.stop(vm_id(1)).await.unwrap();
+    let inner = Arc::downgrade(&service.inner);
+    drop(service);
+    until("the service has ended", async || (inner.strong_count() == 0).then_some(())).await;
+    fs::remove_file(path.path().join(owner::PRIVATE_FOLDER).join("vms.json")).unwrap();
+
+    let service = until("the path is free", async || Directory::open(options("p1", path.path())).await.ok()).await;
+    report(&service, 1, "it is found", |report| report.fault.is_none() && report.images.len() == 2).await;
+    for _ in 0..3 {
+        service.inner.scan().await.unwrap();
+    }
+    assert_eq!(service.list().await.unwrap()[0].state, VmState::Stopped);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreadable_reservation_prevents_starts() {
+    let path = tempfile::tempdir().unwrap();
+    write_vm(&path.path().join("one"), 1, &guest_command());
+    let service = Directory::open(options("p1", path.path())).await.unwrap();
+    running(&service, 1).await;
+    service.stop(vm_id(1)).await.unwrap();
+    let reservations = path.path().join(owner::PRIVATE_FOLDER).join("reserved");
+
+    fs::create_dir(&reservations).unwrap();
+    fs::write(reservations.join(vm_id(2).to_string()), "[").unwrap();
+    assert_eq!(service.start(vm_id(1)).await.unwrap_err().code, "vm_path_unusable");
+
+    // A file cannot be listed, even by root.
+    fs::remove_dir_all(&reservations).unwrap();
+    fs::write(&reservations, "").unwrap();
+    assert_eq!(service.start(vm_id(1)).await.unwrap_err().code, "vm_path_unusable");
+    assert_eq!(service.bars().await.unwrap_err().code, "vm_path_unusable");
+
+    // An interrupted write leaves this file, which is not a reservation yet.
+    fs::remove_file(&reservations).unwrap();
+    fs::create_dir(&reservations).unwrap();
+    fs::write(reservations.join(format!(".{}.new", vm_id(2))), "[").unwrap();
+    service.start(vm_id(1)).await.unwrap();
+    running(&service, 1).await;
+    service.stop(vm_id(1)).await.unwrap();
+}
