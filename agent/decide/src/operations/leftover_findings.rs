@@ -17,6 +17,8 @@ pub enum LeftoverKind {
     Stale,
     /// Another installation wrote the folder, and this site has another replica of the VM.
     Duplicate,
+    /// The folder has no record, and was renamed to make room for this site's replica of the VM.
+    Renamed,
     /// This site has ended the VM's replication.
     Ended,
 }
@@ -72,6 +74,13 @@ fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Finding
             "the files may have data that this site's replica lacks; to use them instead, stop the VM's replication \
              with `landfall vm disable VM` here, then run `landfall storage import VM`; otherwise move the directory \
              that `landfall storage list` shows elsewhere",
+        ),
+        LeftoverKind::Renamed => (
+            codes::FILES_LEFT,
+            format!("{subject} from an earlier installation, and {was} renamed to make room ({size}{writes})"),
+            "the files may have data that this site's replica lacks; to use them instead, run `landfall vm disable VM` \
+             here, put the directory that `landfall storage list` shows in place of the replica's, and run `landfall \
+             storage import VM`; otherwise move it elsewhere",
         ),
         LeftoverKind::Ended => (
             codes::FILES_LEFT,

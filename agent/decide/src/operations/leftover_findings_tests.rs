@@ -9,7 +9,7 @@ fn leftover(kind: LeftoverKind, location: &str, name: &str) -> Leftover {
 
 #[test]
 fn health_check_advises_importing_never_deleting_replica_files_of_another_installation() {
-    for kind in [LeftoverKind::Importable, LeftoverKind::Stale, LeftoverKind::Duplicate] {
+    for kind in [LeftoverKind::Importable, LeftoverKind::Stale, LeftoverKind::Duplicate, LeftoverKind::Renamed] {
         let Finding { message, remedy, .. } = findings(&[leftover(kind, "r1:default", "web")]).remove(0);
         assert!(remedy.contains("landfall storage import"), "{remedy}");
         let text = format!("{message} {remedy}");

@@ -1,6 +1,6 @@
 //! Decides whose a replica's folder is, whether it is up to date, and which of several copies to import.
 
-use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::internal::{FoundFolder, ReplicaRecord, Standing};
 use landfall_store::State;
 use landfall_store::internal::{imported, is_live};
@@ -24,6 +24,15 @@ pub fn is_foreign(state: &State, record: &ReplicaRecord, newest: Option<u64>) ->
     imported(state, record.vm.id).is_none_or(|import| {
         import.installation != record.installation || (import.epoch, import.newest) < (record.epoch, newest)
     })
+}
+
+/// Returns true if a folder without a record, which last changed at `changed_at`, is not that of the current replica of
+/// `vm`. It is then protected like a [foreign](is_foreign) one.
+pub fn predates_replica(state: &State, vm: VmId, changed_at: UnixMillis) -> bool {
+    let record = state.vm(vm);
+    // An import, a failover and a returning VM all continue from an existing folder.
+    let reuses_folder = imported(state, vm).is_some() || record.is_pinned();
+    !reuses_folder && record.replica.is_some_and(|replica| changed_at < replica.created_at)
 }
 
 /// Returns whether the folder of `vm` on `host` is up to date. Only this installation's folders can be judged by its

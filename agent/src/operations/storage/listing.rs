@@ -133,7 +133,14 @@ pub(crate) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<Left
         leftover.bytes = leftover.bytes.saturating_add(replaced.bytes);
         leftover.has_writes = true;
     }
-    Ok(leftovers.into_values().collect())
+    let renamed = context.replicas.inventory.list_renamed().await?.into_iter().map(|folder| Leftover {
+        location: format!("{}:{}", node.name, folder.storage),
+        kind: LeftoverKind::Renamed,
+        name: folder.name.unwrap_or_else(|| folder.vm.to_string()),
+        bytes: folder.bytes,
+        has_writes: folder.has_branches,
+    });
+    Ok(leftovers.into_values().chain(renamed).collect())
 }
 
 /// Returns this host's folders that remain only for the branches of a VM that is no longer replicated.

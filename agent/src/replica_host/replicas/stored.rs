@@ -17,13 +17,13 @@ use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::trail::Trail;
 use landfall_replica::image::durable::fault;
-use landfall_replica::internal::{claim_folder, disown_start, read_former_name, read_record, write_record};
+use landfall_replica::internal::{VmFolder, claim_folder, disown_start, read_former_name, read_record, write_record};
 use landfall_store::State;
 use landfall_store::internal::{imported, replica_record};
 use landfall_vm::config::StorageConfig;
 
 use crate::codes;
-use crate::decide::replica_host::folder_origin::{has_trace, is_foreign, is_own};
+use crate::decide::replica_host::folder_origin::{has_trace, is_foreign, is_own, predates_replica};
 use crate::node::Node;
 
 /// The name prefix of the folders that contain a failed-over VM's writable images.
@@ -49,6 +49,8 @@ pub struct ReplicaFolder {
     pub bytes: u64,
     /// When the replica last changed.
     pub changed_at: Option<UnixMillis>,
+    /// When the folder last changed, if it has recovery points but no record.
+    pub unrecorded_at: Option<UnixMillis>,
     /// The replica's manifest, or `None` if it cannot be read.
     pub manifest: Option<Manifest>,
     /// True if the folder contains a branch.
@@ -62,6 +64,7 @@ impl ReplicaFolder {
     pub fn is_foreign(&self, state: &State) -> bool {
         let newest = self.manifest.as_ref().and_then(|manifest| Some(manifest.newest()?.sequence));
         self.record.as_ref().is_some_and(|record| is_foreign(state, record, newest))
+            || self.unrecorded_at.is_some_and(|at| predates_replica(state, self.vm, at))
     }
 }
 
@@ -82,9 +85,25 @@ pub fn scan_locations(locations: &[StorageConfig]) -> Vec<ReplicaFolder> {
     locations.iter().flat_map(scan).collect()
 }
 
-fn scan_folder(vm: VmId, folder: PathBuf, storage: StorageName) -> ReplicaFolder {
-    let changed = fs::metadata(folder.join(MANIFEST)).and_then(|metadata| metadata.modified()).ok();
-    let changed = changed.and_then(|at| u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok());
+/// Returns when the manifest in `folder` was last written.
+fn changed_at(folder: &Path) -> Option<UnixMillis> {
+    let modified = fs::metadata(folder.join(MANIFEST)).and_then(|metadata| metadata.modified()).ok()?;
+    u64::try_from(modified.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok().map(UnixMillis)
+}
+
+/// Returns when `folder` last changed, if it has recovery points but no record. Takes the later of the two sites'
+/// times, so that one slow clock cannot make the current replica look like an earlier one.
+fn unrecorded_at(folder: &Path, vm: VmId) -> Option<UnixMillis> {
+    let manifest = VmFolder::lacks_record(folder, vm).then(|| manifest_of(folder, vm)).flatten()?;
+    Some(manifest.newest()?.taken_at.max(changed_at(folder)?))
+}
+
+/// Returns true if `folder` has no record, and has the points of an earlier replica of `vm`.
+fn is_earlier_folder(state: &State, folder: &Path, vm: VmId) -> bool {
+    unrecorded_at(folder, vm).is_some_and(|at| predates_replica(state, vm, at))
+}
+
+pub(super) fn scan_folder(vm: VmId, folder: PathBuf, storage: StorageName) -> ReplicaFolder {
     let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
     let has_failover_writes =
         entries.filter_map(|entry| entry.file_name().into_string().ok()).any(|name| name.starts_with(RUN_PREFIX));
@@ -95,7 +114,8 @@ fn scan_folder(vm: VmId, folder: PathBuf, storage: StorageName) -> ReplicaFolder
         record,
         storage,
         bytes: size_of(&folder),
-        changed_at: changed.map(UnixMillis),
+        changed_at: changed_at(&folder),
+        unrecorded_at: unrecorded_at(&folder, vm),
         manifest: manifest_of(&folder, vm),
         has_branches: !branches_in(&folder).is_empty(),
         has_failover_writes,
@@ -119,11 +139,15 @@ pub(crate) fn size_of(folder: &Path) -> u64 {
 /// Returns true if `folder` has points of another installation that were not imported. Performs blocking I/O.
 pub(crate) fn is_foreign_folder(state: &State, folder: &Path, vm: VmId) -> bool {
     let record = read_record(folder, vm).ok().flatten().filter(|record| !is_own(state, record));
-    record.is_some_and(|record| {
-        // An unreadable manifest may hide any number of points.
-        let newest = manifest_of(folder, vm).map_or(Some(0), |manifest| manifest.newest().map(|point| point.sequence));
-        is_foreign(state, &record, newest)
-    })
+    record.map_or_else(
+        || is_earlier_folder(state, folder, vm),
+        |record| {
+            // An unreadable manifest may hide any number of points.
+            let newest =
+                manifest_of(folder, vm).map_or(Some(0), |manifest| manifest.newest().map(|point| point.sequence));
+            is_foreign(state, &record, newest)
+        },
+    )
 }
 
 /// Returns true if this installation is known to have written `folder`. Performs blocking I/O.
@@ -142,12 +166,22 @@ pub(crate) fn refuse_foreign(state: &State, folder: &Path, vm: VmId) -> Result<(
     )))
 }
 
+/// Frees the path `folder` for the current replica of `vm`, by renaming an earlier replica that has no record. Fails if
+/// the folder's record is another installation's. Performs blocking I/O.
+pub(crate) fn make_way(state: &State, folder: &Path, vm: VmId) -> Result<(), Refusal> {
+    if is_earlier_folder(state, folder, vm) {
+        let renamed = VmFolder::rename_earlier(folder, vm)?;
+        tracing::warn!(%vm, to = %renamed.display(), "renamed the directory of an earlier replica of the VM");
+    }
+    refuse_foreign(state, folder, vm)
+}
+
 /// Prepares the `folder` of a replica before its store is opened, in case another installation wrote it. Performs
 /// blocking I/O.
 pub(super) fn claim(node: &Node, folder: &Path, vm: VmId) -> Result<(), Refusal> {
     let state = node.state();
     let Some(replica) = state.replicas.get(&vm) else { return Ok(()) };
-    refuse_foreign(&state, folder, vm)?;
+    make_way(&state, folder, vm)?;
     if !needs_claim(&state, folder, vm) || !folder.join(MANIFEST).exists() {
         return Ok(());
     }
@@ -162,5 +196,8 @@ pub(super) fn current_record(node: &Node, state: &State, vm: VmId) -> Option<Rep
 }
 
 pub(super) fn needs_claim(state: &State, folder: &Path, vm: VmId) -> bool {
-    read_record(folder, vm).ok().flatten().map_or(imported(state, vm).is_some(), |record| !is_own(state, &record))
+    match read_record(folder, vm).ok().flatten() {
+        Some(record) => !is_own(state, &record),
+        None => imported(state, vm).is_some() || is_earlier_folder(state, folder, vm),
+    }
 }

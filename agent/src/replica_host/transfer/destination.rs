@@ -33,7 +33,7 @@ use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::rpc};
 use crate::replica_host::replicas::Replicas;
 use crate::replica_host::replicas::space::meter::SpaceMeter;
-use crate::replica_host::replicas::stored::refuse_foreign;
+use crate::replica_host::replicas::stored::make_way;
 
 /// The number of pipelined read requests (8 MiB in flight).
 const READS_IN_FLIGHT: usize = 16;
@@ -140,7 +140,7 @@ impl IncomingTransfer<'_> {
         let manifest = Arc::clone(&remote_manifest);
         let state = self.node.state();
         let begin_import = move || {
-            refuse_foreign(&state, &folder, vm)?;
+            make_way(&state, &folder, vm)?;
             let mut import = Import::begin(&folder, vm, listing)?;
             if !from_scratch {
                 let reused = import.reuse(&manifest)?;

@@ -1,4 +1,4 @@
-//! Finds and deletes all folders of a former replica, with their branches and failover images.
+//! Finds, renames and deletes the folders of former replicas, with their branches and failover images.
 //!
 //! All functions perform blocking I/O.
 
@@ -8,11 +8,27 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 
-use super::branch::{FORMER_FOLDER_SUFFIX, branch_folder, ensure_listable, former_folders, list_branches};
+use super::branch::{
+    FORMER_FOLDER_SUFFIX, branch_folder, ensure_listable, ensure_no_vm_images, former_folders, list_branches,
+};
 use super::run::{list_files, list_runs, run_name};
+use crate::codes;
 use crate::evidence::{self, Data, Evidence, Uses};
+use crate::folder::layout::Layout;
 use crate::folder::leftover::rename_for_removal;
+use crate::folder::pins::FolderLock;
+use crate::folder::record::{read_former_name, read_record};
 use crate::image::durable::{self, fault};
+
+/// Appended, with a number, to the name of an earlier replica's folder that has made room for the current replica.
+const EARLIER_FOLDER_SUFFIX: &str = "-earlier-";
+
+/// Returns the folders in the storage `location` that are named after a VM and `suffix`, each with its VM.
+fn renamed_in(location: &Path, suffix: &str) -> Vec<(VmId, PathBuf)> {
+    let entries = std::fs::read_dir(location).into_iter().flatten().flatten();
+    let vm_of = |name: &str| name.split_once(suffix)?.0.parse().ok();
+    entries.filter_map(|entry| Some((vm_of(entry.file_name().to_str()?)?, entry.path()))).collect()
+}
 
 /// A folder with files of one VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,9 +61,32 @@ impl VmFolder {
 
     /// Returns the folders in the storage `location` that a copy has replaced, each with its VM.
     pub fn replaced_in(location: &Path) -> Vec<(VmId, PathBuf)> {
-        let entries = std::fs::read_dir(location).into_iter().flatten().flatten();
-        let vm_of = |name: &str| name.split_once(FORMER_FOLDER_SUFFIX)?.0.parse().ok();
-        entries.filter_map(|entry| Some((vm_of(entry.file_name().to_str()?)?, entry.path()))).collect()
+        renamed_in(location, FORMER_FOLDER_SUFFIX)
+    }
+
+    /// Returns the folders in the storage `location` that [`Self::rename_earlier`] has renamed, each with its VM.
+    pub fn earlier_in(location: &Path) -> Vec<(VmId, PathBuf)> {
+        renamed_in(location, EARLIER_FOLDER_SUFFIX)
+    }
+
+    /// Returns true if `folder` is from a version without records, or its record is damaged. A new folder, whose record
+    /// is still to be written, does not count.
+    pub fn lacks_record(folder: &Path, vm: VmId) -> bool {
+        match read_record(folder, vm) {
+            Ok(record) => record.is_none() && read_former_name(folder).is_some(),
+            Err(why) => why.code == codes::BAD_RECORD,
+        }
+    }
+
+    /// Gives the `folder` of an earlier replica of `vm` a name under which nothing deletes it, and returns the new
+    /// path. Fails if the folder is open, or a VM may use its images.
+    pub fn rename_earlier(folder: &Path, vm: VmId) -> Result<PathBuf, Refusal> {
+        let _lock = FolderLock::acquire(&Layout::new(folder))?;
+        ensure_no_vm_images(folder)?;
+        let path = |number: u64| folder.with_file_name(format!("{vm}{EARLIER_FOLDER_SUFFIX}{number}"));
+        let renamed = path((1..).find(|number| !path(*number).exists()).unwrap_or_default());
+        durable::rename(folder, &renamed)?;
+        durable::sync_folder(durable::folder_of(folder)).map(|()| renamed)
     }
 
     /// Returns true if the folder has guest data that its recovery points may lack.

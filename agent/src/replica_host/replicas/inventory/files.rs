@@ -11,6 +11,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::control::{FilesUse, LocalImage, StoredFiles, VmFiles};
 use landfall_proto::model::{Command, DiskSpec};
 use landfall_proto::{Refusal, feature};
+use landfall_replica::internal::VmFolder;
 use landfall_store::State;
 use landfall_vm::retired::retired_images;
 use landfall_vm::service::{Image, VmReport};
@@ -25,7 +26,7 @@ use crate::latest::Latest;
 use crate::node::network::answers::count_fitting;
 use crate::node::workers::Wake;
 use crate::node::workers::blocking::blocking;
-use crate::replica_host::replicas::stored::{ReplicaFolder, scan_locations, size_of};
+use crate::replica_host::replicas::stored::{ReplicaFolder, scan_folder, scan_locations, size_of};
 use crate::replica_host::replicas::stores::Stores;
 
 /// The name prefix of a VM definition that was archived when the VM left its folder. The failover id follows.
@@ -46,6 +47,20 @@ impl Inventory {
                 (stored, status)
             };
             Ok(folders.into_iter().map(with_status).collect())
+        })
+        .await
+    }
+
+    /// Returns the folders of earlier replicas that were renamed to make room for the current ones.
+    pub(crate) async fn list_renamed(&self) -> Result<Vec<ReplicaFolder>, Refusal> {
+        let node = self.node.clone();
+        blocking(move || {
+            let mut folders = Vec::new();
+            for location in &node.config.storage {
+                let renamed = VmFolder::earlier_in(&location.path).into_iter();
+                folders.extend(renamed.map(|(vm, folder)| scan_folder(vm, folder, location.name.clone())));
+            }
+            Ok(folders)
         })
         .await
     }
@@ -91,7 +106,10 @@ impl Inventory {
                 FileStatus::Ended => FilesUse::Ended,
             },
         };
-        Ok(paginate(self.list_stored().await?.into_iter().map(files).collect(), after))
+        let (mut folders, renamed) = (self.list_stored().await?, self.list_renamed().await?);
+        let why = "it has recovery points from an earlier installation";
+        folders.extend(renamed.into_iter().map(|folder| (folder, FileStatus::Used(why))));
+        Ok(paginate(folders.into_iter().map(files).collect(), after))
     }
 
     /// Returns the images, replica folder and stale images of `vm` on this node.
