@@ -144,3 +144,5 @@ pub const SUMMED_DEPARTURES: Level = Level(9);
 pub const KEEP_ALIVES: Level = Level(9);
 /// A replica site forwards its recovery points to a third site, and `site protect` can move replicas to another site.
 pub const EXTENSIONS: Level = Level(9);
+/// The disk space check of a planned failover or site move counts the changes that are still to be sent.
+pub const UNSENT_CHANGES: Level = Level(10);

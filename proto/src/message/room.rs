@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeName, VmId};
+use crate::level::Since;
 use crate::model::DiskSpec;
 
 /// The amount of data that moves with a VM.
@@ -14,6 +15,8 @@ pub struct VmLoad {
     pub disks: Vec<DiskLoad>,
     /// Whether the VM fails back directly into its images (in rounds), and so needs no replica at its home site.
     pub in_rounds: bool,
+    /// The changes that the VM's sender has found, but not yet delivered to its replica at the other site.
+    pub unsent_bytes: Since<10, u64>,
 }
 
 /// The amount of data on one disk, estimated from its file sizes.

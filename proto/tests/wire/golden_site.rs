@@ -253,6 +253,7 @@ fn load() -> VmLoad {
         vm: vm(),
         disks: disks().into_iter().map(|disk| DiskLoad { disk, data_bytes: 9, written_bytes: 5 }).collect(),
         in_rounds: true,
+        unsent_bytes: Default::default(),
     }
 }
 

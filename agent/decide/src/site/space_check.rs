@@ -175,7 +175,8 @@ mod tests {
         let assumed = |hosts: &mut [Candidate], vm: VmId| {
             let disk = DiskSpec { target: name("vda"), bytes: 30 << 30 };
             let disks = vec![DiskLoad { disk, data_bytes: 30 << 30, written_bytes: 0 }];
-            assume_host(&state, &name("home.test"), &VmLoad { vm, disks, in_rounds: false }, hosts)
+            let load = VmLoad { vm, disks, in_rounds: false, unsent_bytes: Default::default() };
+            assume_host(&state, &name("home.test"), &load, hosts)
         };
         let mut hosts = [host(1, &[("default", 90), ("large", 40)]), host(2, &[("default", 10), ("large", 50)])];
         let [first, second] = [1, 2].map(|number| Some(MemberId::from_number(number)));

@@ -2,7 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use landfall_api::shapes::words::Activity;
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::Since;
+use landfall_proto::message::control::SenderFigures;
 use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::{Refusal, feature};
@@ -50,6 +53,12 @@ fn data_bytes(image: &Image) -> u64 {
     estimate_data_bytes(image).map_or(image.bytes, |bytes| bytes.min(image.bytes))
 }
 
+/// Returns the bytes that the sender still has to upload, counting only the changes that it has found so far.
+pub(super) fn unsent_bytes(status: &SenderFigures) -> u64 {
+    let backlog_bytes = status.reading.0.copy.map_or(0, |copy| copy.total_bytes.saturating_sub(copy.done_bytes));
+    backlog_bytes.max(status.in_flight.map_or(0, |flight| flight.bytes))
+}
+
 impl OwnImages {
     /// Measures the data in the replicated disks of the local `vm`.
     async fn measure_vm(&self, vm: VmId) -> Result<VmLoad, Refusal> {
@@ -65,7 +74,7 @@ impl OwnImages {
         let this = self.clone();
         let disks =
             blocking(move || Ok(images.iter().map(|image| this.measure_disk(&state, vm, image)).collect())).await?;
-        Ok(VmLoad { vm, in_rounds: false, disks })
+        Ok(VmLoad { vm, in_rounds: false, disks, unsent_bytes: Since(0) })
     }
 
     /// Measures the disks of the local `vm`, and the additional disk space that its hash indexes need.
@@ -77,8 +86,14 @@ impl OwnImages {
 
     /// Returns the amount of data that the local `vm` would take to the site `to`, and the disk space needed here.
     pub(crate) async fn space_for_departure(&self, vm: VmId, to: Fqdn) -> Result<(VmLoad, Vec<RoomNeed>), Refusal> {
-        let load = self.measure_vm(vm).await?;
+        let mut load = self.measure_vm(vm).await?;
         let state = self.node.state();
+        if state.level_with(&to) >= feature::UNSENT_CHANGES {
+            // The progress of a resync counts the bytes to compare, most of which are never sent.
+            let is_sending = |status: &SenderFigures| Activity::of(&status.activity) != Some(Activity::Comparing);
+            load.unsent_bytes.0 =
+                self.senders.peer_sender_status(vm).filter(is_sending).as_ref().map_or(0, unsent_bytes);
+        }
         let this = self.clone();
         blocking(move || {
             let mut needs = Vec::new();
@@ -140,6 +155,7 @@ impl OwnImages {
         let this = self.clone();
         blocking(move || {
             let mut needs = vec![this.space_for_indexes(&load)?];
+            needs.extend(this.space_for_unsent(&state, &load)?);
             if load.in_rounds {
                 let log_bytes = sum_over_disks(&load, |disk| disk.written_bytes);
                 needs.push(RoomNeed {
@@ -181,6 +197,16 @@ impl OwnImages {
             Ok(space_check::merge_by_file_system(needs))
         })
         .await
+    }
+
+    /// Returns the disk space that the VM's replica on this host needs for the changes that have not arrived yet.
+    fn space_for_unsent(&self, state: &State, load: &VmLoad) -> Result<Option<RoomNeed>, Refusal> {
+        let bytes = load.unsent_bytes.0;
+        let replica = state.replicas.get(&load.vm).filter(|replica| replica.is_kept_at(self.node.me));
+        let Some(replica) = replica.filter(|_| bytes > 0 && !load.in_rounds) else { return Ok(None) };
+        let need = self.space_for_replica(state, &self.replicas.folder(&replica.storage, load.vm)?, bytes)?;
+        // The changes are staged in a log before they become a recovery point.
+        Ok(Some(RoomNeed { passing_bytes: bytes, ..need }))
     }
 
     /// Returns the folder that would store the replica of `vm` if the site `primary` replicated it here.

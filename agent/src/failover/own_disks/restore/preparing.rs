@@ -26,6 +26,7 @@ use crate::decide::site::run_view::format_duration;
 use crate::failover::own_disks::damage::ensure_discardable;
 use crate::failover::own_disks::disk_plan::Objections;
 use crate::failover::own_disks::restore::Restores;
+use crate::failover::own_disks::space_needs::unsent_bytes;
 use crate::node::replication::rewind::BuiltPoint;
 use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
@@ -33,12 +34,6 @@ use crate::send::schedule::demand::RequestedPoint;
 
 /// How long the upload rate is sampled. A recovery point that takes longer is reported as pending.
 const RATE_SAMPLE_PERIOD: Duration = Duration::from_secs(5);
-
-/// Returns the bytes that the sender still has to upload, counting only the changes that it has found so far.
-fn unsent_bytes(status: &SenderFigures) -> u64 {
-    let backlog_bytes = status.reading.0.copy.map_or(0, |copy| copy.total_bytes.saturating_sub(copy.done_bytes));
-    backlog_bytes.max(status.in_flight.map_or(0, |flight| flight.bytes))
-}
 
 fn pending_undo_message(before: &SenderFigures, after: &SenderFigures) -> String {
     let rate = after.traffic.since(before.traffic).wire_bytes / RATE_SAMPLE_PERIOD.as_secs();
