@@ -48,7 +48,7 @@ impl Trailing {
         loop {
             let last = newest(&store);
             match last % TICKS {
-                0 => store.trail().legs.iter().try_for_each(|leg| leg.give_way(UnixMillis(1)))?,
+                0 => store.trail().unwrap().legs.iter().try_for_each(|leg| leg.give_way(UnixMillis(1)))?,
                 3 | 6 => make(&mut store, last - 1)?,
                 _ => {}
             }
@@ -67,7 +67,7 @@ impl Workload for Trailing {
     fn check(&mut self, folder: &Path, said: &Acked) -> Result<(), String> {
         let mut store = open(folder).map_err(|refusal| refusal.to_string())?;
         let (last, all) = (newest(&store), Window { from: UnixMillis(0), to: UnixMillis(u64::MAX), rows: ROWS_MAX });
-        let rows = store.trail().figures(all, &store.sound_points(), u64::MAX).rows;
+        let rows = store.trail().unwrap().figures(all, &store.sound_points(), u64::MAX).rows;
         let ticks: Vec<u64> = rows.iter().map(|row| row.sequence).collect();
         if store.fault().is_some()
             || last < said.listed

@@ -35,7 +35,8 @@ pub fn expire_points(store: &mut ReplicaStore) -> Result<(), Refusal> {
 /// oldest retained point. `is_held` tells whether the site retains a point. Does not need an open store.
 pub fn mergeable_bytes(folder: &Path, vm: VmId, is_held: impl Fn(u64) -> bool) -> u64 {
     let Some(manifest) = manifest_of(folder, vm) else { return 0 };
-    let bases: BTreeSet<u64> = Trail::of(folder).legs.iter().map(|leg| leg.base).collect();
+    let Ok(trail) = Trail::of(folder) else { return 0 };
+    let bases: BTreeSet<u64> = trail.legs.iter().map(|leg| leg.base).collect();
     let (held, others): (Vec<_>, Vec<_>) =
         manifest.points.iter().partition(|point| bases.contains(&point.sequence) || is_held(point.sequence));
     let hourly = others.into_iter().rev().filter(|point| point.stays).take(manifest.recovery_points.into());

@@ -112,7 +112,7 @@ impl ReplicaStore {
     }
 
     /// Loads the replica's rewind journal.
-    pub fn trail(&self) -> Trail {
+    pub fn trail(&self) -> Result<Trail, Refusal> {
         Trail::of(self.folder())
     }
 }

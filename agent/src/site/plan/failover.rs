@@ -13,7 +13,7 @@ use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
 use landfall_proto::model::{Goal, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::internal::{awaits_start, may_have_journal};
 
@@ -151,7 +151,7 @@ pub(in crate::site) async fn find_point(
     Ok(chosen)
 }
 
-/// Looks up the rewind point for `time`. Fails if no host with the rewind journal answers, because the nearest recovery
+/// Looks up the rewind point for `time`. Fails if no host can read the rewind journal, because the nearest recovery
 /// point may be hours older.
 async fn find_rewind_point(
     context: &AgentContext,
@@ -159,13 +159,16 @@ async fn find_rewind_point(
     time: UnixMillis,
 ) -> Result<Option<Point>, Refusal> {
     let find = |member| rewind_points::send_to_member(context, member, replica.vm.id, RewindRequest::Find(time));
+    let is_unread = |why: &Refusal| {
+        why.class == Class::Unreachable || matches!(Code::of(why), Some(Code::IoError | Code::PermissionDenied))
+    };
     let answer = match (find(replica.holder).await, replica.in_sync.iter().find(|member| **member != replica.holder)) {
-        (Err(error), Some(copy)) if error.class == Class::Unreachable => find(*copy).await,
+        (Err(error), Some(copy)) if is_unread(&error) => find(*copy).await,
         (answer, _) => answer,
     };
     match answer {
         Ok(RewindAnswer::Point(point, _)) => Ok(Some(point)),
-        Err(why) if why.class == Class::Unreachable || why.code == codes::TIME_SHOWN_TWICE => Err(why),
+        Err(why) if is_unread(&why) || why.code == codes::TIME_SHOWN_TWICE => Err(why),
         _ => Ok(None),
     }
 }

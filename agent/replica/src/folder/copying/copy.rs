@@ -81,7 +81,7 @@ impl CopySource {
             let meta = std::fs::metadata(&path).map_err(|error| fault("inspect", &path, &error))?;
             files.push((name, meta.len()));
         }
-        files.extend(Trail::of(core.folder()).metadata_files());
+        files.extend(Trail::of(core.folder())?.metadata_files());
         let damaged =
             core.manifest.points.iter().filter(|point| verifier.is_damaged(core, point)).map(|point| point.sequence);
         let listing = CopyListing { files, damaged: damaged.collect() };

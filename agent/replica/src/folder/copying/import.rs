@@ -344,7 +344,7 @@ impl Import {
             damaged.try_for_each(|tick| leg.record_damage(tick.tip.sequence))?;
             durable::sync_folder(&leg.path(LOGS_EXTENSION))?;
         }
-        for leg in Trail::of(self.layout.folder()).legs {
+        for leg in Trail::of(self.layout.folder())?.legs {
             leg.create_logs_folder()?;
             durable::set_read_only(&leg.path(TICKS_EXTENSION), false)?;
             let until = self.logs.last_sequence;

@@ -153,7 +153,7 @@ impl Verifier {
         let began = began.min(now);
         if let Some(from) = logs {
             let mut budget_left = budget;
-            let logs = Trail::of(core.folder()).verify_logs(from, began, &mut budget_left)?;
+            let logs = Trail::of(core.folder())?.verify_logs(from, began, &mut budget_left)?;
             self.save_scrub_progress(core, began, logs.map(|_| Cursor { began, disk, leaf, logs }))?;
             return Ok(Slice { bytes: budget - budget_left, mismatch: None });
         }

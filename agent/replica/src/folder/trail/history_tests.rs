@@ -115,7 +115,9 @@ fn history(seed: u64, restores: bool) {
             (1, _) if disks.len() > 2 => drop(disks.pop()),
             (1, _) => disks.push(("vdc".parse().unwrap(), vec![3; 65_536])),
             (2, _) => holder.store.set_recovery_points(random.random_range(0..4)).unwrap(),
-            (3, _) => holder.store.trail().legs.iter().take(1).for_each(|leg| leg.give_way(UnixMillis(1)).unwrap()),
+            (3, _) => {
+                holder.store.trail().unwrap().legs.iter().take(1).for_each(|leg| leg.give_way(UnixMillis(1)).unwrap())
+            }
             (4, _) => {
                 readers.clear();
                 holder.reopen();

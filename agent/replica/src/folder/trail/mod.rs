@@ -50,10 +50,12 @@ pub struct Trail {
 }
 
 impl Trail {
-    /// Loads the journal in `folder`, reading only the first and last record of each segment.
-    pub fn of(folder: &Path) -> Self {
-        let entries = durable::read_folder(folder).into_iter().flatten().flatten();
-        Self::from_names(folder, entries.filter_map(|entry| entry.file_name().into_string().ok()))
+    /// Loads the journal in `folder`, reading only the first and last record of each segment. Fails if the folder
+    /// exists but cannot be listed.
+    pub fn of(folder: &Path) -> Result<Self, Refusal> {
+        let listed = durable::read_folder(folder).and_then(|entries| entries.collect::<Result<Vec<_>, _>>());
+        let entries = durable::none_if_missing("list", folder, listed)?.unwrap_or_default();
+        Ok(Self::from_names(folder, entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok())))
     }
 
     /// Loads the journal in `folder`, which contains the files `names`.

@@ -93,9 +93,9 @@ pub(in crate::folder) fn is_log_sufficient(core: &Core, set: &ChangeSet) -> bool
 fn append_to_journal(core: &Core, mut tick: Tick, before: Option<Tip>, stays: bool) -> Result<(), Refusal> {
     let rewind_ms = core.shared.rewind().map_or(u64::MAX, |rewind| rewind.as_millis() as u64);
     if rewind_ms == 0 {
-        return Trail::of(core.folder()).remove();
+        return Trail::of(core.folder())?.remove();
     }
-    let mut legs = Trail::of(core.folder()).legs;
+    let mut legs = Trail::of(core.folder())?.legs;
     // Segments from before a failover may be the only clean history, so newer ticks do not age them.
     legs.retain(|leg| !core.shared.is_held_for(leg.base, |reason| reason == HoldReason::BeforeFailover));
     let can_extend = |leg: &&mut Leg| {

@@ -93,7 +93,7 @@ impl Replay {
         pin: impl FnOnce(u64) -> Result<PinnedPoint, Refusal>,
     ) -> Result<Self, Refusal> {
         let newest = core.manifest.newest().map_or(0, |point| point.sequence);
-        let legs = Trail::of(core.folder()).legs.into_iter().rev();
+        let legs = Trail::of(core.folder())?.legs.into_iter().rev();
         let found =
             legs.filter(|leg| (leg.base..=leg.last.tip.sequence.min(newest)).contains(&sequence)).find_map(|leg| {
                 Some((leg.ticks_with_starts(intact).find(|(tick, _)| tick.tip.sequence == sequence)?, leg))

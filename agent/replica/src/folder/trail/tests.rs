@@ -70,7 +70,7 @@ impl Holder {
 
     pub(super) fn figures(&self, rows: u16) -> TrailFigures {
         let all = Window { from: UnixMillis(0), to: UnixMillis(u64::MAX), rows };
-        self.store.trail().figures(all, &self.store.sound_points(), 3000)
+        self.store.trail().unwrap().figures(all, &self.store.sound_points(), 3000)
     }
 
     pub(super) fn ticks(&self) -> Vec<u64> {
@@ -144,8 +144,8 @@ fn every_journal_recovery_point_restores_and_cycles_without_writes_create_no_log
     (0..4).for_each(|_| holder.send().unwrap());
     holder.cycles(2);
     assert_eq!((listed(&holder.store), holder.ticks()), (vec![1, 11], Vec::from_iter(1..=11)));
-    assert_eq!(fs::read_dir(holder.store.trail().legs[0].path(leg::LOGS_EXTENSION)).unwrap().count(), 6);
-    let before = |ms| holder.store.trail().before(UnixMillis(ms), &holder.store.sound_points(), |_| true);
+    assert_eq!(fs::read_dir(holder.store.trail().unwrap().legs[0].path(leg::LOGS_EXTENSION)).unwrap().count(), 6);
+    let before = |ms| holder.store.trail().unwrap().before(UnixMillis(ms), &holder.store.sound_points(), |_| true);
     assert_eq!([999, 3999, 4000].map(|ms| before(ms).map(|tick| tick.tip.sequence)), [None, Some(3), Some(4)]);
     let grouped = holder.figures(3).rows;
     assert_eq!(Vec::from_iter(grouped.iter().map(|row| (row.sequence, row.ticks))), [(4, 4), (8, 4), (11, 3)]);
@@ -171,7 +171,7 @@ fn clock_jumps_neither_remove_journal_recovery_points_nor_break_lookup_by_time()
         holder.cycles(2);
     }
     assert_eq!(holder.ticks(), Vec::from_iter(1..=10));
-    let trail = holder.store.trail();
+    let trail = holder.store.trail().unwrap();
     let before = |ms| trail.before(UnixMillis(HOUR + ms), &holder.store.sound_points(), |_| true).unwrap().tip.sequence;
     assert_eq!([300_000, 650_000, 800_000].map(before), [2, 4, 10]);
     let is_twice = |ms| trail.has_shown_twice(UnixMillis(HOUR + ms), 3000);
@@ -188,7 +188,7 @@ fn point_in_time_journal_covers_configured_period_and_is_removed_when_disabled()
         assert!((sent.saturating_sub(18)..=sent.saturating_sub(16).max(1)).contains(&first), "{first} after {sent}");
         assert!(listed(&holder.store).len() <= 10);
     }
-    assert_eq!((holder.gaps(), holder.store.trail().cut_at()), (Vec::new(), None));
+    assert_eq!((holder.gaps(), holder.store.trail().unwrap().cut_at()), (Vec::new(), None));
     holder.rewind = 0;
     holder.reopen();
     holder.cycles(1);
@@ -207,7 +207,7 @@ fn point_in_time_journal_reports_gaps_and_stays_bounded_when_gaps_are_frequent()
         holder.cycles(1);
     }
     assert_eq!(holder.gaps()[..2], [(3, 64, false), (65, 66, false)]);
-    assert!(listed(&holder.store).len() <= 12 && holder.store.trail().cut_at().is_some());
+    assert!(listed(&holder.store).len() <= 12 && holder.store.trail().unwrap().cut_at().is_some());
     holder.check([2, 5]);
 }
 
@@ -229,7 +229,7 @@ fn journal_damage_prevents_point_in_time_recovery_only_up_to_the_next_stored_rec
             _ => holder.read_back(),
         }
         assert_eq!((holder.ticks(), holder.gaps()), (vec![1, 2, 5, 6, 7, 8], vec![(2, 5, true)]), "{finder}");
-        assert_eq!(holder.store.trail().legs[0].damaged().len(), 1, "{finder}");
+        assert_eq!(holder.store.trail().unwrap().legs[0].damaged().len(), 1, "{finder}");
         assert_eq!(holder.make(4).unwrap_err().code, "damaged");
         holder.move_away(0);
         holder.check([2, 6]);
@@ -255,7 +255,7 @@ fn journal_recovery_point_in_use_survives_journal_pruning_without_harming_later_
     holder.cycles(5);
     holder.make(3).unwrap();
     let tested = holder.store.pin(Some(3)).unwrap();
-    holder.store.trail().legs[0].give_way(UnixMillis(holder.now)).unwrap();
+    holder.store.trail().unwrap().legs[0].give_way(UnixMillis(holder.now)).unwrap();
     holder.send().unwrap();
     assert_eq!(holder.store.fault(), None, "later points have lost their base");
     holder.cycles(6);
@@ -273,12 +273,12 @@ fn pruning_of_journal_segment_is_recorded_despite_failure_at_any_step() {
     for step in 0.. {
         let mut holder = Holder::new(3600, 6);
         holder.cycles(3);
-        let leg = holder.store.trail().legs.remove(0);
+        let leg = holder.store.trail().unwrap().legs.remove(0);
         faults::fail_from(Some(step), rustix::io::Errno::IO.raw_os_error());
         let outcome = leg.give_way(UnixMillis(7));
         let has_failed = faults::taken() > step;
         faults::fail_from(None, 0);
-        let trail = holder.store.trail();
+        let trail = holder.store.trail().unwrap();
         assert_eq!(outcome.is_ok(), trail.legs.is_empty(), "step {step}: {outcome:?}");
         assert!(outcome.is_err() || trail.cut_at() == Some(UnixMillis(7)), "step {step}");
         holder.cycles(2);
@@ -296,7 +296,7 @@ fn pruning_a_journal_segment_succeeds_during_concurrent_file_cleanup() {
     // The clock goes back, so that a shorter date replaces a longer one.
     for now in (5..25).rev().map(UnixMillis) {
         holder.cycles(2);
-        let leg = holder.store.trail().legs.remove(0);
+        let leg = holder.store.trail().unwrap().legs.remove(0);
         let logs = leg.path(leg::LOGS_EXTENSION);
         (1000..1200).for_each(|tick| fs::write(logs.join(tick.to_string()), "").unwrap());
         std::thread::scope(|scope| {
@@ -307,7 +307,7 @@ fn pruning_a_journal_segment_succeeds_during_concurrent_file_cleanup() {
             }
             assert_eq!(pruning.join().unwrap(), Ok(false), "the space must be free when the call returns");
         });
-        assert_eq!(holder.store.trail().cut_at(), Some(now));
+        assert_eq!(holder.store.trail().unwrap().cut_at(), Some(now));
     }
 }
 
@@ -316,9 +316,9 @@ fn point_in_time_journal_keeps_its_last_pruning_time_after_replica_move() {
     let mut holder = Holder::new(3600, 6);
     for now in [7, 8, 9].map(UnixMillis) {
         holder.cycles(3);
-        holder.store.trail().legs[0].give_way(now).unwrap();
+        holder.store.trail().unwrap().legs[0].give_way(now).unwrap();
         holder.move_away(2);
-        assert_eq!(holder.store.trail().cut_at(), Some(now));
+        assert_eq!(holder.store.trail().unwrap().cut_at(), Some(now));
     }
 }
 
@@ -327,12 +327,18 @@ fn journal_segment_without_disk_writes_becomes_prunable_once_closed() {
     let mut holder = Holder::new(3600, 6);
     holder.cycles(1);
     holder.send().unwrap();
-    assert!(holder.store.trail().legs_that_take_room().is_empty());
+    assert!(holder.store.trail().unwrap().legs_that_take_room().is_empty());
     // A long pause closes the journal segment.
     holder.now += 7_200_000;
     holder.cycles(1);
     assert_eq!(listed(&holder.store), [1, 3]);
-    holder.store.trail().legs_that_take_room().iter().for_each(|leg| leg.give_way(UnixMillis(holder.now)).unwrap());
+    holder
+        .store
+        .trail()
+        .unwrap()
+        .legs_that_take_room()
+        .iter()
+        .for_each(|leg| leg.give_way(UnixMillis(holder.now)).unwrap());
     // Each session starts with this call, even if it is then refused for lack of disk space.
     holder.store.set_recovery_points(0).unwrap();
     assert_eq!(listed(&holder.store), [3]);
@@ -395,7 +401,8 @@ fn every_journal_recovery_point_restores_after_io_failure_at_any_step() {
 fn temporarily_unreadable_journal_segment_keeps_its_recovery_points() {
     let mut holder = Holder::new(3600, 1);
     holder.cycles(5);
-    let (records, aside) = (holder.store.trail().legs[0].path(leg::TICKS_EXTENSION), holder.root.path().join("aside"));
+    let (records, aside) =
+        (holder.store.trail().unwrap().legs[0].path(leg::TICKS_EXTENSION), holder.root.path().join("aside"));
     fs::rename(&records, &aside).unwrap();
     // A link to itself cannot be opened, even by root.
     std::os::unix::fs::symlink(&records, &records).unwrap();
@@ -434,7 +441,7 @@ proptest! {
         }
         fs::write(folder.path().join(leg::file_name(1, leg::TICKS_EXTENSION)), [bytes, vec![1; torn]].concat()).unwrap();
         let all = Window { from: UnixMillis(0), to: UnixMillis(u64::MAX), rows: 2 };
-        let figures = Trail::of(folder.path()).figures(all, &sound, 1);
+        let figures = Trail::of(folder.path()).unwrap().figures(all, &sound, 1);
         sound.dedup();
         prop_assert_eq!(figures.ticks, sound.len() as u64);
     }

@@ -39,10 +39,9 @@ fn read_manifest(folder: &Path, vm: VmId) -> Result<Manifest, Refusal> {
     })
 }
 
-/// Returns the time that the rewind journal in `folder` covers, rounded up to whole hours.
-fn journal_seconds(folder: &Path) -> Option<u64> {
-    let legs = Trail::of(folder).legs;
-    let span_ms = legs.last()?.last.at.0.saturating_sub(legs.first()?.first.at.0);
+/// Returns the time that a rewind journal covers, rounded up to whole hours.
+fn journal_seconds(trail: &Trail) -> Option<u64> {
+    let span_ms = trail.legs.last()?.last.at.0.saturating_sub(trail.legs.first()?.first.at.0);
     Some((span_ms / 3_600_000 + 1) * 3_600)
 }
 
@@ -160,7 +159,7 @@ impl Inventory {
                 (read_manifest(&folder, vm)?, read_record(&folder, vm), stored_runs(&folder)?);
             let defined = reports.first().map(|report| defined_run(report, &folder, &runs)).transpose()?.flatten();
             let standing = standing(&state, me, vm, record.as_ref().ok().and_then(Option::as_ref));
-            let (former_name, journal_seconds) = (read_former_name(&folder), journal_seconds(&folder));
+            let (former_name, journal_seconds) = (read_former_name(&folder), journal_seconds(&Trail::of(&folder)?));
             Ok(FolderFacts { manifest, record, standing, former_name, journal_seconds, runs, defined })
         });
         inspection.await

@@ -90,7 +90,7 @@ impl Points {
         let (vm, state, points) = (store.manifest().vm, self.node.state(), store.points());
         let point =
             arrival_times::newest_before(&state, vm, &points, Some(time), self.newest_arrived_by(vm, time).ok());
-        let tick = self.find_tick(replica, &store.trail(), &store.sound_points(), time)?;
+        let tick = self.find_tick(replica, &store.trail()?, &store.sound_points(), time)?;
         let is_chosen = |point: &&Point| tick.is_none_or(|tick| tick.tip.sequence <= point.sequence);
         if let Some(point) = point.filter(is_chosen) {
             arrival_times::check_not_undone(&state, vm, &points, time, point)?;

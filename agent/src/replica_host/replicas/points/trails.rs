@@ -56,7 +56,7 @@ impl Points {
         Ok(TrailListing {
             node: self.node.name.clone(),
             rewind_seconds: rewind_of(&state, vm, self.node.outside.clock.wall()).map(|span| span.as_secs()),
-            trail: blocking(move || Ok(Trail::of(&folder).figures(window, &intact, gap_ms))).await?,
+            trail: blocking(move || Ok(Trail::of(&folder)?.figures(window, &intact, gap_ms))).await?,
             points,
             labels: state.site.labels_of(vm, self.node.outside.clock.wall()).cloned().collect(),
         })
@@ -98,7 +98,8 @@ impl Points {
     pub(crate) async fn tick_before(&self, vm: VmId, time: UnixMillis) -> Result<Point, Refusal> {
         let (replica, folder, points) = self.replica_with_points(vm).await?;
         let this = self.clone();
-        let tick = blocking(move || this.find_tick(&replica, &Trail::of(&folder), &intact_tips(&points), time)).await?;
+        let tick =
+            blocking(move || this.find_tick(&replica, &Trail::of(&folder)?, &intact_tips(&points), time)).await?;
         tick.map(|tick| tick.point()).ok_or_else(|| Refusal::not_found("point", "for the requested time"))
     }
 
@@ -141,7 +142,7 @@ impl Points {
                 });
             }
             let Ok(folder) = self.stores.folder(&replica.storage, replica.vm.id) else { continue };
-            let trail = Trail::of(&folder);
+            let Ok(trail) = Trail::of(&folder) else { continue };
             notes.extend(pruned_warning(replica, &trail, rewind, self.node.outside.clock.wall()));
             notes.extend(damage_warning(replica.vm.id, &trail));
         }

@@ -29,7 +29,7 @@ impl Space {
         folders
             .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
             .filter(|(vm, folder)| state.replicas.contains(vm) || is_own_folder(&state, folder, *vm))
-            .map(|(vm, folder)| (vm, Trail::of(&folder)))
+            .filter_map(|(vm, folder)| Some((vm, Trail::of(&folder).ok()?)))
             .collect()
     }
 
