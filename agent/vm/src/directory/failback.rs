@@ -32,6 +32,20 @@ fn path_error(path: &Path) -> impl Fn(std::io::Error) -> Refusal {
     move |error| access_error(&path.display().to_string(), &error)
 }
 
+/// Returns the images in the reservation `file`, or none if the reservation has just ended.
+fn read_reservation(file: &Path) -> Result<Vec<PathBuf>, Refusal> {
+    let images: std::io::Result<Vec<PathBuf>> = match fs::read(file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        read => read.and_then(|bytes| serde_json::from_slice(&bytes).map_err(std::io::Error::other)),
+    };
+    images.map_err(|error| {
+        access_error(&format!("cannot read {}, which lists half-written images", file.display()), &error).remedy(
+            "run `landfall doctor` to see which failback or restore is unfinished; delete the file only if the VM \
+             that you start uses none of its images",
+        )
+    })
+}
+
 impl Inner {
     /// Returns the path and content of the `vm.toml` that was retired when `vm` failed over from this host.
     fn find_retired_file(&self, vm: VmId, terms: &Terms) -> Result<(PathBuf, String), Refusal> {
@@ -74,14 +88,19 @@ impl Inner {
         durable::replace(&file, &paths_json).map_err(path_error(&file))
     }
 
-    fn reservation_files(&self) -> impl Iterator<Item = fs::DirEntry> {
-        fs::read_dir(self.options.path.join(PRIVATE_FOLDER).join(RESERVATIONS_FOLDER)).into_iter().flatten().flatten()
+    /// Returns the file of each reservation, with its VM.
+    fn reservation_files(&self) -> Result<Vec<(VmId, PathBuf)>, Refusal> {
+        let folder = self.options.path.join(PRIVATE_FOLDER).join(RESERVATIONS_FOLDER);
+        let entries = match fs::read_dir(&folder).and_then(|entries| entries.collect::<Result<Vec<_>, _>>()) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+            listed => listed.map_err(path_error(&folder))?,
+        };
+        Ok(entries.iter().filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()))).collect())
     }
 
-    pub(super) fn start_blocks(&self) -> Bars {
-        let lists = self.reservation_files();
-        let reserved = lists.filter_map(|list| list.file_name().to_str()?.parse().ok()).collect();
-        Bars { locked: self.ledger.locked_vms(), reserved, opened: Vec::new() }
+    pub(super) fn start_blocks(&self) -> Result<Bars, Refusal> {
+        let reserved = self.reservation_files()?.into_iter().map(|(vm, _)| vm).collect();
+        Ok(Bars { locked: self.ledger.locked_vms(), reserved, opened: Vec::new() })
     }
 
     /// Returns the files used by each current or retired `vm.toml`. Skips replicas, whose disk paths are directories.
@@ -119,11 +138,14 @@ impl Inner {
         Ok(uses)
     }
 
-    /// Fails if the VM uses a reserved image, which may be partly written.
+    /// Fails if the VM uses a reserved image, which may be partly written, or if a reservation cannot be read.
     pub(super) fn check_not_reserved(&self, file: &VmFile) -> Result<(), Refusal> {
-        let lists = self.reservation_files();
-        let lists = lists.filter_map(|list| serde_json::from_slice::<Vec<PathBuf>>(&fs::read(list.path()).ok()?).ok());
-        let Some(path) = lists.flatten().find(|path| file.disks.iter().any(|disk| canonical_path(&disk.path) == *path))
+        let mut reserved: Vec<PathBuf> = Vec::new();
+        for (_, list) in self.reservation_files()? {
+            reserved.extend(read_reservation(&list)?);
+        }
+        let Some(path) =
+            reserved.into_iter().find(|path| file.disks.iter().any(|disk| canonical_path(&disk.path) == *path))
         else {
             return Ok(());
         };

@@ -93,8 +93,8 @@ fn stopped_entries(path: &Path) -> Result<BTreeMap<VmId, Entry>, Refusal> {
 }
 
 impl Ledger {
-    /// Opens the ledger under `path`. `boot` is the host's current boot ID, and `wall` the current time. An invalid
-    /// ledger is copied aside and replaced by one in which every VM stays off, because each may have been locked.
+    /// Opens the ledger under `path`. `boot` is the host's current boot ID, and `wall` the current time. An invalid or
+    /// deleted ledger is replaced by one in which every VM stays off, because each may have been locked.
     pub(super) fn open(path: &Path, boot: &str, wall: UnixMillis) -> Result<Self, Refusal> {
         let file = path.join(PRIVATE_FOLDER).join("vms.json");
         let bytes = durable::read(&file, LEDGER_BYTES_MAX).map_err(|error| state_file_error(&file, &error))?;
@@ -104,8 +104,12 @@ impl Ledger {
             Some(_) => {
                 let aside = file.with_extension("json.unreadable");
                 tracing::error!(file = %file.display(), aside = %aside.display(), "the VM state file is damaged, so no VM starts automatically; check that a VM is not running at another site, then run `landfall vm start VM`");
-                // A copy, because after a crash a missing ledger would start every VM.
+                // A copy, because after a crash a missing ledger could be taken for a new installation.
                 std::fs::copy(&file, &aside).map_err(|error| state_file_error(&file, &error))?;
+                Content { vms: stopped_entries(path)?, ..Content::new(boot, wall) }
+            }
+            None if file.with_file_name(disks::FILE_NAME).exists() => {
+                tracing::error!(file = %file.display(), "the VM state file was deleted, so no VM starts automatically; check that a VM is not running at another site, then run `landfall vm start VM`");
                 Content { vms: stopped_entries(path)?, ..Content::new(boot, wall) }
             }
             None => Content::new(boot, wall),

@@ -304,7 +304,7 @@ impl VmService for Directory {
 
     async fn bars(&self) -> Result<Bars, Refusal> {
         let inner = self.inner.clone();
-        blocking(move || Ok(inner.start_blocks())).await
+        blocking(move || inner.start_blocks()).await
     }
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {

@@ -24,6 +24,8 @@ use super::state_file_error;
 use crate::codes;
 use crate::service::{ImageFormat, KnownImage};
 
+/// The name of the file, which is first written after the ledger beside it.
+pub(super) const FILE_NAME: &str = "disks.json";
 /// The maximum number of VMs with recorded formats: twice the limit on VM directories, to allow for former VMs.
 const VMS_MAX: usize = 8192;
 /// The maximum number of recorded disks per VM: twice as many as a VM can have.
@@ -85,7 +87,7 @@ impl FormatRecord {
 impl DiskFormats {
     /// Opens the file next to `ledger`. An invalid file is renamed, and all formats are then detected again.
     pub(super) fn open(ledger: &Path) -> Result<Self, Refusal> {
-        let file = ledger.with_file_name("disks.json");
+        let file = ledger.with_file_name(FILE_NAME);
         let bytes = durable::read(&file, FILE_BYTES_MAX).map_err(|error| state_file_error(&file, &error))?;
         let saved = match bytes.map(|bytes| serde_json::from_slice::<RecordsByVm>(&bytes)) {
             Some(Ok(saved)) => saved,
