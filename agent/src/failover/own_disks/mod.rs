@@ -16,9 +16,11 @@
 //! - `fetch_session` fetches changed blocks, and `staging_log` stores them until they are written;
 //! - `space_needs` estimates the disk space for a move, and `progress` holds each VM's in-memory state.
 //!
-//! In addition, `growth` reserves disk space, and `encryption` guards encrypted disks.
+//! In addition, `growth` reserves disk space, `encryption` guards encrypted disks, and `deletion` reserves the images
+//! that `storage remove` deletes.
 
 mod damage;
+mod deletion;
 mod disk_plan;
 pub(super) mod encryption;
 pub(super) mod failback;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use landfall_api::events::Happening;
 use landfall_api::shapes::storage::{StoragePurged, StorageRemoved};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::id::VmId;
+use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, Evidence};
@@ -31,24 +31,35 @@ use crate::vms::status::census::collect_inventory;
 const DETACH_REMEDY: &str = "undefine that VM, or shut it down and point its definition to copies of its disks \
      and UEFI variables, then repeat the command";
 
-/// The folders of one VM that have passed all checks.
+/// The folders of one VM that the site no longer needs.
 struct Removal {
     vm: VmId,
     /// Each folder with the manifest that was checked. A folder that a copy has replaced needs none.
     folders: Vec<(VmFolder, Option<Manifest>)>,
-    evidence: Arc<Evidence>,
+    /// The epoch of the VM's replica when the folders were checked.
+    epoch: Option<Epoch>,
+}
+
+impl Removal {
+    fn found(&self) -> Vec<VmFolder> {
+        self.folders.iter().map(|(folder, _)| folder.clone()).collect()
+    }
+}
+
+fn replica_epoch(state: &State, vm: VmId) -> Option<Epoch> {
+    state.replicas.get(&vm).map(|replica| replica.epoch)
 }
 
 /// Deletes the files of one replica from this host. Fails if they may still be needed, or include guest writes.
 pub(crate) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
     let removal = Box::pin(check(context, vm, false)).await?;
-    Ok(execute(context, vm, removal, false).await?.removed)
+    Ok(reserve_and_execute(context, vm, removal).await?.removed)
 }
 
 /// Like [`remove`], but also deletes the branches and failover images of a retired VM.
 pub(crate) async fn purge(context: &AgentContext, vm: &VmSelector, dry_run: bool) -> Result<StoragePurged, Refusal> {
     let removal = Box::pin(check(context, vm, true)).await?;
-    execute(context, vm, removal, dry_run).await
+    if dry_run { execute(context, vm, removal, true).await } else { reserve_and_execute(context, vm, removal).await }
 }
 
 /// Finds and checks the folders to delete. `is_agreed` is true if the operator accepts the loss of guest writes.
@@ -90,7 +101,13 @@ async fn check(context: &AgentContext, selector: &VmSelector, is_agreed: bool) -
     if let Some(folder) = found.iter().find(|folder| folder.has_guest_writes()) {
         refuse_defined_elsewhere(context, selector, vm, folder).await?;
     }
-    let evidence = replicas.discarded_folders(vm, found).await.map_err(|why| match why.code.as_str() {
+    Ok(Removal { vm, folders, epoch: replica_epoch(&state, vm) })
+}
+
+/// Returns the evidence that permits `removal`. Fails if a VM on this host uses its files.
+async fn check_unused(context: &AgentContext, selector: &VmSelector, removal: &Removal) -> Result<Evidence, Refusal> {
+    let (replicas, vm) = (&context.replicas, removal.vm);
+    let evidence = replicas.discarded_folders(vm, removal.found()).await.map_err(|why| match why.code.as_str() {
         evidence::IN_USE => {
             let message = format!("cannot remove the files of {selector}: {}", why.message);
             Refusal::new(Class::Refused, codes::IN_USE, message).field("vm").remedy(DETACH_REMEDY)
@@ -98,12 +115,11 @@ async fn check(context: &AgentContext, selector: &VmSelector, is_agreed: bool) -
         _ => why,
     })?;
     // Asking the VM service and the other hosts can take seconds.
-    let epoch = |state: &State| state.replicas.get(&vm).map(|replica| replica.epoch);
-    let is_busy = epoch(&node.state()) != epoch(&state) || replicas.has_readers(vm);
-    if let Some((folder, _)) = folders.first().filter(|_| is_busy) {
+    let is_busy = replica_epoch(&context.node.state(), vm) != removal.epoch || replicas.has_readers(vm);
+    if let Some((folder, _)) = removal.folders.first().filter(|_| is_busy) {
         return Err(busy_error(selector, folder));
     }
-    Ok(Removal { vm, folders, evidence: Arc::new(evidence) })
+    Ok(evidence)
 }
 
 /// Returns the folders of `vm` in all storage locations of this host.
@@ -134,13 +150,26 @@ async fn refuse_defined_elsewhere(
     Err(in_use_error(selector, folder, &why).remedy(format!("check {host} with `landfall node list`, then try again")))
 }
 
-/// Deletes the folders of `removal`, or with `dry_run` only measures them.
+/// Deletes the folders of `removal`. A VM that started on their images after the check would write to deleted files.
+async fn reserve_and_execute(
+    context: &AgentContext,
+    selector: &VmSelector,
+    removal: Removal,
+) -> Result<StoragePurged, Refusal> {
+    let (vm, found) = (removal.vm, removal.found());
+    let images = blocking(move || VmFolder::images(&found)).await?;
+    context.failover.disks.while_reserved(vm, images, Box::pin(execute(context, selector, removal, false))).await
+}
+
+/// Deletes the folders of `removal` unless a VM uses them, or with `dry_run` only measures them.
 async fn execute(
     context: &AgentContext,
     selector: &VmSelector,
-    Removal { vm, folders, evidence }: Removal,
+    removal: Removal,
     dry_run: bool,
 ) -> Result<StoragePurged, Refusal> {
+    let evidence = Arc::new(Box::pin(check_unused(context, selector, &removal)).await?);
+    let Removal { vm, folders, .. } = removal;
     let removed = StorageRemoved { node: context.node.name.clone(), uuid: vm, paths: Vec::new(), freed_bytes: 0 };
     let mut result = StoragePurged::from(removed);
     for (folder, manifest) in folders {

@@ -94,6 +94,16 @@ impl VmFolder {
         !self.branches.is_empty() || !self.failovers.is_empty()
     }
 
+    /// Returns the disk images in `folders`: those of recovery points, branches and failovers.
+    pub fn images(folders: &[Self]) -> Result<Vec<PathBuf>, Refusal> {
+        let mut files: Vec<PathBuf> = Vec::new();
+        for folder in folders {
+            files.extend(list_files(&folder.path)?);
+        }
+        files.retain(|file| file.extension().is_some_and(|extension| extension == "qcow2" || extension == "raw"));
+        Ok(files)
+    }
+
     /// Returns the evidence that permits deleting all `folders` because an operator discarded them.
     pub fn discarded(folders: &[Self], uses: &Uses) -> Result<Evidence, Refusal> {
         let mut files = Vec::new();
