@@ -9,12 +9,14 @@ use landfall_proto::model::{Command, Outcome, Replica};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::CopySource;
 use landfall_replica::folder::leftover::manifest_of;
+use landfall_replica::folder::run::images_of;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::{IO_TIMEOUT, RETRY_PAUSE};
 use crate::codes;
+use crate::decide::vms::next_step::lost_images_remedy;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::peers};
@@ -72,6 +74,7 @@ impl SourceSession<'_> {
                     Some(former) => former,
                     None => self.check_assignment()?,
                 };
+                self.ensure_has_run(&replica).await?;
                 let store = self.replicas.store(&replica).await?;
                 let mut store = store.lock_owned().await;
                 let source = blocking(move || store.copy_source(freeze)).await?;
@@ -101,6 +104,20 @@ impl SourceSession<'_> {
                 }
             }
         }
+    }
+
+    /// Fails if the VM is failed over, but its images are not in the replica's folder. An old disk may be mounted over
+    /// that folder, and its copy would replace the recovery points of the outage.
+    async fn ensure_has_run(&self, replica: &Replica) -> Result<(), Refusal> {
+        let (state, vm) = (self.node.state(), replica.vm.id);
+        let Some(run) = state.running(vm).filter(|_| state.makes_own_points(vm)) else { return Ok(()) };
+        let images = images_of(&self.replicas.folder(&replica.storage, vm)?, run.id);
+        if blocking(move || Ok(images.exists())).await? {
+            return Ok(());
+        }
+        let message =
+            format!("{} lacks the images of the VM's failover, so its replica may be outdated", self.node.name);
+        Err(Refusal::new(Class::Failed, codes::RUN_LOST, message).remedy(lost_images_remedy(&state, vm)))
     }
 
     /// Runs `read` on the files of the latest listing, on a blocking thread.
