@@ -45,19 +45,24 @@ pub struct FileUse {
     pub by: User,
     /// Whether the file is used as a backing file rather than directly as a disk.
     pub is_base: bool,
+    /// Whether the file or its backing chain returns a read error, so that its backing files are unknown.
+    #[serde(default)]
+    pub is_unreadable: bool,
 }
 
 impl FileUse {
     /// Creates a record that `by` refers directly to `path`.
     pub fn named(path: PathBuf, by: &User) -> Self {
-        Self { path, by: by.clone(), is_base: false }
+        Self { path, by: by.clone(), is_base: false, is_unreadable: false }
     }
 
     /// Lists the files that `by` uses through the image at `path`: the image, its data file and its backing files.
     pub fn of_image(path: &Path, by: &User) -> Result<Vec<Self>, Refusal> {
         let (own_files, bases) = match links::written(path).and_then(|own_files| Ok((own_files, links::bases(path)?))) {
             // One VM on failed storage must not block the recovery of all others.
-            Err(why) if why.code == codes::IO_ERROR => (vec![path.to_owned()], Vec::new()),
+            Err(why) if why.code == codes::IO_ERROR => {
+                return Ok(vec![Self { is_unreadable: true, ..Self::named(path.to_owned(), by) }]);
+            }
             found => found?,
         };
         let own_files = own_files.into_iter().map(|path| Self::named(path, by));

@@ -21,7 +21,7 @@ pub async fn allow(node: &Node, vm: &VmSelector, request: FailbackAllow) -> Resu
     confirm_name(&name, request.name.as_deref(), request.yes)?;
     let options = [
         (request.unencrypted, Consent::Unencrypted, "store its disks without encryption"),
-        (request.overwrite, Consent::Overwrite, "overwrite its images while a host is unreachable"),
+        (request.overwrite, Consent::Overwrite, "overwrite its images although their other users are unknown"),
     ];
     let mut allowed = Vec::new();
     for (_, consent, text) in options.into_iter().filter(|(is_given, ..)| *is_given) {

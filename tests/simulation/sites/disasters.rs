@@ -235,6 +235,10 @@ impl History {
         self.pause(&[8, 40]).await;
         self.run_following_remedies(HOME, &format!("vm restore db --point {point}")).await;
         self.after_an_outage().await;
+        // Only an operator can tell that the dead images are not based on those that the failback overwrites.
+        for vm in self.vms() {
+            self.expect(HOME, &format!("failover allow {} --overwrite --yes", self.name(vm)), 0).await;
+        }
         self.run_following_remedies(AWAY, "site failback").await;
         self.until_db_runs_at(HOME).await;
     }

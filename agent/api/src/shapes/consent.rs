@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct FailbackAllow {
     /// Allows an encrypted disk to fail back without encryption.
     pub unencrypted: bool,
-    /// Allows overwriting the VM's images, even though an unreachable host may be using them.
+    /// Allows overwriting the VM's images, even though a VM that cannot be checked may be using them.
     pub overwrite: bool,
     /// The VM's name, as a confirmation.
     pub name: Option<String>,

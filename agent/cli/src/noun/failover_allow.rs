@@ -19,7 +19,7 @@ pub(crate) struct Allow {
     /// Allow an encrypted disk to fail back without encryption. Default: off.
     #[arg(long, group = "consent")]
     unencrypted: bool,
-    /// Allow the VM's images to be overwritten, even though a VM on an unreachable host may be using them. Default:
+    /// Allow the VM's images to be overwritten, even though a VM that cannot be checked may be using them. Default:
     /// off.
     #[arg(long, group = "consent")]
     overwrite: bool,

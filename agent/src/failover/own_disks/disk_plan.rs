@@ -101,11 +101,12 @@ impl OwnImages {
             self.remote_uses(vm, images.clone()),
             pool
         );
-        let remote = remote?;
+        let mut remote = remote?;
         let state = self.node.state();
         // Skip this once the VM is stopping, as an earlier plan heard from every host. Skip it for a restore too, which
         // only writes images that the VM itself writes.
         if request.purpose == Purpose::Homecoming && arrival_step(&state, vm) < Some(RunStep::Stopping) {
+            remote.note_unreadable(&state, &self.node.name, &uses, &images);
             remote.ensure_all_known(&state, vm)?;
         }
         let uses = uses.map(|uses| [uses, remote.uses].concat());

@@ -14,7 +14,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal, feature};
-use landfall_replica::evidence::{FileUse, USE_UNKNOWN, User};
+use landfall_replica::evidence::{FileUse, USE_UNKNOWN, User, Uses};
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::links;
 use landfall_replica::internal::{hung_paths, may_be_shared};
@@ -42,6 +42,14 @@ pub(super) struct RemoteUses {
 }
 
 impl RemoteUses {
+    /// Counts this `host`'s use of `images` as unknown if its `uses` include an image whose backing files are unknown.
+    pub(super) fn note_unreadable(&mut self, state: &State, host: &NodeName, uses: &Uses, images: &[Image]) {
+        let reason = uses.as_ref().ok().and_then(|uses| describe_unreadable(state, uses));
+        if let Some((reason, image)) = reason.zip(images.first()) {
+            self.unknown = Some((host.clone(), stored_in(&image.path).to_owned(), Some(reason)));
+        }
+    }
+
     /// Fails if it is unknown whether a host uses the images of `vm`, unless an operator has allowed overwriting them.
     pub(super) fn ensure_all_known(&self, state: &State, vm: VmId) -> Result<(), Refusal> {
         let needs_consent = state.level >= feature::CONSENTS && !has_consent(state, vm, Consent::Overwrite);
@@ -52,7 +60,7 @@ impl RemoteUses {
             None => ("is unreachable".to_owned(), "start"),
         };
         let message = format!(
-            "{host} {problem}, so Landfall cannot check whether its VMs use the shared image {}, which would be \
+            "{host} {problem}, so Landfall cannot check whether its VMs use the image {}, which would be \
              overwritten",
             path.display()
         );
@@ -61,6 +69,20 @@ impl RemoteUses {
              --overwrite` at {home}"
         )))
     }
+}
+
+/// Describes an unreadable image among `uses`, whose backing file may be any image that a failback overwrites.
+fn describe_unreadable(state: &State, uses: &[FileUse]) -> Option<String> {
+    uses.iter().filter(|file_use| file_use.is_unreadable).find_map(|file_use| {
+        let User::Vm(id, name) = &file_use.by else { return None };
+        // The old copy of another failed-over VM dates from when these images were in use, so it is not based on them.
+        let is_old_copy = state.vm(*id).is_leaving_or_branched() || state.site.inbound.contains(id);
+        (!is_old_copy).then(|| unreadable_reason(&file_use.path, name))
+    })
+}
+
+fn unreadable_reason(path: &Path, vm_name: &str) -> String {
+    format!("it cannot read {}, which the VM {vm_name} uses", stored_in(path).display())
 }
 
 /// Identifies `path` across hosts. Returns `None` if it is among the `hung` paths or is not a regular file. Performs
@@ -132,7 +154,12 @@ impl OwnImages {
     /// Handles another host's request by returning, for each of `files`, a local VM other than `vm` that uses it.
     pub(crate) async fn image_users(&self, vm: VmId, files: Vec<SharedFile>) -> Result<MemberAnswer, Refusal> {
         let uses = file_uses_by_others(&self.node, vm).await?;
-        blocking(move || Ok(MemberAnswer::ImageUsers(Form, find_users(vm, &files, &uses)?))).await
+        let unreadable = describe_unreadable(&self.node.state(), &uses);
+        let users = blocking(move || find_users(vm, &files, &uses)).await?;
+        match unreadable.filter(|_| users.iter().all(Option::is_none)) {
+            Some(reason) => Err(Refusal::new(Class::Failed, USE_UNKNOWN, reason)),
+            None => Ok(MemberAnswer::ImageUsers(Form, users)),
+        }
     }
 }
 
@@ -160,8 +187,7 @@ fn find_users(vm: VmId, files: &[SharedFile], uses: &[FileUse]) -> Result<Vec<Op
     match other_vms().find(|(path, ..)| may_be_requested(path)) {
         // An error would hide the known users, whose images must stay even with an operator's consent.
         Some((path, _, name)) if users.iter().all(Option::is_none) => {
-            let message = format!("it cannot read {}, which the VM {name} uses", stored_in(path).display());
-            Err(Refusal::new(Class::Failed, USE_UNKNOWN, message))
+            Err(Refusal::new(Class::Failed, USE_UNKNOWN, unreadable_reason(path, name)))
         }
         _ => Ok(users),
     }
