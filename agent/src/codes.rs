@@ -52,6 +52,7 @@ landfall_proto::declare_codes! {
     NOTHING_TO_ADOPT = "nothing_to_adopt", Stays, "No VM of another site runs here.";
     NOTHING_TO_MOVE = "nothing_to_move", Stays, "No VM is eligible for the operation.";
     NOTHING_TO_SET = "nothing_to_set", Stays, "No setting to change was given.";
+    OLDER_THAN_THIRD_SITE = "older_than_third_site", Stays, "A replica is not forwarded, because its data may be older than the third site's.";
     OLDER_DISKS = "older_disks", Stays, "The disks on the source host differ from the newest recovery point and are older.";
     OTHER_DISKS = "other_disks", Stays, "The disks in the seed do not match the VM's disks.";
     OTHER_KEY = "other_key", Stays, "The host joined the site with a different key.";

@@ -128,7 +128,7 @@ pub enum ExtensionStep {
     Hold(u64),
     /// At Far: Home is about to send in place of Near, and the point with this number is held.
     ReceiveDirectly(Option<u64>),
-    /// At Far: an operator has removed these points, which frees their holds.
+    /// At any replica site: an operator has removed these points, which frees their holds.
     Release(Vec<u64>),
 }
 

@@ -146,3 +146,6 @@ pub const KEEP_ALIVES: Level = Level(9);
 pub const EXTENSIONS: Level = Level(9);
 /// The disk space check of a planned failover or site move counts the changes that are still to be sent.
 pub const UNSENT_CHANGES: Level = Level(10);
+/// A change set says whether change tracking explains it, and the replica site holds the point that it replaces if not.
+/// A disk may be replaced by a smaller one.
+pub const DESCENT: Level = Level(10);

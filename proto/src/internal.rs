@@ -13,7 +13,7 @@ use crate::message::rounds::OldCopyBranch;
 use crate::model::{Command, DiskSpec, ImageName, PointName, PromotionId, SiteChange};
 pub use crate::replica_record::*;
 pub use crate::selftest::{SELFTEST_BYTES_MAX, SELFTEST_DAY_DIVISOR, is_selftest, selftest_id};
-pub use crate::unusual_change::{ChangeHold, ChangeStep, UnusualChange};
+pub use crate::unusual_change::{ChangeHold, ChangeStep, DataLoss, Replacement, UnusualChange};
 
 /// When a finding alerts. Declared beside its code; a critical finding without a declaration is `Alerts`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +110,8 @@ pub struct RunChoices {
     pub discard_old_copy: bool,
     /// The plan of a failback has announced that it reads the disks of running VMs.
     pub reads_live_disks: bool,
+    /// The disks that a restore overwrites although other disks had their names at its point.
+    pub overwrite: crate::level::Since<10, Vec<DiskTarget>>,
 }
 
 /// A placeholder for images that need not be saved as a branch, because an operator discarded their content or a

@@ -282,6 +282,10 @@ bugs! {
     BatchesNotCounted,
     /// A later warning about an unusual change displaces a held point.
     HoldDisplaced,
+    /// Content that change tracking does not explain replaces the newest point without a hold.
+    UntrackedChangeNotHeld,
+    /// Near forwards the points of an old directory over newer ones at Far.
+    OlderPointForwarded,
     /// Text from another host keeps its control characters and its length.
     TextNotCleaned,
     /// The failback of a self-test blocks a real failover.

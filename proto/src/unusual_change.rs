@@ -1,9 +1,10 @@
-//! The records with which a replica site warns of an unusual amount of changed data.
+//! The records with which a replica site warns of an unusual amount of changed data, or of a disk's loss.
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::UnixMillis;
-use crate::model::PointName;
+use crate::id::{DiskTarget, UnixMillis};
+use crate::level::Form;
+use crate::model::{Hold, HoldReason, PointName};
 
 /// A window in which a VM changed much more data than before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +32,41 @@ pub struct ChangeHold {
     pub until: UnixMillis,
 }
 
+impl ChangeHold {
+    /// The expiry of a hold whose week begins only when an operator acknowledges its warning.
+    pub const UNTIL_ACKNOWLEDGED: UnixMillis = UnixMillis(u64::MAX);
+
+    /// Returns the hold as a replica's store and `point list` see it.
+    pub fn to_hold(&self) -> Hold {
+        let until = Some(self.until).filter(|until| *until != Self::UNTIL_ACKNOWLEDGED);
+        Hold { reason: HoldReason::UnusualChange, until }
+    }
+}
+
+/// Content that may not descend from a replica's newest point is about to take that point's place.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement {
+    /// The newest point.
+    pub point: PointName,
+    /// When it arrived at this site.
+    pub arrived_at: UnixMillis,
+    /// The number of the point that replaces it, or `None` while only batches arrive.
+    pub next: Option<u64>,
+    /// The disks that lose almost all their data.
+    pub emptied: Vec<DiskTarget>,
+}
+
+/// A warning that disks have lost almost all their data. It lasts until it is acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataLoss {
+    /// When this site noticed the first loss.
+    pub since: UnixMillis,
+    /// The last point before that.
+    pub point: PointName,
+    /// The disks.
+    pub disks: Vec<DiskTarget>,
+}
+
 /// An update of what a replica site knows about a VM's changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeStep {
@@ -49,4 +85,6 @@ pub enum ChangeStep {
     Acknowledge,
     /// Ends the holds on points that an operator has deleted.
     Release(Vec<PointName>),
+    /// Holds a point that is being replaced, and raises a warning if disks lose their data.
+    Replace(Form<10>, Replacement),
 }

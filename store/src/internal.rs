@@ -13,8 +13,8 @@ pub use crate::state::downtime::downtime_seconds;
 pub use crate::state::exclusions::exclusions;
 pub use crate::state::extension::choices::{committed_claim, is_chosen, reported_failover};
 pub use crate::state::extension::forwarding::{
-    REPLACED_POINT_MS, check_forwarder, forwarded_ancestor, forwarding_site, forwarding_target, marked_failovers,
-    refuse_direct, replaced_holds, wanted_mark,
+    check_forwarder, forwarded_ancestor, forwarding_site, forwarding_target, marked_failovers, refuse_direct,
+    wanted_mark,
 };
 pub use crate::state::extension::home::{
     bar_of, check_chain_levels, choice_needed_error, is_moving_from, is_new_bar, is_other_replica_site, other_bars,

@@ -101,7 +101,10 @@ pub fn change_set_of(
     let root = content_root(disks.iter().map(|(spec, root)| (&spec.target, spec.bytes, root)));
     let (tip, taken_at) = (Tip { sequence, root }, UnixMillis(sequence.saturating_mul(1000)));
     let (consistency, stays) = (Consistency::Crash, crate::replica::stays(sequence));
-    Ok((ChangeSet { base, tip, disks, taken_at, consistency, stays, resume_at: 0 }, extents))
+    Ok((
+        ChangeSet { base, tip, disks, taken_at, consistency, stays, resume_at: 0, descent: Default::default() },
+        extents,
+    ))
 }
 
 fn index(indexes: &IndexFolder, target: &DiskTarget, content: &Memory) -> HashIndex {

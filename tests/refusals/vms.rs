@@ -177,6 +177,18 @@ fn shrunk(r: &Cluster, node: &Node) {
     r.first().cli(["point", "export", "good", &to.to_string_lossy()]);
     assert_eq!(fs::metadata(to.join("vda.raw")).unwrap().len(), 2 << 20);
     assert_eq!(listed(r.first()), before);
+
+    // A smaller disk with other data is no mistake, but another disk.
+    fs::write(&image, vec![7; 1 << 20]).unwrap();
+    r.first().wait_for(LONG, "the smaller disk", ["point", "list", "good"], |points| {
+        points.as_array().unwrap().last().unwrap()["point"] != before
+    });
+    let (new, old) = (r.folder().join("smaller"), r.folder().join("held"));
+    r.first().cli(["point", "export", "good", &new.to_string_lossy()]);
+    assert!(fs::read(new.join("vda.raw")).unwrap() == [7; 1 << 20]);
+    r.first().cli(["point", "export", "good", &old.to_string_lossy(), "--point", &before.to_string()]);
+    assert!(fs::read(old.join("vda.raw")).unwrap() == fs::read(to.join("vda.raw")).unwrap());
+    assert_eq!(r.first().cli(["vm", "acknowledge", "good"])["held_points"], serde_json::json!([before]));
 }
 
 #[test]

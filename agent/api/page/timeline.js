@@ -27,7 +27,7 @@ const HOLDS = {
   before_failover: "held until the failover is complete",
   cancelled: "from a cancelled failover",
   branch: "held for a branch",
-  replaced: "the last from a replaced primary",
+  replaced: "held because a resync or takeover followed",
   run: "held for a run",
 };
 /** @type {[string, number][]} */

@@ -88,8 +88,11 @@ function problems(known, vm, detail) {
     change &&
       alert(
         "warning",
-        `Unusual change: ${size(change.bytes)} in an hour since ${clock(change.since)}, and at most ${size(change.previous_maximum_bytes)} before`,
-        make("p", "", "This can be ransomware. A point from before the change is held: test it, or recover files from it."),
+        change.emptied_disks?.length
+          ? `Unusual change: disk ${change.emptied_disks.join(", ")} lost almost all its data at ${clock(change.since)}`
+          : `Unusual change: ${size(change.bytes)} in an hour since ${clock(change.since)}, and at most ${size(change.previous_maximum_bytes)} before`,
+        make("p", "", change.emptied_disks?.length ? "The image may have been replaced." : "This can be ransomware."),
+        make("p", "", "A point from before the change is held: test it, or recover files from it."),
         make(
           "p",
           "",

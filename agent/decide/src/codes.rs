@@ -115,7 +115,7 @@ landfall_proto::declare_codes! {
     POINT_DAMAGED = "point_damaged", Stays, "A recovery point is damaged on every host that has it.", AlertsAtOnce;
     FAILOVER_SUPERSEDED = "failover_superseded", Stays, "One of a VM's two replica sites still has a failover, although another version has been chosen since.";
     NOT_SENT = "not_sent", Stays, "The other site has not acknowledged the VM's latest changes yet.";
-    POINT_HELD = "point_held", Stays, "The third site holds a recovery point for a week, because data that may be older has replaced it.";
+
     POINT_LATE = "point_late", Stays, "The newest recovery point is older than it should be.", Alerts;
     POINT_UNCONFIRMED = "point_unconfirmed", Stays, "The recovery point was acknowledged while the replica host had no quorum.";
     PRIMARY_HEARD = "primary_heard", Stays, "The VM's primary site cannot be queried, but it sent data a moment ago.";
@@ -174,7 +174,7 @@ landfall_proto::declare_codes! {
     UNKNOWN_STORAGE = "unknown_storage", Stays, "A rule names a storage location that no host has.";
     UNREACHABLE_CONTROL = "unreachable_control", Stays, "One host cannot reach the control port of another.";
     UNREACHABLE_DATA = "unreachable_data", Stays, "One host cannot reach the data port of another.";
-    UNUSUAL_CHANGE = "unusual_change", Stays, "A VM has changed much more data than in any hour of the previous 35 days. An earlier recovery point is held.", AlertsAtOnce;
+    UNUSUAL_CHANGE = "unusual_change", Stays, "A VM has changed much more data than in any hour of the previous 35 days, or a disk has lost almost all its data. An earlier recovery point is held.", AlertsAtOnce;
     VM_CRITICAL = "vm_critical", Stays, "The replication of some VMs is critical.", AlertsLate;
     VM_GONE = "vm_gone", Stays, "The VM is no longer defined at its site.";
     VM_NAMESAKE = "vm_namesake", Stays, "The VM seems to be down, but another VM at its site has its name and may have replaced it.";

@@ -255,7 +255,7 @@ impl Operations for Agent {
     async fn vm_enable(&self, vm: VmSelector, request: VmEnable) -> Result<VmDetail, Refusal> {
         let context = self.context()?;
         match Box::pin(relationships::enable(&context, &vm, request)).await {
-            Err(refusal) => Err(port_check::with_health_remedy(&context, &vm, refusal).await),
+            Err(refusal) => Err(Box::pin(port_check::with_health_remedy(&context, &vm, refusal)).await),
             enabled => enabled,
         }
     }

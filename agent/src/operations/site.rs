@@ -348,9 +348,10 @@ impl SiteOperations for Agent {
 
     async fn restore_start(&self, vm: VmSelector, request: RestoreStart, caller: Caller) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
-        let RestoreStart { restore, in_place, no_undo, discard_damaged, image_dir, .. } = request;
+        let RestoreStart { restore, in_place, no_undo, discard_damaged, image_dir, overwrite, .. } = request;
         let image_dir = image_dir.map(|folder| folder.to_string_lossy().into_owned());
-        let choices = RunChoices { in_place, no_undo, discard_damaged, image_dir, ..RunChoices::default() };
+        let overwrite = landfall_proto::level::Since(overwrite);
+        let choices = RunChoices { in_place, no_undo, discard_damaged, image_dir, overwrite, ..RunChoices::default() };
         site::plan::restore::begin(&context, &vm, restore, choices, format!("{caller} at {}", context.node.name)).await
     }
 

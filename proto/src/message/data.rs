@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, Epoch, Root, SenderEpoch, UnixMillis, VmId};
-use crate::level::Form;
+use crate::level::{Form, Since};
 use crate::message::broker::Location;
 use crate::message::control::{Consistency, Point};
 use crate::message::pass::PassHello;
@@ -188,6 +188,20 @@ pub struct ChangeSet {
     pub stays: bool,
     /// The number of extents that an earlier session staged, which are not sent again.
     pub resume_at: u64,
+    /// What the sender knows about how the content came from the replica's newest point.
+    pub descent: Since<10, Descent>,
+}
+
+/// How the content of a change set relates to the replica's newest point.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Descent {
+    /// Change tracking explains every difference. This is also assumed of a sender that is too old to say.
+    #[default]
+    Tracked,
+    /// A resync has found differences, so the content may be older, or that of another disk.
+    Unknown,
+    /// Like `Unknown`, and these disks have lost almost all their data.
+    Emptied(Vec<DiskTarget>),
 }
 
 /// Changed content of one disk, 4 KiB aligned except at a disk's end.

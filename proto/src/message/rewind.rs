@@ -59,6 +59,8 @@ pub enum RewindRequest {
     Restore(Form<8>, crate::internal::RestoreRequest),
     /// Reports that the VM's disks are older than the replica, or withdraws that. Only the primary may send this.
     Behind(Form<9>, Option<crate::internal::BehindReport>),
+    /// Lets the replica's points replace newer ones at the VM's third site. Only a member may send this.
+    ForwardOlder(Form<10>),
 }
 
 /// The answer to a [`RewindRequest`].

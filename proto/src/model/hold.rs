@@ -41,7 +41,7 @@ pub enum HoldReason {
     Label,
     /// The point can undo a restore.
     Undo,
-    /// The point is the last from a replaced primary.
+    /// Content that may not descend from the point has replaced it as the newest.
     Replaced,
     /// A branch is based on the point.
     Branch,

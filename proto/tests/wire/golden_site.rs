@@ -84,6 +84,20 @@ fn changes() -> Vec<SiteChange> {
     other_changes().into_iter().chain(imports).chain(unusual_changes()).chain(golden_extension::changes()).collect()
 }
 
+#[test]
+fn replacement_of_a_recovery_point_matches_golden_bytes() {
+    use landfall_proto::internal::{ChangeStep, Replacement};
+    use landfall_proto::message::data::Descent;
+    let emptied = vec!["vdb".parse().unwrap()];
+    check_all("descent", &[Descent::Tracked, Descent::Unknown, Descent::Emptied(emptied.clone())]);
+    let replacement = Replacement { point: point_name(), arrived_at: UnixMillis(32), next: Some(13), emptied };
+    let earlier = unusual_changes().into_iter().filter_map(|change| match change {
+        SiteChange::Changes(_, _, step) => Some(step),
+        _ => None,
+    });
+    check_all("change_step", &Vec::from_iter(earlier.chain([ChangeStep::Replace(Form, replacement)])));
+}
+
 fn unusual_changes() -> [SiteChange; 4] {
     use landfall_proto::internal::{ChangeStep, UnusualChange};
     let (since, point) = (UnixMillis(33), Some((point_name(), UnixMillis(32))));
@@ -504,6 +518,7 @@ fn point_in_time_recovery_messages_match_golden_bytes() {
         RewindRequest::Holds(Form),
         RewindRequest::Restore(Form, RestoreRequest::Pin(point_name())),
         RewindRequest::Behind(Form, Some(landfall_proto::internal::BehindReport { point: 7, newest: 8 })),
+        RewindRequest::ForwardOlder(Form),
     ];
     check_all("rewind_request", &requests);
     let overlap = Some(Overlap { kept_bytes: 3, differing_bytes: 2, new_bytes: 1 });

@@ -54,6 +54,7 @@ mod promotion;
 pub(crate) mod rebuild;
 mod record;
 mod recovery;
+pub mod replaced_points;
 mod replica;
 pub(crate) mod replica_record;
 mod restarts;

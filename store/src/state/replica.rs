@@ -10,7 +10,6 @@ use landfall_proto::{Class, Code, Refusal};
 
 use super::authorization::Permit;
 use super::extension::extension;
-use super::extension::forwarding::replaced_holds;
 use super::holder::cancel_transfers;
 use super::selftest::check_selftest_size;
 use super::unusual_change::change_holds;
@@ -19,7 +18,7 @@ use super::{Entry, State};
 use crate::codes;
 use crate::limits;
 
-/// The maximum number of former primaries' points that a replica retains. Each lengthens its overlay chains.
+/// The maximum number of holds on replaced points below level 10.
 pub(super) const MAX_REPLACED_POINTS: usize = 4;
 
 /// A primary site's request to create or update a replica.
@@ -210,6 +209,8 @@ impl State {
         if has_new_primary && extension(self, request.vm.id).is_some() {
             self.change_sender(entry, request.vm.id, retains)?;
             self.leave_chain(entry, request.vm.id);
+        } else if let Some(sequence) = retains.filter(|_| self.level >= feature::DESCENT) {
+            self.hold_replaced_point(entry, request.vm.id, sequence);
         } else if let Some(sequence) = retains {
             let mut points = self.replaced.get(&request.vm.id).cloned().unwrap_or_default();
             points.retain(|(retained_sequence, _)| *retained_sequence != sequence);
@@ -284,8 +285,9 @@ impl State {
         let has_journal = self.rewind_span().is_some() && self.replicas.get(&vm).is_some_and(|row| row.acknowledged);
         let has_label = self.site.labels_of(vm, entry.at).next().is_some();
         let has_kept = self.site.kept_of(vm).next().is_some() || self.has_imported_history(vm, entry.at);
-        let has_hold = !change_holds(self, vm, entry.at).is_empty()
-            || (extension(self, vm).is_some() && !replaced_holds(self, vm, entry.at).is_empty());
+        // From level 10, the holds on replaced points outlast the replica instead.
+        let has_replaced = self.level < feature::DESCENT && !self.replaced_holds(vm, entry.at).is_empty();
+        let has_hold = !change_holds(self, vm, entry.at).is_empty() || (has_replaced && extension(self, vm).is_some());
         self.leave_chain(entry, vm);
         if primary.is_some() && (has_journal || has_label || has_kept || has_hold) {
             self.site.ended.put(vm, entry.at);

@@ -49,7 +49,9 @@ impl State {
         self.rivals.take(&vm);
         self.dropped.take(&vm);
         self.unknown_rights.take(&vm);
-        self.replaced.take(&vm);
+        if self.level < feature::DESCENT {
+            self.replaced.take(&vm);
+        }
         self.site.diverged.take(&vm);
         self.site.takeovers.take(&vm);
     }

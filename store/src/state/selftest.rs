@@ -156,6 +156,7 @@ impl State {
         self.replicas.take(&vm);
         self.departures.take(&vm);
         self.tests.take(&vm);
+        self.replaced.take(&vm);
         self.hand_off_floors.remove_where(|(id, _), _| *id == vm);
         // These rows outlast the replication of an ordinary VM.
         let site = &mut self.site;

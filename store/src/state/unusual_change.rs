@@ -2,19 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{ChangeHold, ChangeStep, UnusualChange};
+use landfall_proto::internal::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
+use landfall_proto::level::Since;
 use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
 
+use super::replaced_points::REPLACED_POINT_MS;
 use super::{Entry, State};
+use crate::limits;
 
 /// For how many days a window counts as usual. They include a monthly update.
 pub const CHANGE_HISTORY_DAYS: u64 = 35;
 
 /// The maximum number of held points per VM.
-pub(super) const HELD_POINTS_MAX: usize = 2;
+const HELD_POINTS_MAX: usize = 2;
+
+/// The same limit for a hold after the loss of a disk. It is higher, so that earlier warnings leave a slot for it.
+const HELD_POINTS_AFTER_LOSS_MAX: usize = 4;
 
 /// What this site knows about the changes of one VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +33,8 @@ pub struct ChangeHistory {
     pub warning: Option<UnusualChange>,
     /// The held points, in the order of their warnings. Some may have expired.
     held: Vec<ChangeHold>,
+    /// The warning about disks that have lost their data, until it is acknowledged.
+    pub loss: Since<10, Option<DataLoss>>,
 }
 
 /// Returns what this site knows about the changes of `vm`, once its first window has ended or a hold
@@ -54,36 +62,65 @@ impl ChangeHistory {
     fn warn(&mut self, change: UnusualChange, now: UnixMillis) {
         self.warning = Some(change);
         if let Some((point, arrived_at)) = change.point {
-            self.hold(ChangeHold { point, arrived_at, until: change.until }, now);
+            self.hold(ChangeHold { point, arrived_at, until: change.until }, HELD_POINTS_MAX, now);
         }
     }
 
-    /// Adds `new`, unless too many other points are held.
-    fn hold(&mut self, new: ChangeHold, now: UnixMillis) {
+    fn acknowledge(&mut self, now: UnixMillis) {
+        (self.warning, self.loss) = (None, Since(None));
+        for hold in self.held.iter_mut().filter(|hold| hold.until == ChangeHold::UNTIL_ACKNOWLEDGED) {
+            hold.until = UnixMillis(now.0.saturating_add(REPLACED_POINT_MS));
+        }
+    }
+
+    /// Adds `new`, unless `limit` other points are held.
+    fn hold(&mut self, new: ChangeHold, limit: usize, now: UnixMillis) {
         self.held.retain(|hold| now < hold.until);
         if planted::is(Bug::HoldDisplaced) && self.held.len() == HELD_POINTS_MAX {
             self.held.remove(0);
         }
         if let Some(hold) = self.held.iter_mut().find(|hold| hold.point == new.point) {
             hold.until = hold.until.max(new.until);
-        } else if self.held.len() < HELD_POINTS_MAX {
+        } else if self.held.len() < limit {
             self.held.push(new);
         }
     }
 }
 
 impl State {
+    /// Returns the most points that the warnings about one VM can hold.
+    pub(super) fn held_points_max(&self) -> usize {
+        if self.level >= feature::DESCENT { HELD_POINTS_AFTER_LOSS_MAX } else { HELD_POINTS_MAX }
+    }
+
     /// Adds the holds of an imported folder to those that `vm` still has here. The folder does not say how much the VM
     /// usually changes, so the VM learns that again.
     pub(super) fn import_holds(&mut self, entry: Entry, vm: VmId, holds: impl Iterator<Item = ChangeHold>) {
-        let mut history = ChangeHistory { held: change_holds(self, vm, entry.at), ..ChangeHistory::default() };
-        holds.for_each(|hold| history.hold(hold, entry.at));
+        let loss = change_history(self, vm).map(|history| history.loss.clone()).unwrap_or_default();
+        let mut history = ChangeHistory { held: change_holds(self, vm, entry.at), loss, ..ChangeHistory::default() };
+        holds.for_each(|hold| history.hold(hold, self.held_points_max(), entry.at));
         if !history.held.is_empty() {
             self.site.changes.put(vm, history);
         }
     }
 
+    /// Raises the warning about `loss`, or adds its disks to the present one, which names the earlier point.
+    pub(super) fn warn_of_loss(&mut self, entry: Entry, vm: VmId, mut loss: DataLoss, hold: ChangeHold) {
+        let mut history = change_history(self, vm).cloned().unwrap_or_default();
+        history.hold(hold, HELD_POINTS_AFTER_LOSS_MAX, entry.at);
+        if let Some(earlier) = history.loss.0.take() {
+            loss.disks.retain(|disk| !earlier.disks.contains(disk));
+            loss = DataLoss { disks: [earlier.disks, loss.disks].concat(), ..earlier };
+        }
+        loss.disks.truncate(limits::DISKS);
+        self.site.changes.put(vm, ChangeHistory { loss: Since(Some(loss)), ..history });
+    }
+
     pub(super) fn apply_change_step(&mut self, entry: Entry, vm: VmId, step: &ChangeStep) -> Result<(), Refusal> {
+        if let ChangeStep::Replace(_, replacement) = step {
+            self.require_replica(vm)?;
+            self.record_replacement(entry, vm, replacement);
+        }
         if let ChangeStep::Measure { since, .. } | ChangeStep::Warn(UnusualChange { since, .. }) = step {
             self.require_replica(vm)?;
             let history = change_history(self, vm).cloned().unwrap_or_default();
@@ -93,7 +130,8 @@ impl State {
             match step {
                 ChangeStep::Measure { day, bytes, .. } => history.measure(*day, *bytes),
                 ChangeStep::Warn(change) => history.warn(*change, entry.at),
-                ChangeStep::Acknowledge => history.warning = None,
+                ChangeStep::Acknowledge => history.acknowledge(entry.at),
+                ChangeStep::Replace(..) => {}
                 ChangeStep::Release(points) => history.held.retain(|hold| !points.contains(&hold.point)),
             }
         }
@@ -109,6 +147,7 @@ impl State {
         for vm in unused {
             self.site.changes.take(&vm);
         }
+        self.forget_expired_holds(now);
     }
 }
 

@@ -133,6 +133,12 @@ pub fn copy(from: &Path, to: &Path, now: Duration) -> Result<(), String> {
     Ok(())
 }
 
+/// Replaces the image at `path` with a raw one that has `bytes`.
+pub fn overwrite(path: &Path, bytes: &[u8], now: Duration) {
+    fs::write(path, bytes).unwrap();
+    date(path, now);
+}
+
 /// Sets the modification time, from which the agent learns when the guest last wrote.
 fn date(path: &Path, now: Duration) {
     let time = UNIX_EPOCH + Duration::from_millis(WALL_START.0) + now;

@@ -41,6 +41,8 @@ pub struct Watch {
     pub restored_hosts: BTreeSet<usize>,
     /// Present in the histories that check the invariants of a third site.
     pub third_site: Option<ThirdSiteWatch>,
+    /// Present in the histories that replace images.
+    pub holds: Option<super::untracked_changes::SeenHolds>,
 }
 
 pub fn entries(folder: &Path) -> Vec<PathBuf> {
@@ -71,6 +73,7 @@ impl History {
         self.record_vms_kept_off();
         self.note_restores();
         self.read_new_points();
+        self.apply_limit_on_holds();
         self.check_no_needless_wait();
         let started = std::mem::take(&mut self.hypervisors().started);
         self.arrivals += started.iter().filter(|one| one.arrival != Arrival::Resumed).count();

@@ -30,6 +30,7 @@ mod silent_sites;
 mod stories;
 mod terminal;
 mod third_site_histories;
+mod untracked_changes;
 mod world;
 
 use std::collections::BTreeSet;
@@ -76,6 +77,8 @@ struct History {
     disabled: BTreeSet<usize>,
     /// The number of VM starts that did not simply resume the VM in place.
     arrivals: usize,
+    /// Whether the set-up gives no setting and no option.
+    uses_defaults: bool,
 }
 
 impl History {
@@ -110,6 +113,7 @@ impl History {
             failovers_typed_at,
             disabled,
             arrivals: 0,
+            uses_defaults: false,
         }
     }
 
@@ -173,7 +177,7 @@ impl History {
                 self.run_until_success(*host, &format!("cluster join {}", token["token"].as_str().unwrap())).await;
             }
             // Sometimes omit the rewind journal, because change sets are then applied by other code paths.
-            if !self.random.one_in(4) {
+            if !self.uses_defaults && !self.random.one_in(4) {
                 self.run_until_success(hosts[0], "settings set rewind=8h").await;
             }
         }
@@ -191,7 +195,8 @@ impl History {
             self.hypervisors().start(host, vm).unwrap();
         }
         self.pass(Duration::from_secs(3)).await;
-        self.run_until_success(0, &format!("site protect --to {} --recovery-points 6 --yes --wait", cap(1))).await;
+        let options = if self.uses_defaults { "" } else { " --recovery-points 6" };
+        self.run_until_success(0, &format!("site protect --to {}{options} --yes --wait", cap(1))).await;
         self.pass(2 * world::INTERVAL).await;
     }
 

@@ -37,7 +37,7 @@ fn run(command: &mut Command) {
     assert!(command.status().unwrap().success(), "{command:?}");
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+pub(super) fn copy_folder(from: &Path, to: &Path) {
     run(Command::new("cp").arg("-a").arg(from.join(".")).arg(to));
 }
 
@@ -192,11 +192,13 @@ impl History {
         let host = self.world.hosts_of(AWAY)[0];
         let folder = self.hypervisors().hosts[host].storage().join(self.id(vm).to_string());
         let state = self.world.state(AWAY).unwrap();
-        let labels = Vec::from_iter(state.site.labels_of(self.id(vm), date(self.now() + ALMOST_A_WEEK).0));
-        let points =
-            points_in(&folder).into_iter().filter(|point| labels.iter().any(|one| one.point.root == point.root));
+        let in_a_week = date(self.now() + ALMOST_A_WEEK).0;
+        let labels = state.site.labels_of(self.id(vm), in_a_week).map(|label| label.point.sequence);
+        let holds = state.replaced_holds(self.id(vm), in_a_week).into_iter().map(|(point, _)| point);
+        let kept = Vec::from_iter(labels.chain(holds));
+        let points = points_in(&folder).into_iter().filter(|point| kept.contains(&point.sequence));
         let is_kept = points.map(|point| read_point(&folder, &point).unwrap()).any(|disks| has_state(&disks));
-        assert!(is_kept, "the replaced state of {} is not kept for a week: {labels:?}", self.name(vm));
+        assert!(is_kept, "the replaced state of {} is not kept for a week: {kept:?}", self.name(vm));
     }
 
     /// Whether the VMs have the disks that they had in `backup`. A restore does not bring back another layout.

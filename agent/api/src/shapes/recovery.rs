@@ -50,6 +50,9 @@ pub struct RestoreStart {
     pub discard_damaged: bool,
     /// The folder on the VM's host for the images that replace damaged ones.
     pub image_dir: Option<PathBuf>,
+    /// The disks to overwrite although other disks had their names at that point.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub overwrite: Vec<landfall_proto::id::DiskTarget>,
 }
 
 /// A [`RunStatus`] with additional results. In JSON, all fields are in one object.

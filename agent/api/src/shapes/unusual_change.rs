@@ -1,6 +1,6 @@
 //! Types for the warning that a VM has changed an unusual amount of data.
 
-use landfall_proto::id::VmId;
+use landfall_proto::id::{DiskTarget, VmId};
 use serde::{Deserialize, Serialize};
 
 use super::Utc;
@@ -18,14 +18,17 @@ pub struct UnusualChangeStatus {
     pub previous_maximum_bytes: u64,
     /// The recovery point from before the change, or null if none is held.
     pub point: Option<u64>,
-    /// When the warning expires.
+    /// When the warning expires. One about emptied disks does not, and this is the earliest end of its hold.
     pub until: Utc,
+    /// The disks that have lost almost all their data. If there are any, both amounts are 0.
+    #[serde(default)]
+    pub emptied_disks: Vec<DiskTarget>,
 }
 
 impl UnusualChangeStatus {
     /// Creates a warning without a held point.
     pub fn new(since: Utc, bytes: u64, previous_maximum_bytes: u64, until: Utc) -> Self {
-        Self { since, bytes, previous_maximum_bytes, point: None, until }
+        Self { since, bytes, previous_maximum_bytes, point: None, until, emptied_disks: Vec::new() }
     }
 }
 

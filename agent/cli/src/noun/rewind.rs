@@ -165,7 +165,7 @@ fn describe_hold(hold: &HoldStatus) -> String {
         HoldReason::Kept => "keep_days",
         HoldReason::Label => "its label",
         HoldReason::Undo => "undoing a restore",
-        HoldReason::Replaced => "a replaced primary",
+        HoldReason::Replaced => "a resync or takeover after it",
         HoldReason::Branch => "a branch",
         HoldReason::Trail => "the rewind journal",
         HoldReason::Former => "a disabled replica",

@@ -133,6 +133,8 @@ pub(crate) enum Verb {
         vm: VmSelector,
     },
     /// Compare a VM's disks with the replica now and send the differences. Run at the primary site.
+    ///
+    /// At a replica site that waits because its points are older than the third site's, it forwards them anyway.
     Resync(vm_resync::ResyncArgs),
     /// Reset the statistics for the current monitoring window. Run at the primary site.
     ResetStatistics {

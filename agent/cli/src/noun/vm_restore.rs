@@ -51,6 +51,10 @@ pub(crate) struct RestoreArgs {
     /// Delete damaged images to free disk space for the new ones. Default: off.
     #[arg(long)]
     discard_damaged: bool,
+    /// Overwrite this disk although it is not the disk that had its name at that point. Can be repeated. Default: such a
+    /// disk is overwritten only if it is empty. Example: --overwrite vdb
+    #[arg(long, value_name = "DISK", value_delimiter = ',', conflicts_with = "behind")]
+    overwrite: Vec<landfall_proto::id::DiskTarget>,
     #[command(flatten)]
     sure: Confirmation,
     /// Show the plan without making changes. Default: off.
@@ -73,13 +77,14 @@ impl RestoreArgs {
         session: &mut Session<'_>,
     ) -> Result<Answer, EarlyExit> {
         let label = if request.dry_run { "checking" } else { "starting" };
-        if !self.no_undo && !self.discard_damaged && self.image_dir.is_none() {
+        if !self.no_undo && !self.discard_damaged && self.image_dir.is_none() && self.overwrite.is_empty() {
             let path = vm_route(vm, if self.in_place { &["restore", "in-place"] } else { &["restore"] });
             return session.request_long(Method::POST, &path, Some(request), None, label).await;
         }
         let mut start = RestoreStart::default();
         start.restore = request.clone();
         (start.in_place, start.no_undo, start.discard_damaged) = (self.in_place, self.no_undo, self.discard_damaged);
+        start.overwrite.clone_from(&self.overwrite);
         start.image_dir = self.image_dir.as_deref().map(crate::amount::absolute_dir).transpose()?;
         session.request_long(Method::PUT, &vm_route(vm, &["restore"]), Some(&start), None, label).await
     }

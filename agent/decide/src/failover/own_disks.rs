@@ -359,7 +359,16 @@ impl PlanInputs {
                     "the VM no longer has any of that recovery point's disks ({}), so nothing would be restored",
                     gone.join(", ")
                 );
-                Err(Refusal::new(Class::Refused, codes::DISKS_CHANGED, message).remedy(FAILOVER_REMEDY))
+                let replaced = gone.iter().filter(|target| plan.is_replaced(target));
+                let flags: String = replaced.map(|target| format!(" --overwrite {target}")).collect();
+                let remedy = match flags.is_empty() {
+                    true => FAILOVER_REMEDY.to_owned(),
+                    false => format!(
+                        "to restore into the other disks that now have those names, repeat `landfall vm restore` \
+                         with{flags}; or {FAILOVER_REMEDY}"
+                    ),
+                };
+                Err(Refusal::new(Class::Refused, codes::DISKS_CHANGED, message).remedy(remedy))
             }
             Purpose::Homecoming | Purpose::HomecomingOfCommand if !has_usable_disk => Err(no_images_error(&self.node)),
             Purpose::HomecomingOfCommand if has_other_disks => {
@@ -401,6 +410,12 @@ impl PlanInputs {
 }
 
 impl Plan {
+    /// Returns true if `target` names one disk in the recovery point, and another in the VM.
+    fn is_replaced(&self, target: &str) -> bool {
+        let has = |wanted| self.actions.iter().any(|(other, action)| other.as_str() == target && *action == wanted);
+        has(DiskAction::Gone) && has(DiskAction::NotWanted)
+    }
+
     /// Returns the existing images that will be overwritten.
     pub fn overwritten_images(&self) -> impl Iterator<Item = &Image> {
         self.actions

@@ -48,6 +48,10 @@ impl Plan {
             DiskAction::New { path, why, .. } => new_image_note(target, path, why),
             DiskAction::Unchanged => format!("disk {target} has not changed since that recovery point"),
             DiskAction::Excluded => format!("disk {target} is excluded from replication, and is left unchanged"),
+            DiskAction::NotWanted if self.is_replaced(target.as_str()) => format!(
+                "disk {target} was added after that recovery point, and is left unchanged; to restore the earlier {target} \
+                 into it, add --overwrite {target}"
+            ),
             DiskAction::NotWanted => {
                 format!("disk {target} was added after that recovery point, and is left unchanged")
             }

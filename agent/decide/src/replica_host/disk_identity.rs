@@ -38,10 +38,22 @@ pub struct DiskHistory<'a> {
 pub type Compare<'a> = &'a dyn Fn(&DiskTarget, &DiskTarget) -> Option<Overlap>;
 
 impl DiskHistory<'_> {
-    /// Returns the guest disks that are in both the older point `then` and the newer point `now`.
-    pub fn same_disks(&self, then: &PointDisks, now: &PointDisks, compare: Compare<'_>) -> Vec<SameDisk> {
+    /// Returns the guest disks that are in both the older point `then` and the newer point `now`. A disk that is gone
+    /// is continued by a new one of its name that `is_empty`, because that was made to restore into.
+    pub fn same_disks(
+        &self,
+        then: &PointDisks,
+        now: &PointDisks,
+        compare: Compare<'_>,
+        is_empty: impl Fn(&DiskTarget) -> bool,
+    ) -> Vec<SameDisk> {
+        let can_receive = |old: &DiskTarget, new: &DiskSpec| {
+            let is_new = then.disks.iter().all(|other| !self.may_be_same(then, &other.target, now, &new.target));
+            new.target == *old && is_new && then.disk_size(old) <= Some(new.bytes) && is_empty(old)
+        };
         let match_disk = |old: &DiskTarget| {
-            let new = &now.disks.iter().find(|new| self.may_be_same(then, old, now, &new.target))?.target;
+            let same = now.disks.iter().find(|new| self.may_be_same(then, old, now, &new.target));
+            let new = &same.or_else(|| now.disks.iter().find(|new| can_receive(old, new)))?.target;
             let overlap = compare(old, new);
             let is_recorded = self.recorded_disk(then, old).is_some();
             // Also require a different size: ransomware can replace all of a disk's data, but does not resize it.
@@ -92,7 +104,7 @@ mod tests {
     fn same_by_name(points: &[PointDisks], kept_bytes: u64) -> Vec<String> {
         let history = DiskHistory { site: &SiteState::default(), vm: VmId(uuid::Uuid::nil()), points };
         let compare = |_: &DiskTarget, _: &DiskTarget| Some(Overlap { kept_bytes, differing_bytes: 160, new_bytes: 0 });
-        let same = history.same_disks(&points[0], points.last().unwrap(), &compare);
+        let same = history.same_disks(&points[0], points.last().unwrap(), &compare, |_| false);
         same.iter().map(|disk| disk.now.to_string()).collect()
     }
 

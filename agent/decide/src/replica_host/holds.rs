@@ -5,8 +5,7 @@ use landfall_proto::model::{Hold, HoldReason, PointName, Promotion, PromotionSta
 use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
 use landfall_store::internal::{change_holds, imported_until, restore_pins};
-
-use super::take_over;
+use landfall_store::state::replaced_points::REPLACED_POINT_MS;
 
 /// Number of days for which the branch and recovery points of a canceled failover are retained.
 pub const BRANCH_RETENTION_DAYS: u64 = 7;
@@ -42,14 +41,13 @@ pub fn committed_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, 
     let kept_until = state.site.kept(vm, sequence).map(|kept| UnixMillis(kept.at.0.saturating_add(days * day_ms)));
     holds.extend(kept_until.max(imported_until(state, vm, sequence, now)).map(|until| HoldReason::Kept.until(until)));
     let held = change_holds(state, vm, now).into_iter().filter(|hold| hold.point.sequence == sequence);
-    holds.extend(held.map(|hold| HoldReason::UnusualChange.until(hold.until)));
+    holds.extend(held.map(|hold| hold.to_hold()));
     for label in state.site.labels_of(vm, now).filter(|label| label.point.sequence == sequence) {
         holds.push(if label.undoes { HoldReason::Undo } else { HoldReason::Label }.until(label.until));
     }
-    for (_, at) in state.replaced.get(&vm).into_iter().flatten().filter(|(point, _)| *point == sequence) {
-        let until = take_over::retained_until(*at);
-        holds.extend((now < until).then_some(HoldReason::Replaced.until(until)));
-    }
+    let replaced = state.replaced_holds(vm, now).into_iter().filter(|(point, _)| *point == sequence);
+    holds
+        .extend(replaced.map(|(_, at)| HoldReason::Replaced.until(UnixMillis(at.0.saturating_add(REPLACED_POINT_MS)))));
     holds
 }
 

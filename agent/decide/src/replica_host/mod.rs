@@ -13,6 +13,7 @@ pub mod placement;
 pub mod points;
 pub mod quota;
 pub mod rebuild;
+pub mod replaced_points;
 pub mod reported_restores;
 pub mod reserve;
 pub mod take_over;

@@ -14,6 +14,7 @@ use landfall_store::internal::{
 };
 
 use super::arrival_times::point_name;
+use super::unusual_change::loss_note;
 use crate::codes;
 
 /// Returns true if a cancelled failover has listed the primary's last point again, as number `sequence`.
@@ -70,12 +71,12 @@ fn restored_point<'a>(state: &State, vm: VmId, points: &'a [Point], before: Opti
     target.filter(|_| has_finished && !state.vm(vm).is_pinned() && has_all_disks(state, vm, &restore))
 }
 
-/// Returns what a plan must say if it starts `vm` from `point`, and a restore has added, replaced or chosen that point.
+/// Returns what a plan must say if it starts `vm` from `point`, and that may not be the data that an operator expects.
 pub fn start_note(state: &State, vm: VmId, point: PointName) -> Option<String> {
     let site = &state.replicas.get(&vm)?.primary;
     let behind = behind_report(state, vm).filter(|report| report.point < report.newest);
     let behind = behind.filter(|report| (report.point..=report.newest).contains(&point.sequence));
-    restore_note(state, vm, site, point).or(behind.map(|report| {
+    restore_note(state, vm, site, point).or_else(|| loss_note(state, vm, point)).or(behind.map(|report| {
         format!(
             "the VM's host at {site} went back in time; recovery point {} has the newer data, and the points after it \
              have that host's older disks",

@@ -1,4 +1,4 @@
-//! Decides whether a primary site may take over another primary's replica, and how long the old data is retained.
+//! Decides whether a primary site may take over another primary's replica.
 //!
 //! Authorization entries without a trust group are all in `DEFAULT`, so that group does not show that two primaries are
 //! related.
@@ -10,16 +10,10 @@ use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::message::control::HolderFigures;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
-use landfall_store::internal::REPLACED_POINT_MS;
 
 use crate::codes;
 use crate::operations::unreachable_peer::UNREACHABLE_AFTER;
 use crate::vms::health_rules::age_if_late;
-
-/// Returns when the retained point of a primary that was replaced at `replaced_at` expires.
-pub fn retained_until(replaced_at: UnixMillis) -> UnixMillis {
-    UnixMillis(replaced_at.0.saturating_add(REPLACED_POINT_MS))
-}
 
 /// Returns true if a primary is still replicating. `is_late` tells whether its newest point is overdue, and is `None`
 /// if it has no point. `is_hindered` means that this site cannot accept its data, and `is_heard` that it was in contact
@@ -66,11 +60,5 @@ mod tests {
         assert!(is_still_sending(Some(true), true, true), "it waits for its quota");
         assert!(!is_still_sending(Some(true), true, false), "its site is gone");
         assert!(is_still_sending(None, false, true) && !is_still_sending(None, false, false), "a first copy");
-    }
-
-    #[test]
-    fn recovery_point_from_a_replaced_primary_is_retained_for_a_week() {
-        let day = |number: u64| UnixMillis(number * 86_400_000);
-        assert_eq!(retained_until(day(10)), day(17));
     }
 }

@@ -8,12 +8,13 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::unusual_change::UnusualChangeStatus;
 use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{ChangeHold, ChangeStep, UnusualChange};
+use landfall_proto::internal::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
 use landfall_proto::model::PointName;
 use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
 use landfall_store::internal::{CHANGE_HISTORY_DAYS, ChangeHistory, change_history, change_holds};
 use landfall_store::settings::effective;
+use landfall_store::state::replaced_points::REPLACED_POINT_MS;
 
 use super::quota::format_size;
 use crate::codes;
@@ -179,11 +180,61 @@ impl ChangeRule {
 }
 
 fn describe_hold(hold: &ChangeHold) -> String {
-    format!("point {}, from {}, is held until {}", hold.point.sequence, Utc(hold.arrived_at), Utc(hold.until))
+    let end = hold.to_hold().until.map_or("a week after `vm acknowledge`".to_owned(), |until| Utc(until).to_string());
+    format!("point {}, from {}, is held until {end}", hold.point.sequence, Utc(hold.arrived_at))
+}
+
+fn data_loss(state: &State, vm: VmId) -> Option<&DataLoss> {
+    change_history(state, vm)?.loss.0.as_ref()
+}
+
+fn describe_loss(loss: &DataLoss) -> String {
+    let disks = Vec::from_iter(loss.disks.iter().map(ToString::to_string)).join(", ");
+    format!(
+        "lost almost all the data on disk {disks} at {}, and change tracking does not explain that",
+        Utc(loss.since)
+    )
+}
+
+/// Returns what a plan must say if it starts `vm` from `point`, and a disk had lost its data by then.
+pub fn loss_note(state: &State, vm: VmId, point: PointName) -> Option<String> {
+    let loss = data_loss(state, vm).filter(|loss| point.sequence > loss.point.sequence)?;
+    Some(format!(
+        "the VM {}; to start from before that, run `landfall failover unplanned {vm} --point {}`",
+        describe_loss(loss),
+        loss.point.sequence
+    ))
+}
+
+fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
+    let (loss, record) = (data_loss(state, vm)?, state.vm(vm));
+    let (name, point) = (record.spec()?.name.to_string(), loss.point.sequence);
+    let mut parts = vec![format!("{name} {}", describe_loss(loss))];
+    parts.extend(change_holds(state, vm, now).iter().map(describe_hold));
+    let place = record.replica.filter(|_| !record.is_failed_over()).map(|replica| format!(" at {}", replica.primary));
+    let (place, disk) = (place.unwrap_or_default(), loss.disks.first()?);
+    Some(Finding {
+        level: Level::Warning,
+        code: codes::UNUSUAL_CHANGE.to_owned(),
+        about: name,
+        message: parts.join("; "),
+        remedy: format!(
+            "to get the data back, run `landfall vm restore {vm} --point {point}`{place}; if it is a scratch disk, run \
+             `landfall vm set {vm} --exclude {disk}`{place}; to end this warning, run `landfall vm acknowledge {vm}` at {}",
+            state.cap()?
+        ),
+    })
 }
 
 /// Returns the figures of the warning that [`finding`] describes.
 pub fn warning_status(state: &State, vm: VmId, now: UnixMillis) -> Option<UnusualChangeStatus> {
+    if let Some(loss) = data_loss(state, vm) {
+        let earliest_end = UnixMillis(now.0.saturating_add(REPLACED_POINT_MS));
+        let mut status = UnusualChangeStatus::new(Utc(loss.since), 0, 0, Utc(earliest_end));
+        let is_held = change_holds(state, vm, now).iter().any(|hold| hold.point == loss.point);
+        (status.point, status.emptied_disks) = (is_held.then_some(loss.point.sequence), loss.disks.clone());
+        return Some(status);
+    }
     let change = change_history(state, vm)?.warning.filter(|change| now < change.until)?;
     let mut status =
         UnusualChangeStatus::new(Utc(change.since), change.bytes, change.previous_maximum, Utc(change.until));
@@ -194,6 +245,10 @@ pub fn warning_status(state: &State, vm: VmId, now: UnixMillis) -> Option<Unusua
 
 /// Returns the warning about `vm`, unless it was acknowledged or has expired.
 pub fn finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
+    loss_finding(state, vm, now).or_else(|| volume_finding(state, vm, now))
+}
+
+fn volume_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
     let change = change_history(state, vm)?.warning.filter(|change| now < change.until)?;
     // The primary site can cause a reversal, which must not end the warning.
     let name = state.vm(vm).spec()?.name.to_string();

@@ -9,7 +9,6 @@ use landfall_proto::id::{DiskTarget, Fqdn};
 use landfall_proto::level::Level;
 use landfall_proto::model::{DiskSpec, Frequency};
 use landfall_proto::{Class, Code, Refusal};
-use landfall_replica::folder::SHRUNK_REMEDY;
 use landfall_replica::image::tree::{check_size, size_text};
 
 use crate::codes;
@@ -77,7 +76,11 @@ pub fn check_matches_replica(target: &DiskTarget, replica: u64, disk: u64) -> Re
         std::cmp::Ordering::Less => {
             let message = format!("disk '{target}' has shrunk to {disk} bytes, but its replica has {replica}");
             // Give the exact size, because "the old size" is ambiguous after reverting to a snapshot.
-            let remedy = format!("use `virsh blockresize VM {target} {replica}B` or similar to {SHRUNK_REMEDY}");
+            let remedy = format!(
+                "restore the disk's old size with `virsh blockresize VM {target} {replica}B` or similar; or, to keep the \
+                 new size and send the whole disk again, run `landfall vm resync VM`, which needs Landfall 0.8.0 at the \
+                 replica site"
+            );
             Refusal::new(Class::Refused, codes::DISK_RESIZED, message).remedy(remedy)
         }
     };

@@ -89,6 +89,7 @@ mod tests {
             consistency: Consistency::Crash,
             stays: false,
             resume_at: 0,
+            descent: Default::default(),
         }
     }
 

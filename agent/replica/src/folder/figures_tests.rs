@@ -76,6 +76,7 @@ fn benchmark_scan_replication_and_export_throughput() {
         consistency: landfall_proto::message::control::Consistency::Crash,
         stays: true,
         resume_at: 0,
+        descent: Default::default(),
     };
     store.begin(&epochs(), &set(1, None, root)).unwrap();
     let began = Instant::now();

@@ -242,6 +242,11 @@ impl Shared {
         self.policy.level() >= feature::PARTS
     }
 
+    /// Returns true if every copy of the replica can replace a disk with a smaller one.
+    pub(super) fn supports_smaller_disks(&self) -> bool {
+        self.policy.level() >= feature::DESCENT
+    }
+
     /// Returns true if every possible reader knows that a base can be ahead of its index.
     pub(super) fn supports_direct_writes(&self) -> bool {
         self.policy.level() >= feature::DIRECT_WRITES

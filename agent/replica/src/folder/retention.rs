@@ -124,10 +124,14 @@ fn unlist_expired_points(core: &mut Core) -> Result<(), Refusal> {
 fn retention_limit(core: &Core) -> usize {
     let retained =
         main_chain_points(core).map(|(_, point)| point.sequence).filter(|point| core.shared.is_retained(*point));
-    let (failover_points, others): (Vec<u64>, Vec<u64>) =
-        retained.partition(|point| core.shared.is_held_for(*point, HoldReason::is_apart));
+    // A VM that restarts every day must not lose its hourly points to the holds of its resyncs.
+    let is_extra = |point: &u64| {
+        core.shared.is_held_for(*point, HoldReason::is_apart)
+            || !core.shared.is_held_for(*point, |reason| reason != HoldReason::Replaced && !reason.is_use())
+    };
+    let (extra_points, others): (Vec<u64>, Vec<u64>) = retained.partition(is_extra);
     usize::from(RECOVERY_POINTS_MAX)
-        .min(OLDER_POINTS_MAX.saturating_sub(failover_points.len()))
+        .min(OLDER_POINTS_MAX.saturating_sub(extra_points.len()))
         .saturating_sub(others.len())
 }
 

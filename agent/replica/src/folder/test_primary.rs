@@ -122,6 +122,8 @@ impl Primary {
         let mut extents = Vec::new();
         for (at, (target, data)) in self.content_at(set.tip).iter().enumerate() {
             let before = set.base.and_then(|tip| self.content_at(tip).into_iter().find(|(name, _)| name == target));
+            // A smaller disk is a new one.
+            let before = before.filter(|(_, before)| before.len() <= data.len());
             let known = before.map(|(_, before)| self.index("before", &before).0);
             let baseline = known.as_ref().map_or(Baseline::Zeroes, Baseline::Index);
             let path = self.scratch.join("now");
@@ -155,6 +157,7 @@ impl Primary {
             consistency: Consistency::Crash,
             stays: self.sequence.is_multiple_of(self.stays_every),
             resume_at: 0,
+            descent: Default::default(),
         }
     }
 

@@ -23,6 +23,7 @@ fn change_set() -> ChangeSet {
         consistency: Consistency::Crash,
         stays: true,
         resume_at: 0,
+        descent: Default::default(),
     }
 }
 

@@ -16,7 +16,7 @@ use super::durable;
 pub const QUIET_NANOS: i128 = 2_000_000_000;
 
 /// The metadata of a regular file that is used to detect changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileStamp {
     /// The file's length in bytes.
     pub size: u64,

@@ -119,6 +119,11 @@ pub fn node(disk_bytes: u64, node_bytes: u64, number: u64) -> Hash {
     merger.finish(length == disk_bytes).unwrap_or_default()
 }
 
+/// Returns true if a disk of `disk_bytes` with the root hash `root` has only zeroes.
+pub fn is_empty_disk(disk_bytes: u64, root: landfall_proto::id::Root) -> bool {
+    node(disk_bytes, disk_bytes.next_power_of_two(), 0) == root.0
+}
+
 /// A host's cache file of zero hashes. It is never synced, and damaged parts are recomputed.
 #[derive(Debug)]
 pub struct ZeroFile {

@@ -190,7 +190,7 @@ impl CopySession<'_> {
         let points = replica.recovery_points;
         let meter = Arc::clone(&self.meter);
         let disks_at_once = state.resolved_settings().apply_disk_limit;
-        let epochs = self.epochs();
+        let (epochs, vm, replicas) = (self.epochs(), self.hello.vm, self.replicas.clone());
         let mut guard = self.lock_store(store).await?;
         let (guard, answer) = blocking(move || {
             let answer = match request {
@@ -199,6 +199,7 @@ impl CopySession<'_> {
                     guard.check_session(&epochs).and_then(|()| guard.drop_parts()).and(Err(missed_part_error()))
                 }
                 PassRequest::Begin(set) => guard.begin(&epochs, &set).map(|_| {
+                    replicas.retention.changes.hold_replaced_point(vm, &guard, &set);
                     meter.lock().reset(guard.partly_staged_bytes().unwrap_or_default(), guard.growth_by(&set));
                     None
                 }),

@@ -83,6 +83,32 @@ impl Receiver {
         Ok(self.replicas.retention.should_retain(&replica, store, set))
     }
 
+    /// Starts or resumes staging `set`, here and on the second copies. Returns it as this host has decided to retain it.
+    fn begin_change_set(
+        &self,
+        admitted: &AdmittedSession,
+        store: &mut ReplicaStore,
+        forwarder: &mut Forwarder,
+        set: ChangeSet,
+    ) -> Result<ChangeSet, Refusal> {
+        self.check_session(admitted, true)?;
+        if set.tip.is_part() && self.node.state().level < feature::PARTS {
+            return Err(Refusal::invalid("change_set", "a part", "upgrade every host of the replica's site"));
+        }
+        let stays = !set.tip.is_part() && self.decide_retention(admitted, store, &set)?;
+        let set = ChangeSet { stays, ..set };
+        // A resumed change set keeps its original arrival time.
+        let at = store.date_of(set.tip).unwrap_or_else(|| self.node.outside.clock.wall());
+        store.date(set.tip, at);
+        let begun = store.begin(&admitted.epochs, &set)?;
+        self.replicas.retention.changes.hold_replaced_point(admitted.vm, store, &set);
+        match begun {
+            Begun::Staging(0) => forwarder.begin_change_set(store, &set),
+            Begun::Staging(_) | Begun::Whole | Begun::Listed => forwarder.defer_change_set(),
+        }
+        Ok(set)
+    }
+
     fn process_request(
         &self,
         admitted: &AdmittedSession,
@@ -111,19 +137,7 @@ impl Receiver {
                 Ok(None)
             }
             DataRequest::Begin(set) => {
-                self.check_session(admitted, true)?;
-                if set.tip.is_part() && self.node.state().level < feature::PARTS {
-                    return Err(Refusal::invalid("change_set", "a part", "upgrade every host of the replica's site"));
-                }
-                let stays = !set.tip.is_part() && self.decide_retention(admitted, &mut store, &set)?;
-                let set = ChangeSet { stays, ..set };
-                // A resumed change set keeps its original arrival time.
-                let at = store.date_of(set.tip).unwrap_or_else(|| self.node.outside.clock.wall());
-                store.date(set.tip, at);
-                match store.begin(epochs, &set)? {
-                    Begun::Staging(0) => forwarder.begin_change_set(&store, &set),
-                    Begun::Staging(_) | Begun::Whole | Begun::Listed => forwarder.defer_change_set(),
-                }
+                let set = self.begin_change_set(admitted, &mut store, forwarder, set)?;
                 meter.reset(store.partly_staged_bytes().unwrap_or_default(), store.growth_by(&set));
                 meter.parts_bytes = store.room_of_parts();
                 Ok(Some(DataAnswer::Go))

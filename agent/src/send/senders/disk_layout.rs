@@ -2,13 +2,13 @@
 //!
 //! The replica's cluster is notified first. Then this cluster commits the change, and the sender continues with the new
 //! specification. A grown disk is grown in the replica, an added disk is copied before the next recovery point, and a
-//! removed disk is omitted from later points. Older points keep their disks. A shrunk disk is not propagated; the
-//! sender reports it as an error with a remedy.
+//! removed disk is omitted from later points. Older points keep their disks. A smaller disk is copied like an added
+//! one if it has replaced its namesake. If that has only shrunk, the sender reports an error with a remedy.
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, VmId};
-use landfall_proto::model::{Command, Primary, VmSpec};
+use landfall_proto::model::{Command, DiskSpec, Primary, VmSpec};
 use landfall_replica::image::MIN_DISK_BYTES;
 use landfall_store::State;
 
@@ -35,8 +35,9 @@ impl Senders {
             };
             let unsent = unsupported_disks::unsent_disks(primary, &report);
             let current = report.vm.without(&unsent);
-            let is_unsupported =
-                has_shrunk_disk(&primary.vm, &current) || format_change_error(&primary.vm, &current).is_some();
+            let replacements = self.sender_folder(vm).smaller_replacements.lock().clone();
+            let is_unsupported = has_shrunk_disk(&primary.vm, &current, &replacements)
+                || format_change_error(&primary.vm, &current).is_some();
             if current == primary.vm || current.disks.is_empty() || is_unsupported || !self.try_begin_commit(vm) {
                 continue;
             }
@@ -123,8 +124,12 @@ fn disk_bytes(vm: &VmSpec, target: &DiskTarget) -> Option<u64> {
     vm.disks.iter().find(|disk| disk.target == *target).map(|disk| disk.bytes)
 }
 
-fn has_shrunk_disk(before: &VmSpec, current: &VmSpec) -> bool {
-    current.disks.iter().any(|disk| disk_bytes(before, &disk.target).is_some_and(|before| disk.bytes < before))
+fn has_shrunk_disk(before: &VmSpec, current: &VmSpec, replacements: &[DiskSpec]) -> bool {
+    current
+        .disks
+        .iter()
+        .filter(|disk| !replacements.contains(disk))
+        .any(|disk| disk_bytes(before, &disk.target).is_some_and(|before| disk.bytes < before))
 }
 
 /// Describes the added, grown and removed disks, or returns `None` if there are none.
@@ -133,6 +138,9 @@ fn describe_changes(before: &VmSpec, current: &VmSpec) -> Option<String> {
     for disk in &current.disks {
         match disk_bytes(before, &disk.target) {
             None => phrases.push(format!("{} was added", disk.target)),
+            Some(bytes) if bytes > disk.bytes => {
+                phrases.push(format!("{} was replaced by a smaller disk", disk.target))
+            }
             Some(bytes) if bytes != disk.bytes => {
                 phrases.push(format!("{} has grown from {bytes} to {} bytes", disk.target, disk.bytes));
             }
@@ -148,7 +156,7 @@ fn describe_changes(before: &VmSpec, current: &VmSpec) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::VmId;
-    use landfall_proto::model::{DiskSpec, Launch, LaunchImage};
+    use landfall_proto::model::{Launch, LaunchImage};
 
     use super::*;
 
@@ -172,7 +180,9 @@ mod tests {
             describe_changes(&before, &now).unwrap(),
             "vda has grown from 100 to 200 bytes, vdc was added, vdb was removed"
         );
-        assert!(!has_shrunk_disk(&before, &now) && has_shrunk_disk(&before, &vm(&[("vda", 99)])));
+        let smaller = vm(&[("vda", 99)]);
+        assert!(!has_shrunk_disk(&before, &now, &[]) && has_shrunk_disk(&before, &smaller, &[]));
+        assert!(!has_shrunk_disk(&before, &smaller, &smaller.disks));
         assert_eq!(now.without(&["vda".parse().unwrap()]), vm(&[("vdc", 10)]));
     }
 

@@ -177,6 +177,11 @@ impl Senders {
         });
     }
 
+    /// Makes the forwarder of `vm` to the site `far` retry now.
+    pub(crate) fn retry_forwarding(&self, far: &Fqdn, vm: VmId) {
+        self.forwarders.retry(far, vm);
+    }
+
     /// Returns the status of this host's forwarder of `vm`, if it has one.
     pub(crate) fn forwarder_status(&self, vm: VmId) -> Option<SenderFigures> {
         Some(self.forwarders.running.lock().get(&vm)?.sender.status.latest())

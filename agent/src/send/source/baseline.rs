@@ -49,6 +49,12 @@ pub(super) fn is_same_content(known_tip: Option<Tip>, newest: Option<Tip>) -> bo
         .is_some_and(|(known_tip, newest)| known_tip.root == newest.root && known_tip.sequence <= newest.sequence)
 }
 
+/// Returns true if the replica's newest point is not the content from which this sender has tracked the VM's changes.
+pub(super) fn has_foreign_point(spool: &Spool, session: &Session) -> bool {
+    let acknowledged = spool.record.acknowledged.as_ref().map(|content| content.tip.root);
+    session.newest_point().is_some_and(|newest| Some(newest.root) != acknowledged)
+}
+
 impl SourceReader {
     /// Returns the backlog relative to the replica host of `session`, with an index for each disk.
     pub(super) async fn prepare_backlog(
@@ -81,6 +87,9 @@ impl SourceReader {
             backlog.disks.iter_mut().for_each(|disk| disk.is_aligned = false);
         }
         backlog.base = session.newest;
+        if has_foreign_point(spool, session) {
+            backlog.disks.iter_mut().for_each(|disk| disk.is_untracked.0 = true);
+        }
         if indexes != IndexState::Whole {
             let mut unindexed =
                 self.primary.vm.disks.iter().filter(|spec| backlog.disks.iter().all(|disk| disk.spec != **spec));
@@ -199,6 +208,7 @@ impl SourceReader {
             } else {
                 disk.is_aligned = false;
                 disk.unread_from = Some(0);
+                disk.is_untracked.0 = session.has_points();
                 // Parts from another sender may have replaced the disk. There is no way to tell, so assume they did.
                 let has_parts = session.has_points() && session.newest.is_some_and(|tip| tip.is_part());
                 disk.is_replaced = replaced.get(&spec.target).copied().unwrap_or(has_parts);

@@ -14,6 +14,7 @@ pub(crate) mod marks;
 mod points;
 mod resync;
 pub(super) mod rounds;
+mod smaller_disks;
 pub(crate) mod unsupported_disks;
 
 use std::sync::Arc;

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::shapes::words::Activity;
-use landfall_proto::message::data::{ChangeSet, Tip};
+use landfall_proto::level::Since;
+use landfall_proto::message::data::{ChangeSet, Descent, Tip};
 use landfall_proto::model::{Replica, SeenDisk};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
@@ -36,6 +37,8 @@ pub(crate) struct SourcePoint {
     pinned_at: Time,
     /// How many breaks the replica's history had before the point was pinned.
     pub(super) breaks: u32,
+    /// The number under which this replica has had the third site's newest point, if it has.
+    pub(super) forwarded_as: Option<u64>,
 }
 
 pub(super) fn not_ready_error(why: &str) -> Refusal {
@@ -130,8 +133,8 @@ impl SourceReader {
         let breaks = extension(&self.node.state(), self.primary.vm.id).map_or(0, |row| row.breaks);
         let store = self.replicas.lock_with_fork(&self.source_replica()?).await?;
         let (pinned, offer) = (store.pin(None)?, Offer::new(store.pin(None)?));
-        drop(store);
         self.check_forwardable()?;
+        let forwarded_as = self.check_third_site_point(store, pinned.entry(), session).await?;
         if !pinned.entry().specs().iter().map(|(spec, _)| spec).eq(&self.primary.vm.disks) {
             return Err(layout_error());
         }
@@ -146,7 +149,12 @@ impl SourceReader {
             backlog.save(folder).map(|()| backlog)
         });
         let backlog = comparing.await?;
-        self.point = Some(SourcePoint { pinned: Arc::new(pinned), pinned_at: self.node.outside.clock.now(), breaks });
+        self.point = Some(SourcePoint {
+            pinned: Arc::new(pinned),
+            pinned_at: self.node.outside.clock.now(),
+            breaks,
+            forwarded_as,
+        });
         Ok(backlog)
     }
 
@@ -176,9 +184,12 @@ impl SourceReader {
             keeps_data: !disk.is_replaced,
         };
         let disks = guest_disks.map(identify).collect();
-        match self.destination {
-            Destination::ThirdSite(..) => self.describe_to_third_site(session, point, sequence, disks).await?,
-            _ => disk_identity::announce_disks(&self.node, &self.primary, sequence, disks).await?,
+        let mut descent = Descent::Tracked;
+        if matches!(self.destination, Destination::ThirdSite(..)) {
+            self.describe_to_third_site(session, point, sequence, disks).await?;
+        } else {
+            disk_identity::announce_disks(&self.node, &self.primary, sequence, disks).await?;
+            descent = if baseline::has_foreign_point(spool, session) { Descent::Unknown } else { descent };
         }
         let change_set = ChangeSet {
             base: backlog.base,
@@ -188,6 +199,7 @@ impl SourceReader {
             consistency: entry.consistency,
             stays: false,
             resume_at: 0,
+            descent: Since(descent),
         };
         let sealed = change_set.clone();
         self.sender_folder

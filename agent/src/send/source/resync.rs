@@ -144,7 +144,9 @@ impl DiskScanner<'_> {
                 if disk.is_aligned { self.find_changed_blocks(disk, from)? } else { self.hash_next_range(disk, from)? };
             disk.unread_from = Some(end_offset).filter(|end_offset| *end_offset < disk.spec.bytes);
             if disk.unread_from.is_none() && disk.is_aligned && backlog.base.is_some() {
-                disk.is_replaced |= !self.folder.open_index(disk)?.keeps_data_outside(&disk.left)?;
+                let index = self.folder.open_index(disk)?;
+                disk.is_replaced |= !index.keeps_data_outside(&disk.left)?;
+                disk.check_for_loss(&index)?;
             }
             backlog.save(self.folder)?;
         }
@@ -234,6 +236,9 @@ fn align_index(
             disk.is_replaced |= !index.keeps_data_outside(&disk.left)?;
         }
         disk.root = indexes.keep_update(&disk.spec.target, update)?;
+        if disk.is_aligned && backlog.base.is_some() {
+            disk.check_for_loss(&folder.open_index(disk)?)?;
+        }
         backlog.save(folder)?;
     }
     Ok(())

@@ -59,6 +59,7 @@ impl SourceReader {
             return Box::pin(self.spool_from_point(spool, session)).await;
         }
         let mut backlog = self.prepare_backlog(spool, session).await?;
+        Box::pin(self.accept_smaller_replacements(&backlog)).await?;
         // Check the dirty bitmap first: without it, everything read from here on would have to be read again.
         let is_resumed = self.state_at_mark.is_none() && backlog.unread_bytes() > 0;
         if backlog.needs_mark || (is_resumed && self.node.vms.abilities().await?.reads_by_instants) {
@@ -277,6 +278,7 @@ impl PartReader<'_> {
             consistency: Consistency::Crash,
             stays: false,
             resume_at: 0,
+            descent: backlog.descent(),
         };
         if writer.counts().extents > 0 {
             return writer.seal(Some(&part)).map(|()| Some(Part { change_set: part, coverage }));

@@ -10,11 +10,13 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use landfall_proto::id::{DiskTarget, Position, Root, UnixMillis};
-use landfall_proto::message::data::{ChangeSet, Tip};
+use landfall_proto::level::Since;
+use landfall_proto::message::data::{ChangeSet, Descent, Tip};
 use landfall_proto::model::{DiskSpec, Primary};
 use landfall_proto::{Refusal, codec};
-use landfall_replica::image::{Blocks, LastScan, durable};
+use landfall_replica::image::{Blocks, HashIndex, LastScan, durable};
 use landfall_vm::instant::Mark;
+use landfall_vm::launching::is_disk_of_guest;
 use serde::{Deserialize, Serialize};
 
 use super::folder::SenderFolder;
@@ -67,6 +69,10 @@ pub(crate) struct DiskBacklog {
     pub is_replaced: bool,
     /// The image file's metadata from just before its last full scan.
     pub scan: Option<LastScan>,
+    /// Whether the disk may have changes since the replica's newest point that change tracking has not recorded.
+    pub is_untracked: Since<10, bool>,
+    /// Whether those changes destroy almost all the data that the replica has of the disk.
+    pub is_emptied: Since<10, bool>,
 }
 
 /// The share of the backlog that a part (batch) covers. It is not saved, so the blocks are read again after a restart.
@@ -92,13 +98,34 @@ impl DiskBacklog {
             differs: false,
             is_replaced: false,
             scan: None,
+            is_untracked: Since(false),
+            is_emptied: Since(false),
         }
+    }
+
+    /// Records whether the disk is emptied, once `left` has every block in which it differs from the replica's `index`.
+    /// Performs blocking I/O.
+    pub fn check_for_loss(&mut self, index: &HashIndex) -> Result<(), Refusal> {
+        self.is_emptied.0 |= self.is_untracked.0 && index.loses_data_to(&self.left)?;
+        Ok(())
     }
 
     /// Returns true if every block of the disk remains to be sent.
     pub fn is_fully_pending(&self) -> bool {
         self.left.bytes() >= self.spec.bytes
     }
+}
+
+/// Returns what a change set says about the origin of `disks`. Each is a target, and whether it is untracked and emptied.
+pub(crate) fn descent_of<'a>(disks: impl Iterator<Item = (&'a DiskTarget, bool, bool)>) -> Since<10, Descent> {
+    let untracked: Vec<_> =
+        disks.filter(|(target, is_untracked, _)| *is_untracked && is_disk_of_guest(target.as_str())).collect();
+    let emptied = untracked.iter().filter(|(.., is_emptied)| *is_emptied).map(|(target, ..)| (*target).clone());
+    Since(match Vec::from_iter(emptied) {
+        _ if untracked.is_empty() => Descent::Tracked,
+        emptied if emptied.is_empty() => Descent::Unknown,
+        emptied => Descent::Emptied(emptied),
+    })
 }
 
 impl Backlog {
@@ -120,6 +147,11 @@ impl Backlog {
     /// Returns the root hash that identifies each disk's index.
     pub fn roots(&self) -> Vec<(DiskTarget, Root)> {
         self.disks.iter().map(|disk| (disk.spec.target.clone(), disk.root)).collect()
+    }
+
+    /// Returns what a change set of this backlog says about the origin of its content.
+    pub fn descent(&self) -> Since<10, Descent> {
+        descent_of(self.disks.iter().map(|disk| (&disk.spec.target, disk.is_untracked.0, disk.is_emptied.0)))
     }
 
     /// Returns the total size of all disks.

@@ -191,7 +191,16 @@ mod tests {
         }
         let tip = Tip { sequence: 1, root: Root([1; 32]) };
         let (taken_at, consistency) = (UnixMillis(1), Consistency::Crash);
-        let set = ChangeSet { base: None, tip, disks: Vec::new(), taken_at, consistency, stays: false, resume_at: 0 };
+        let set = ChangeSet {
+            base: None,
+            tip,
+            disks: Vec::new(),
+            taken_at,
+            consistency,
+            stays: false,
+            resume_at: 0,
+            descent: Default::default(),
+        };
         drop(ChangeSetWriter::create(&spool("torn"), None).unwrap());
         std::fs::write(spool("rubbish"), b"rubbish").unwrap();
         ChangeSetWriter::create(&spool("complete"), None).unwrap().seal(Some(&set)).unwrap();

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
 use landfall_proto::message::control::Traffic;
+use landfall_proto::model::DiskSpec;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{PointEntry, ReplicaStore};
 use landfall_replica::image::durable::fault;
@@ -36,6 +37,8 @@ pub struct SenderFolder {
     off_since: Arc<parking_lot::Mutex<Option<(u64, u64)>>>,
     /// Whether the next recovery point is delayed by long work: a backlog, a full scan or an index conversion.
     pub(crate) is_behind: Arc<AtomicBool>,
+    /// The smaller disks that have replaced replicated ones of the same name.
+    pub(crate) smaller_replacements: Arc<parking_lot::Mutex<Vec<DiskSpec>>>,
     /// The format of new indexes.
     pub(crate) index_form: Arc<parking_lot::Mutex<IndexForm>>,
     /// The lock of the pre-copy sender's subfolder.

@@ -79,9 +79,12 @@ impl Transport {
         Ok(())
     }
 
-    /// Has the replica site retain the `newer` point for a week, before the VM's older disks displace it.
+    /// Has a replica site below level 10 retain the `newer` point for a week, before the VM's older disks displace it.
     async fn retain_replaced(&self, newer: PointName, listed: &[Point]) -> Result<(), Refusal> {
         let level = self.destination.level(&self.node.state());
+        if level >= feature::DESCENT {
+            return Ok(());
+        }
         // Only the newest point can be labelled. An unfinished restore may have added a point after its target.
         let request = if is_newest(newer, listed) && level >= feature::HISTORY {
             let until = UnixMillis(Label::DAYS * self.node.config.testing.day_ms());

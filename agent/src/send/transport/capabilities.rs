@@ -20,6 +20,11 @@ impl Session {
         self.common_level(state, destination) >= feature::PARTS || self.newest.is_some_and(|tip| tip.is_part())
     }
 
+    /// Returns true if the replica site holds its newest point before a change set of unknown descent replaces it.
+    pub(crate) fn supports_descent(&self, state: &State, destination: &Destination) -> bool {
+        self.common_level(state, destination) >= feature::DESCENT
+    }
+
     /// Returns how extents are hashed and compressed for the replica host.
     pub(crate) fn extent_encoding(&self, state: &State, destination: &Destination) -> ExtentEncoding {
         let proves_blocks = self.common_level(state, destination) >= feature::PROOFS_BY_BLOCKS;

@@ -149,7 +149,12 @@ async fn receive<T: DeserializeOwned>(stream: &mut RecvStream, counters: &Counte
 impl Session {
     /// Returns true if the replica host has any reachable recovery point, regardless of `newest`.
     pub fn has_points(&self) -> bool {
-        self.points.iter().any(|point| point.state != PointState::Unreachable)
+        self.newest_point().is_some()
+    }
+
+    /// Returns the replica's newest reachable recovery point.
+    pub fn newest_point(&self) -> Option<&Point> {
+        self.points.iter().rfind(|point| point.state != PointState::Unreachable)
     }
 
     /// Opens a session with `target` that occupies `slot`. `meter` counts and throttles its traffic.

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use landfall_proto::Refusal;
 use landfall_proto::message::control::Point;
+use landfall_proto::message::data::Descent;
 use landfall_proto::model::Compression;
 use landfall_replica::image::ChangeSetReader;
 use landfall_vm::aside::{aside, wait};
@@ -39,6 +40,12 @@ impl Transport {
         let staged = session.staged.filter(|staged| staged.tip == change_set.tip);
         change_set.resume_at = staged.map_or(0, |staged| staged.extents);
         let first = change_set.resume_at;
+        if !session.supports_descent(&self.node.state(), &self.destination) {
+            change_set.descent.0 = Descent::Tracked;
+        } else if spool.continuity.newer.is_some() {
+            // These are the older disks of a restored host, which a confirmed restore is about to overwrite.
+            change_set.descent.0 = Descent::Unknown;
+        }
         let is_legacy_fill = change_set.tip.is_part()
             && change_set.base.is_none()
             && staged.is_none()

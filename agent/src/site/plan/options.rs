@@ -17,23 +17,27 @@ use crate::vms::context::AgentContext;
 pub(in crate::site) const DISCARD_WARNING: &str = "The VMs' original disks at the home site will be overwritten without being saved. Any data on them that was \
      never replicated will be lost.";
 
-/// Returns the command-line flags set in `choices` that require compatibility level 8.
+/// Returns the command-line flags set in `choices` that older hosts may not support.
 fn recovery_flags(choices: &RunChoices) -> Vec<&'static str> {
     let flags = [
         ("--no-undo", choices.no_undo),
         ("--discard-damaged", choices.discard_damaged),
         ("--image-dir", choices.image_dir.is_some()),
         ("--discard-old-copy", choices.discard_old_copy),
+        ("--overwrite", !choices.overwrite.0.is_empty()),
     ];
     flags.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag)).collect()
 }
 
 /// Fails if `choices` has an option that a host of this site or of `peer` is too old to support.
 pub(in crate::site) fn ensure_supported(state: &State, peer: &Fqdn, choices: &RunChoices) -> Result<(), Refusal> {
-    let Some(flag) = recovery_flags(choices).pop().filter(|_| state.level_with(peer) < feature::RECOVERY) else {
+    let Some(flag) = recovery_flags(choices).pop() else { return Ok(()) };
+    let (level, version) =
+        if choices.overwrite.0.is_empty() { (feature::RECOVERY, "0.6.0") } else { (feature::DESCENT, "0.8.0") };
+    if state.level_with(peer) >= level {
         return Ok(());
-    };
-    let message = format!("{flag} needs Landfall 0.6.0 on every host of this site and of {peer}");
+    }
+    let message = format!("{flag} needs Landfall {version} on every host of this site and of {peer}");
     Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(format!(
         "upgrade the older hosts, or omit {flag}; run `landfall node list` at each site to see the versions"
     )))

@@ -16,7 +16,6 @@ use landfall_proto::model::{PointName, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::change_holds;
-use landfall_store::internal::{extension, replaced_holds};
 
 use crate::codes;
 use crate::decide::replica_host::arrival_times::{had_arrived_by, point_name};
@@ -55,9 +54,9 @@ async fn points_by_host(
     if host_points.is_empty() { Err(no_replica_error(vm)) } else { Ok(host_points) }
 }
 
-/// Returns true if this third site holds the point `number` of `vm`, because other data has replaced it.
-fn is_held_at_third_site(state: &State, vm: VmId, number: u64, now: UnixMillis) -> bool {
-    extension(state, vm).is_some() && replaced_holds(state, vm, now).iter().any(|(held, _)| *held == number)
+/// Returns true if the point `number` of `vm` is held because other data has replaced it.
+fn is_replaced(state: &State, vm: VmId, number: u64, now: UnixMillis) -> bool {
+    state.replaced_holds(vm, now).iter().any(|(held, _)| *held == number)
 }
 
 /// Returns the `points` that `request` selects. Selection by age spares the newest point, held points and those
@@ -65,7 +64,7 @@ fn is_held_at_third_site(state: &State, vm: VmId, number: u64, now: UnixMillis) 
 fn select_points(state: &State, vm: VmId, points: &[Point], request: &PointRemove, now: UnixMillis) -> Vec<PointName> {
     let mut needed = points_in_use(state, vm, now);
     needed.extend(change_holds(state, vm, now).iter().map(|hold| hold.point));
-    needed.extend(points.iter().filter(|point| is_held_at_third_site(state, vm, point.sequence, now)).map(point_name));
+    needed.extend(points.iter().filter(|point| is_replaced(state, vm, point.sequence, now)).map(point_name));
     needed.extend(points.last().map(point_name));
     let cutoff = request.older_than_seconds.map(|age| UnixMillis(now.0.saturating_sub(age.saturating_mul(1000))));
     let is_old = |point: &Point| {
@@ -102,7 +101,7 @@ pub async fn remove(
         state.site.kept(vm, *number).is_some()
             || change_holds(&state, vm, now).iter().any(|hold| hold.point.sequence == *number)
             || state.site.labels_of(vm, now).any(|label| label.point.sequence == *number)
-            || is_held_at_third_site(&state, vm, *number, now)
+            || is_replaced(&state, vm, *number, now)
     };
     let mut removed = PointsRemoved {
         uuid: vm,
@@ -140,7 +139,7 @@ pub(in crate::site) async fn remove_local(
     if change_holds(&state, vm, node.outside.clock.wall()).iter().any(|hold| points.contains(&hold.point)) {
         node.proposer.commit_change(SiteChange::Changes(Form, vm, ChangeStep::Release(points.clone()))).await?;
     }
-    if numbers.iter().any(|number| is_held_at_third_site(&state, vm, *number, node.outside.clock.wall())) {
+    if numbers.iter().any(|number| is_replaced(&state, vm, *number, node.outside.clock.wall())) {
         node.proposer.commit_change(ExtensionStep::Release(numbers).change(vm)).await?;
     }
     let dropped_numbers: Vec<u64> =

@@ -4,15 +4,21 @@ use std::time::Duration;
 
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
+use landfall_proto::message::rewind::RewindRequest;
 use landfall_proto::model::Command;
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use landfall_store::internal::forwarding_target;
 
+use super::rewind_points::send_to_member;
 use crate::codes;
 use crate::node::members::levels::require_level;
 use crate::node::network::peers;
 use crate::node::network::rpc;
 use crate::node::network::targets::control_target;
+use crate::node::workers::blocking::blocking;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{committed_names, member_name, not_replicated_error, resolve};
 use crate::vms::status::show;
@@ -33,8 +39,18 @@ pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
     show(context, &id.into()).await
 }
 
-/// Makes the sender resync with the replica before it sends further changes.
+/// Makes the sender resync with the replica before it sends further changes. At a replica site, ends the wait of a
+/// forwarder whose points may be older than the third site's.
 pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
+    let (id, state) = (resolve_replicated(context, vm).await?, context.node.state());
+    if let Some(far) = forwarding_target(&state, id).filter(|_| state.sending(id).is_none())
+        && let Some(replica) = state.replicas.get(&id)
+        && (replica.holder == context.node.me || state.level >= feature::DESCENT)
+    {
+        send_to_member(context, replica.holder, id, RewindRequest::ForwardOlder(Form)).await?;
+        record_event(context, id, "resync_asked", &format!("will be forwarded, although {far} may have newer data"));
+        return show(context, &id.into()).await;
+    }
     let id = active_sending_record(context, vm).await?.vm.id;
     context.node.proposer.commit(Command::Resync(id)).await?;
     record_event(context, id, "resync_asked", "will be resynced with its replica");
@@ -87,12 +103,29 @@ pub(crate) async fn sending_record(context: &AgentContext, vm: &VmSelector) -> R
     let id = resolve_replicated(context, vm).await?;
     let state = context.node.state();
     check_failed_over_support(context, id)?;
-    state.sending(id).ok_or_else(|| {
-        let site = state.vm(id).peer().map(ToString::to_string).unwrap_or_default();
-        Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, format!("this site has only a replica of {vm}"))
-            .field("vm")
-            .remedy(format!("run the command at the primary site, {site}"))
-    })
+    state.sending(id).ok_or_else(|| replica_only_error(&state, id))
+}
+
+fn replica_only_error(state: &State, vm: VmId) -> Refusal {
+    let record = state.vm(vm);
+    let name = record.spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
+    let site = record.peer().map(ToString::to_string).unwrap_or_default();
+    Refusal::new(Class::Refused, codes::IS_REPLICA_HERE, format!("this site has only a replica of {name}"))
+        .field("vm")
+        .remedy(format!("run the command at the primary site, {site}"))
+}
+
+/// Lets the points of this host's replica of `vm` replace the third site's. Fails if its forwarder is not waiting.
+pub(super) async fn forward_older_points(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
+    let state = context.node.state();
+    let forwarded = forwarding_target(&state, vm).zip(state.replicas.get(&vm));
+    let (far, replica) = forwarded.ok_or_else(|| replica_only_error(&state, vm))?;
+    let store = context.replicas.lock_with_fork(replica).await?;
+    if !blocking(move || store.allow_forwarding()).await? {
+        return Err(replica_only_error(&state, vm));
+    }
+    context.senders.retry_forwarding(far, vm);
+    Ok(())
 }
 
 /// Like `sending_record`, for a command that needs an active sender. Fails if the VM is failed over to the

@@ -52,6 +52,9 @@ pub(crate) async fn handle_member_request(
         RewindRequest::Label(label) => label_newest_point(context, vm, label).await.map(|()| RewindAnswer::Done)?,
         RewindRequest::SameDisks(_, root) => context.replicas.points.same_disks(vm, root).await?,
         RewindRequest::Holds(_) => RewindAnswer::Holds(Form, context.replicas.points.list_holds(vm).await?),
+        RewindRequest::ForwardOlder(_) => {
+            super::replication_control::forward_older_points(context, vm).await.map(|()| RewindAnswer::Done)?
+        }
         RewindRequest::Plan(disks) => {
             RewindAnswer::Notes(context.failover.restores.describe_legacy_restore(vm, &disks).await?)
         }

@@ -15,7 +15,7 @@ use landfall_proto::model::{Promotion, Replica, SeenDisk, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::{
-    check_extension_step, check_forwarder, extension, forwarding_target, is_chosen, replaced_holds, reported_failover,
+    check_extension_step, check_forwarder, extension, forwarding_target, is_chosen, reported_failover,
     superseded_failovers,
 };
 use tokio::time::timeout;
@@ -113,7 +113,7 @@ async fn prepare_for_point(
     let node = &context.node;
     let (state, now) = (node.state(), node.outside.clock.wall());
     let is_recent = |since: &UnixMillis| now.0.saturating_sub(since.0) < HOLD_RENEWAL_MS;
-    let is_held = |point: &u64| replaced_holds(&state, vm, now).iter().any(|(held, at)| held == point && is_recent(at));
+    let is_held = |point: &u64| state.replaced_holds(vm, now).iter().any(|(held, at)| held == point && is_recent(at));
     if let Some((replaced, replica)) = replaces.filter(|point| !is_held(point)).zip(state.replicas.get(&vm)) {
         // Only the removal of its point frees a hold, so one on a point that does not exist would block a slot.
         if newest_point(context, &state, replica).await?.is_none_or(|newest| newest.sequence != replaced) {

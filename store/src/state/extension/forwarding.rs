@@ -7,11 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use landfall_proto::id::{Fqdn, Root, UnixMillis, VmId};
+use landfall_proto::id::{Fqdn, Root, VmId};
 use landfall_proto::internal::{Chain, ChainState, OutageMark};
 use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 
 use super::{ALL_POINTS, ChainRole, Extension, chain_role, extension, extensions, not_extended_error};
 use crate::state::forks::failover_changed_error;
@@ -19,9 +19,6 @@ use crate::state::replica::MAX_REPLACED_POINTS;
 use crate::state::reversal::vm_error;
 use crate::state::{Entry, State};
 use crate::{codes, limits};
-
-/// How long a replaced point is retained. Its operator should notice within a week, and it uses space.
-pub const REPLACED_POINT_MS: u64 = 7 * 86_400_000;
 
 fn active_row(state: &State, vm: VmId, role: ChainRole) -> Option<&Extension> {
     let row = extension(state, vm).filter(|row| row.chain.state == ChainState::Active)?;
@@ -59,12 +56,6 @@ pub fn marked_failovers(state: &State, vm: VmId) -> &[PromotionId] {
 /// At Near: returns the forwarded point of `vm` with the content `root`, if the newest point descends from it.
 pub fn forwarded_ancestor(state: &State, vm: VmId, root: Root) -> Option<PointName> {
     extension(state, vm)?.forwarded.iter().copied().find(|point| point.root == root)
-}
-
-/// Returns the unexpired holds on replaced points of `vm`: each point's number, and when its hold began.
-pub fn replaced_holds(state: &State, vm: VmId, now: UnixMillis) -> Vec<(u64, UnixMillis)> {
-    let held = state.replaced.get(&vm).into_iter().flatten().copied();
-    held.filter(|(_, since)| now.0 < since.0.saturating_add(REPLACED_POINT_MS)).collect()
 }
 
 /// At Far: fails unless `site` may forward the points of `vm` that `failover` has created there, or else Home's.
@@ -190,13 +181,17 @@ impl State {
         Ok(())
     }
 
-    /// Holds `point` for a week. Fails if no slot is free: a sender must not be able to displace a hold (R17).
+    /// Holds `point` for a week. Below level 10, that fails if no slot is free.
     pub(super) fn hold_replaced(&mut self, entry: Entry, vm: VmId, point: Option<u64>) -> Result<(), Refusal> {
         self.require_extension(vm)?;
         self.require_replica(vm)?;
         self.refuse_promoted(vm)?;
         let Some(point) = point else { return Ok(()) };
-        let mut held = replaced_holds(self, vm, entry.at);
+        if self.level >= feature::DESCENT {
+            self.hold_replaced_point(entry, vm, point);
+            return Ok(());
+        }
+        let mut held = self.replaced_holds(vm, entry.at);
         // The week starts again, because the point is still the newest if an earlier transfer has failed.
         held.retain(|(number, _)| *number != point);
         if let Some((oldest, _)) = held.first().filter(|_| held.len() >= MAX_REPLACED_POINTS) {

@@ -8,13 +8,13 @@ use landfall_proto::level::Form;
 use landfall_proto::model::{Amendment, Command, FailoverStep, HistoryStep, PointName, SiteChange};
 
 use super::forwarding::{
-    REPLACED_POINT_MS, check_forwarder, forwarded_ancestor, forwarding_target, marked_failovers, refuse_direct,
-    wanted_mark,
+    check_forwarder, forwarded_ancestor, forwarding_target, marked_failovers, refuse_direct, wanted_mark,
 };
 use super::test_sites::{FAR, HOME, NEAR, OTHER, chain, change, follow, history, mark, outage, replica_site, site};
 use super::{FAILOVERS_MAX, extension};
 use crate::state::fixture::{Bench, HOUR, R1, cap, name};
 use crate::state::imports::is_definition_trusted;
+use crate::state::replaced_points::REPLACED_POINT_MS;
 use crate::state::replica_record::replica_record;
 use crate::state::reversal_tests::{POINT, VM, id, step, vm_id};
 

@@ -6,11 +6,12 @@ use landfall_proto::model::{Command, FailoverStep};
 use proptest::prelude::*;
 
 use super::extension;
-use super::forwarding::{REPLACED_POINT_MS, check_forwarder, refuse_direct};
+use super::forwarding::{check_forwarder, refuse_direct};
 use super::home::{is_other_replica_site, other_bars};
 use super::test_sites::{FAR, HOME, NEAR, OTHER, bar, change, follow, home, keep, mark, order, replica_site};
 use crate::state::State;
 use crate::state::fixture::{Bench, cap};
+use crate::state::replaced_points::REPLACED_POINT_MS;
 use crate::state::replica::MAX_REPLACED_POINTS;
 use crate::state::reversal_tests::{POINT, id, step, vm_id};
 

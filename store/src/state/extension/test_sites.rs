@@ -9,7 +9,6 @@ use landfall_proto::model::{
     PointName, Progress, PromotionId, Rival, Round, RunStep, RunVm, SiteChange, SiteRun, StayStep,
 };
 
-use super::forwarding::replaced_holds;
 use super::{Extension, check_extension_step, extension};
 use crate::state::State;
 use crate::state::fixture::{Bench, R1, cap, entry, founding, name, peer, site_run, vm};
@@ -180,7 +179,7 @@ impl Bench {
     }
 
     pub(super) fn held_points(&self) -> Vec<u64> {
-        replaced_holds(&self.state, vm_id(), UnixMillis(self.at)).into_iter().map(|(point, _)| point).collect()
+        self.state.replaced_holds(vm_id(), UnixMillis(self.at)).into_iter().map(|(point, _)| point).collect()
     }
 
     pub(super) fn promotion(&self, failover: u128) -> FailoverStep {

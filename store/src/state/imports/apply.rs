@@ -15,7 +15,6 @@ use crate::state::forks::CancelledPoints;
 use crate::state::last_images::LastImages;
 use crate::state::replica::new_replica;
 use crate::state::reversal::vm_error;
-use crate::state::unusual_change::HELD_POINTS_MAX;
 use crate::state::vm::{check_points, check_vm};
 use crate::state::{Entry, Fork, Permit, Running, State, Stay};
 use crate::{codes, limits};
@@ -33,7 +32,7 @@ fn check_spec(vm: VmId, spec: &VmSpec) -> Result<(), Refusal> {
 }
 
 /// Fails if a list of `record` exceeds the limit of its table, or has an invalid entry.
-fn check_record(vm: VmId, record: &ReplicaRecord) -> Result<(), Refusal> {
+fn check_record(vm: VmId, record: &ReplicaRecord, held_points_max: usize) -> Result<(), Refusal> {
     let ReplicaRecord { start, points, lineage, failover, .. } = record;
     let later_specs = points.kept.iter().map(|kept| &kept.vm).chain(failover.as_ref().map(|failover| &failover.vm));
     later_specs.flatten().chain([&record.vm]).try_for_each(|spec| check_spec(vm, spec))?;
@@ -42,7 +41,7 @@ fn check_record(vm: VmId, record: &ReplicaRecord) -> Result<(), Refusal> {
         ("expiry", points.expiry.len(), limits::DATES),
         ("kept", points.kept.len(), limits::RECOVERY_POINTS.into()),
         ("labels", points.labels.len(), LABELS_MAX),
-        ("held", points.held.len(), HELD_POINTS_MAX),
+        ("held", points.held.len(), held_points_max),
         ("dates", points.dates.len(), limits::DATES),
         ("stays", points.stays.len(), limits::STAYS),
         ("cancelled", points.cancelled.len(), limits::CANCELLED_FAILOVERS),
@@ -69,7 +68,7 @@ fn check_record(vm: VmId, record: &ReplicaRecord) -> Result<(), Refusal> {
 impl State {
     pub(super) fn import_folder(&mut self, entry: Entry, vm: VmId, import: &FolderImport) -> Result<(), Refusal> {
         let FolderImport { host, record, .. } = import;
-        check_record(vm, record)?;
+        check_record(vm, record, self.held_points_max())?;
         self.require_host(*host)?;
         self.make_room_for_import(entry, vm, record)?;
         let trust_group = self.present_entry(&record.home.as_str().parse()?)?.trust_group;

@@ -3,7 +3,7 @@
 use landfall_proto::id::Root;
 use landfall_proto::internal::ChainState;
 use landfall_replica::folder::PointEntry;
-use landfall_store::internal::{Extension, extension, other_bars, replaced_holds};
+use landfall_store::internal::{Extension, extension, other_bars};
 
 use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::invariants::{points_in, read_point};
@@ -48,7 +48,7 @@ impl History {
     pub(super) fn held_at_far(&self) -> Vec<Root> {
         let now = crate::sites::commands::date(self.now()).0;
         let (holds, points) =
-            (replaced_holds(&self.world.state(FAR).unwrap(), self.id(DB), now), self.db_points_at(FAR).1);
+            (self.world.state(FAR).unwrap().replaced_holds(self.id(DB), now), self.db_points_at(FAR).1);
         holds.iter().map(|(number, _)| points.iter().find(|point| point.sequence == *number).unwrap().root).collect()
     }
 

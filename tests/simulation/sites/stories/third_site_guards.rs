@@ -244,3 +244,33 @@ fn unpairing_far_and_a_choice_at_home_lift_its_bar() {
         })
     });
 }
+
+#[test]
+fn old_disk_at_near_does_not_set_far_back_until_an_operator_or_a_new_point_says_so() {
+    run_scenario(2, |seed| {
+        extended(2 * seed, async move |history| {
+            let near = history.world.hosts_of(NEAR)[0];
+            let old = history.set_replica_aside(near, DB);
+            history.expect_current_at(FAR).await;
+            history.lose(HOME).await;
+            history.pass(2 * A_WHILE).await;
+            let newer = history.newest_root_at(FAR);
+            history.put_replica_back(near, DB, &old).await;
+            history.pass(4 * A_WHILE).await;
+            assert!(history.newest_root_at(FAR) == newer, "Near has set Far back");
+            let said = history.world.call(near, "doctor").await.stdout;
+            assert!(said.contains("may have older data") && said.contains("landfall vm resync"), "{said}");
+
+            if seed % 2 == 0 {
+                history.expect(NEAR, "vm resync db", 0).await;
+                history.pass(A_WHILE).await;
+                assert_eq!(history.newest_root_at(FAR), history.newest_root_at(NEAR));
+            } else {
+                history.bring_back(HOME).await;
+                history.hypervisors().start(0, history.id(DB)).unwrap();
+                history.expect_current_at(FAR).await;
+            }
+            assert!(history.held_at_far().contains(&newer));
+        })
+    });
+}

@@ -13,7 +13,7 @@ use std::time::Duration;
 use landfall_kit::ledger::{Content, Disks};
 use landfall_proto::id::{Root, UnixMillis};
 use landfall_store::State;
-use landfall_store::internal::{extension, forwarding_site, replaced_holds};
+use landfall_store::internal::{extension, forwarding_site};
 use landfall_store::state::Phase;
 use serde_json::Value;
 use tokio::time::sleep;
@@ -156,7 +156,7 @@ impl History {
         let Ok(disks) = read_point(&folder, newest) else { return };
         let mut lost: Content = previous.iter().flat_map(|previous| writes_lacking(&previous.disks, &disks)).collect();
         lost.retain(|write| *write >= seen.undone_below);
-        let holds = if lost.is_empty() { Vec::new() } else { replaced_holds(far, self.id(vm), date(self.now()).0) };
+        let holds = if lost.is_empty() { Vec::new() } else { far.replaced_holds(self.id(vm), date(self.now()).0) };
         for held in points.iter().filter(|point| holds.iter().any(|(number, _)| *number == point.sequence)) {
             read_point(&folder, held).unwrap().values().for_each(|content| lost = &lost - content);
         }

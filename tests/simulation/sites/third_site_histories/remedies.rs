@@ -7,7 +7,7 @@
 use landfall_kit::ledger::Disks;
 use landfall_proto::model::HomeContent;
 use landfall_store::State;
-use landfall_store::internal::{committed_claim, extension, live_chain, other_bars, replaced_holds};
+use landfall_store::internal::{committed_claim, extension, live_chain, other_bars};
 use landfall_store::state::Phase;
 
 use super::oracles::REPORT_LIMIT;
@@ -147,7 +147,7 @@ impl History {
         let keep_home = format!("site resolve --keep {} VM --yes", cap(HOME));
         let is_overwritten = home.site.inbound.get(&id).is_some_and(|inbound| inbound.content != HomeContent::Old);
         let (is_off, has_chain) = (self.runs_at(vm, HOME) == 0, live_chain(home, id).is_some());
-        let holds = replaced_holds(far, id, date(self.now()).0);
+        let holds = far.replaced_holds(id, date(self.now()).0);
         Some(if is_overwritten && is_off {
             (Kind::FailOver, destination, format!("site failover {} --yes", cap(HOME)))
         } else if home.is_locked(id) {

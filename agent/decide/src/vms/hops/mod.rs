@@ -17,9 +17,7 @@ use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::{Chain, ChainState, ClaimReport};
 use landfall_proto::model::PromotionId;
 use landfall_store::State;
-use landfall_store::internal::{
-    ChainRole, chain_role, committed_claim, extension, is_chosen, replaced_holds, superseded_failovers,
-};
+use landfall_store::internal::{ChainRole, chain_role, committed_claim, extension, is_chosen, superseded_failovers};
 
 pub use self::problems::{findings, soften_third_site_findings};
 pub use self::site_advice::{amend_remedies, amend_site_steps};
@@ -310,7 +308,7 @@ impl ThreeSites<'_> {
         hops.forwarding_error = self.forwarding_error().map(excerpt);
         hops.marked = self.report(far).is_some_and(|report| report.mark.is_some());
         if self.role == ChainRole::Far {
-            hops.holds = replaced_holds(state, vm, now).into_iter().map(|(point, _)| point).collect();
+            hops.holds = state.replaced_holds(vm, now).into_iter().map(|(point, _)| point).collect();
         }
         (hops.fail_over_at, hops.advice) = self.failover_advice(hops.marked);
         hops

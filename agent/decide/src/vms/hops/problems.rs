@@ -7,11 +7,9 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::hops::VmHops;
 use landfall_api::shapes::vm::{Health, HealthDetail};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::{Chain, ExtensionStep, is_selftest};
+use landfall_proto::internal::{Chain, is_selftest};
 use landfall_store::State;
-use landfall_store::internal::{
-    ChainRole, check_extension_step, extension, extensions, is_new_bar, other_bars, rule_extension,
-};
+use landfall_store::internal::{ChainRole, extension, extensions, is_new_bar, other_bars, rule_extension};
 
 use super::{Assessment, Flow, HopFacts, ThreeSites};
 use crate::codes;
@@ -42,9 +40,7 @@ pub(super) fn to_detail(vm: VmId, problem: &Finding) -> HealthDetail {
 impl ThreeSites<'_> {
     /// Returns the VM's problems, worst first.
     pub(super) fn problems(&self, hops: &VmHops) -> Vec<Finding> {
-        let mut problems = Vec::from_iter(
-            self.split_brain().or_else(|| self.superseded_failover()).into_iter().chain(self.held_points(hops)),
-        );
+        let mut problems = Vec::from_iter(self.split_brain().or_else(|| self.superseded_failover()));
         if self.flow() != Flow::Off {
             problems.extend(self.outage_mark().or_else(|| self.refused_chain()).or_else(|| self.second_hop(hops)));
             problems.extend(self.chain.sites().into_iter().filter_map(|site| self.lost_contact(site)));
@@ -82,24 +78,6 @@ impl ThreeSites<'_> {
             _ => format!("{choose}; if {home} is lost, run that command at the site whose version is given up"),
         };
         Some(critical(codes::CLAIMED_ELSEWHERE, site, message, remedy))
-    }
-
-    fn held_points(&self, hops: &VmHops) -> Option<Finding> {
-        let (HopFacts { state, vm, now, .. }, far) = (self.facts, &self.chain.far);
-        let remove = format!("run `landfall point remove {vm} --point {}` at {far}", hops.holds.first()?);
-        // No point has this number, so its hold would need a free slot.
-        let next_hold = check_extension_step(state, vm, &ExtensionStep::Hold(u64::MAX), now);
-        Some(if next_hold.is_err_and(|why| why.code == codes::TOO_MANY_HOLDS) {
-            let message = format!(
-                "{} replaced recovery points are held, so data that would replace another one is refused",
-                hops.holds.len()
-            );
-            critical(codes::TOO_MANY_HOLDS, far, message, format!("if the oldest is not needed, {remove}"))
-        } else {
-            let message = "a recovery point is held for a week, because data that may be older has replaced it";
-            let remedy = format!("find it with `landfall point list {vm}`; if it is not needed, {remove}");
-            warning(codes::POINT_HELD, far, message.to_owned(), remedy)
-        })
     }
 
     /// At Near or Far: reports a failover that has missed the choice of another version. It blocks the next failover.

@@ -237,8 +237,7 @@ fn failover_at_far_needs_a_choice_at_home_and_is_a_split_brain_if_near_claims_to
 }
 
 #[test]
-fn held_points_are_a_warning_until_no_slot_is_free() {
-    let holding = |count: u64| (1..=count).fold(Site::far(30), |far, point| far.after(ExtensionStep::Hold(point)));
-    assert_eq!(holding(3).codes(), [codes::POINT_HELD]);
-    assert_eq!(holding(4).codes(), [codes::TOO_MANY_HOLDS]);
+fn held_points_are_listed_but_are_no_problem() {
+    let far = (1..=4).fold(Site::far(30), |far, point| far.after(ExtensionStep::Hold(point)));
+    assert!(far.codes().is_empty() && far.hops().holds == [1, 2, 3, 4]);
 }

@@ -166,12 +166,14 @@ fn new_recovery_point_reuses_file_of_unchanged_disk_and_creates_base_image_for_a
 }
 
 #[test]
-fn growing_a_disk_preserves_older_recovery_points_and_shrinking_is_refused() {
+fn larger_or_smaller_disk_preserves_older_recovery_points() {
     let folder = tempfile::tempdir().unwrap();
     let mut primary = Primary::new(&folder.path().join("scratch"), &[400_001], 5);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     store.set_recovery_points(2).unwrap();
-    for size in [400_001, 400_001, 700_000, 700_000, 1_300_000, 1_300_007, 1_300_007, 1_300_007, 1_300_007] {
+    let growing = [400_001, 400_001, 700_000, 700_000, 1_300_000, 1_300_007, 1_300_007, 1_300_007, 1_300_007];
+    for size in growing.into_iter().chain([1_000_000, 300_000, 300_000, 1_000_000, 400_001, 400_001, 400_001, 400_001])
+    {
         primary.disks[0].1.resize(size, 0);
         primary.write();
         primary.replicate(&mut store).unwrap();
@@ -179,10 +181,6 @@ fn growing_a_disk_preserves_older_recovery_points_and_shrinking_is_refused() {
         check_with_qemu(&store);
         no_leftovers(&store);
     }
-    primary.disks[0].1.truncate(1_000_000);
-    let refusal = primary.replicate(&mut store).unwrap_err();
-    assert_eq!((refusal.code.as_str(), refusal.field.as_deref()), ("shrunk", Some("disk.bytes")));
-    check_points(&store, &primary.history);
 }
 
 #[test]

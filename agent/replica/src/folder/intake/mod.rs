@@ -43,6 +43,8 @@ pub(super) struct Intake {
     pub(super) filling: BTreeMap<DiskTarget, Filling>,
     /// Maps the current name of each renamed disk to its name at the newest point.
     pub(super) renamed_disks: BTreeMap<DiskTarget, DiskTarget>,
+    /// The sizes of the disks that replace larger ones of the same name.
+    pub(super) smaller_disks: BTreeMap<DiskTarget, u64>,
     /// The disks whose index file has been verified against their content since the store was opened, and needs no log.
     pub(super) trusted_indexes: BTreeSet<DiskTarget>,
     pub(super) disks_at_once: usize,

@@ -1,7 +1,7 @@
 //! Tracks disks that were renamed since the newest point, so that a bus change (hda to vda) keeps the disk's data.
 //!
 //! Disks are matched by size and order only, so every node with the same point and change set gets the same result. A
-//! wrong match only increases the amount of data to send.
+//! wrong match only increases the amount of data to send. A disk that is smaller than its namesake is a new disk.
 
 use std::collections::BTreeMap;
 
@@ -40,6 +40,18 @@ impl Intake {
             }
         }
         self.renamed_disks = renames;
+        let is_smaller = |disk: &&DiskSpec| {
+            core.top_entry().and_then(|newest| newest.disk(&disk.target)).is_some_and(|old| disk.bytes < old.bytes)
+        };
+        let smaller: BTreeMap<DiskTarget, u64> =
+            disks.iter().filter(is_smaller).map(|disk| (disk.target.clone(), disk.bytes)).collect();
+        // The old and the new disk share the name of their index.
+        let has_changed = |target: &&DiskTarget| smaller.get(*target) != self.smaller_disks.get(*target);
+        for target in smaller.keys().chain(self.smaller_disks.keys()).filter(has_changed) {
+            self.filling.remove(target);
+            self.trusted_indexes.remove(target);
+        }
+        self.smaller_disks = smaller;
         Ok(())
     }
 
@@ -47,6 +59,10 @@ impl Intake {
     pub(in crate::folder) fn top_disk(&self, core: &Core, target: &DiskTarget) -> Option<DiskEntry> {
         let newest = core.top_entry()?;
         let by_old_name = || newest.disk(self.renamed_disks.get(target)?);
-        newest.disk(target).or_else(by_old_name).map(|entry| DiskEntry { target: target.clone(), ..entry.clone() })
+        let is_replaced = |entry: &&DiskEntry| {
+            self.smaller_disks.get(target).is_some_and(|smaller_bytes| *smaller_bytes < entry.bytes)
+        };
+        let entry = newest.disk(target).or_else(by_old_name).filter(|entry| !is_replaced(entry));
+        entry.map(|entry| DiskEntry { target: target.clone(), ..entry.clone() })
     }
 }

@@ -40,7 +40,8 @@ impl ReplicaStore {
         let newest = self.core.manifest.newest()?;
         let sizes = set.disks.iter().zip(&self.intake.digest.as_ref()?.disk_data_bytes);
         let of_known_disks = sizes.filter(|((disk, _), _)| {
-            newest.disk(&disk.target).is_some() || self.intake.renamed_disks.contains_key(&disk.target)
+            newest.disk(&disk.target).is_some_and(|old| old.bytes <= disk.bytes)
+                || self.intake.renamed_disks.contains_key(&disk.target)
         });
         Some((set.tip, of_known_disks.map(|(_, bytes)| *bytes).sum()))
     }

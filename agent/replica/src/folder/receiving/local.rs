@@ -155,7 +155,16 @@ impl ReplicaStore {
         let base = self.state().newest;
         // This is the final state of a VM that ran here, so the other site's next change set must not absorb it.
         let (consistency, stays) = (Consistency::Off, true);
-        let set = ChangeSet { base, tip, disks: roots, taken_at, consistency, stays, resume_at: 0 };
+        let set = ChangeSet {
+            base,
+            tip,
+            disks: roots,
+            taken_at,
+            consistency,
+            stays,
+            resume_at: 0,
+            descent: Default::default(),
+        };
         self.begin(epochs, &set)?;
         let mut extents = 0;
         let mut allowance = Allowance::new(self.folder(), "a replica")?;

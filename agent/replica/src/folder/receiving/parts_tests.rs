@@ -102,7 +102,19 @@ impl Sender {
         );
         let tip = Tip { sequence: next_number(primary.sequence + 1, base), root: content_root_of(&disks) };
         let consistency = Consistency::Crash;
-        (ChangeSet { base, tip, disks, taken_at: UnixMillis(0), consistency, stays: false, resume_at: 0 }, extents)
+        (
+            ChangeSet {
+                base,
+                tip,
+                disks,
+                taken_at: UnixMillis(0),
+                consistency,
+                stays: false,
+                resume_at: 0,
+                descent: Default::default(),
+            },
+            extents,
+        )
     }
 }
 

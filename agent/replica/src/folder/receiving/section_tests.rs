@@ -95,6 +95,7 @@ impl Pair {
             consistency: Consistency::Crash,
             stays,
             resume_at: 0,
+            descent: Default::default(),
         };
         stage(&mut self.store, &set, &extents)?;
         self.store.commit().map(|_| extents.iter().map(extent::data_length).sum())

@@ -25,10 +25,6 @@ use crate::image::digest::{Digest, DigestWriter, ExtentDigest};
 use crate::image::extent::{self, Order};
 use crate::image::{durable, regions, tree};
 
-/// The remedy for a disk that has shrunk, which is rejected because the shrinking may have been a mistake.
-pub const SHRUNK_REMEDY: &str = "restore the disk's old size. To keep the new size, run `landfall vm disable`, move the replica's directory \
-     away on the replica host, and run `landfall vm enable`. Recovery points of a larger disk cannot be retained";
-
 /// The result of starting a change set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Begun {
@@ -187,15 +183,13 @@ impl ReplicaStore {
             );
             return Err(refused_error(Code::StaleSequence.word(), message, "number points in ascending order"));
         }
-        for disk in &disks {
-            let old_bytes = match self.intake.newest_content(&self.core, &disk.target) {
-                Some(DiskContent::Point(entry)) => entry.bytes,
-                Some(DiskContent::Filling(spec)) => spec.bytes,
-                None => continue,
-            };
-            if disk.bytes < old_bytes {
-                let message = format!("disk {} shrank from {old_bytes} to {} bytes", disk.target, disk.bytes);
-                return Err(refused_error(codes::SHRUNK, message, SHRUNK_REMEDY).field("disk.bytes"));
+        // A second copy on an older version could not follow.
+        let top = self.core.top_entry().filter(|_| !self.core.shared.supports_smaller_disks());
+        for (disk, old) in disks.iter().filter_map(|disk| Some((disk, top?.disk(&disk.target)?))) {
+            if disk.bytes < old.bytes {
+                let message = format!("disk {} shrank from {} to {} bytes", disk.target, old.bytes, disk.bytes);
+                let remedy = "restore the disk's old size, or upgrade every host of the replica site to Landfall 0.8.0";
+                return Err(refused_error(codes::SHRUNK, message, remedy).field("disk.bytes"));
             }
         }
         self.begin_new_disks(&disks)
@@ -207,6 +201,15 @@ impl ReplicaStore {
         for disk in disks {
             match self.intake.newest_content(&self.core, &disk.target) {
                 None => self.core.manifest.filling.push(disk.clone()),
+                // An earlier disk of this name never arrived.
+                Some(DiskContent::Filling(existing))
+                    if existing.bytes != disk.bytes && self.core.top_entry().is_some() =>
+                {
+                    self.drop_staged()?;
+                    self.intake.drop_filling(&self.core, &disk.target)?;
+                    self.core.manifest.filling.retain(|other| other.target != disk.target);
+                    self.core.manifest.filling.push(disk.clone());
+                }
                 Some(DiskContent::Filling(existing)) if existing.bytes != disk.bytes => {
                     let message = format!(
                         "disk {} changed size during initial replication (it was {} bytes)",

@@ -86,7 +86,9 @@ impl Journal {
 /// Returns true if the log of `set` alone turns the newest point into the new point. This is false if, for example,
 /// the data of an added disk was sent separately.
 pub(in crate::folder) fn is_log_sufficient(core: &Core, set: &ChangeSet) -> bool {
-    let has_disks = |newest: &PointEntry| set.disks.iter().all(|(disk, _)| newest.disk(&disk.target).is_some());
+    let has_disks = |newest: &PointEntry| {
+        set.disks.iter().all(|(disk, _)| newest.disk(&disk.target).is_some_and(|old| old.bytes <= disk.bytes))
+    };
     !core.manifest.doubted && core.last_part().is_none() && core.manifest.newest().is_some_and(has_disks)
 }
 

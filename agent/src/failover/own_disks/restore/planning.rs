@@ -73,6 +73,23 @@ impl DiskMapping<'_> {
         Some((RestoredDisk { number: 0, image: image.clone(), from, to: *to, bytes: point_disk.bytes }, change))
     }
 
+    /// Pairs each of the `named` disks with its namesake in the target point, unless it is paired already.
+    pub(super) fn overwriting(mut self, named: &[DiskTarget]) -> Result<Self, Refusal> {
+        for target in named {
+            let is_in_both = self.wanted.iter().any(|(disk, _)| disk.target == *target)
+                && self.images.iter().any(|image| image.target == *target);
+            let pair = self.matches.iter().find(|pair| pair.now == *target || pair.then == *target);
+            if !is_in_both || pair.is_some_and(|pair| pair.now != pair.then) {
+                let remedy = "name a disk that both the VM and the recovery point have, and that was not renamed";
+                return Err(Refusal::invalid("overwrite", target.as_str(), remedy));
+            }
+            if pair.is_none() {
+                self.matches.push(SameDisk { then: target.clone(), now: target.clone(), image: None, overlap: None });
+            }
+        }
+        Ok(self)
+    }
+
     fn disks(&self) -> Result<Vec<Disk>, Refusal> {
         let is_excluded = |target: &DiskTarget| self.primary.excluded.contains(target);
         let present = self.images.iter().map(|image| Disk {

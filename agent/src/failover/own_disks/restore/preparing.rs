@@ -197,7 +197,7 @@ impl Restores {
                 mapping
             }
         };
-        let plan = self.plan_mapped_disks(&mapping, choices).await?;
+        let plan = self.plan_mapped_disks(&mapping.overwriting(&choices.overwrite.0)?, choices).await?;
         if !has_undo && plan.overwritten_images().next().is_some() {
             notes.push(
                 "the VM's disks are scanned after the shutdown, so there may be more data to transfer".to_owned(),
@@ -224,7 +224,7 @@ impl Restores {
                 None => self.match_without_point(&restore.primary, report, &target.1, damaged, 0).await,
             }
         };
-        let mapping = self.until_cancelled(restore, mapping).await?;
+        let mapping = self.until_cancelled(restore, mapping).await?.overwriting(&restore.choices.overwrite.0)?;
         Ok(RestoreRecord::new(restore, target, &mapping, &self.plan_mapped_disks(&mapping, &restore.choices).await?))
     }
 

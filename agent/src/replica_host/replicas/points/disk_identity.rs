@@ -6,6 +6,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::rewind::RewindAnswer;
 use landfall_proto::model::{SameDisk, SeenDisk};
 use landfall_replica::folder::{PinnedPoint, PointEntry, PointsDisk, ReplicaStore};
+use landfall_replica::image::zeroes::is_empty_disk;
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 
@@ -40,7 +41,9 @@ impl PointPair {
             then.overlap(PointsDisk { point: &self.current, target: now }).ok()
         };
         let history = DiskHistory { site: &state.site, vm, points: &self.disk_lists };
-        history.same_disks(&disk_list(self.target.entry()), &disk_list(self.current.entry()), &compare)
+        let is_empty =
+            |now: &DiskTarget| self.current.entry().disk(now).is_some_and(|disk| is_empty_disk(disk.bytes, disk.root));
+        history.same_disks(&disk_list(self.target.entry()), &disk_list(self.current.entry()), &compare, is_empty)
     }
 }
 

@@ -1,19 +1,24 @@
-//! Counts the data that each replica on this host receives, and holds a recovery point if the amount is unusual.
+//! Examines the change sets that this host receives, and holds a recovery point if one is unusually large, or may not
+//! descend from that point. Without quorum, the point is pinned in memory until its hold is committed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_api::events::Happening;
+use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{ChangeStep, UnusualChange};
+use landfall_proto::internal::{ChangeStep, Replacement, UnusualChange};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::PointState;
-use landfall_proto::message::data::Tip;
+use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::model::{Hold, HoldReason, PointName, Replica, SiteChange};
 use landfall_replica::folder::ReplicaStore;
+use landfall_replica::image::zeroes::is_empty_disk;
 use landfall_replica::internal::staged_change;
 use landfall_store::State;
-use landfall_store::internal::change_history;
+use landfall_store::internal::{change_history, forwarding_site};
+use landfall_store::state::replaced_points::LATEST_HOLDS;
 use landfall_vm::aside::wait;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -21,6 +26,7 @@ use tokio::time::timeout;
 use super::arrival_times::ArrivalTimes;
 use crate::decide::replica_host::arrival_times::{known_arrival, point_name};
 use crate::decide::replica_host::holds::abandoned_filter;
+use crate::decide::replica_host::replaced_points::emptied_disks;
 use crate::decide::replica_host::unusual_change::{ChangeMeter, ChangeRule};
 use crate::node::Node;
 
@@ -39,6 +45,8 @@ struct Metered {
     meter: Option<ChangeMeter>,
     /// The last change set that was counted. Its commit may be attempted again.
     counted: Option<Tip>,
+    /// The last replacement that was queued, and the change set that completes it, if that has begun.
+    replaced: Option<(Replacement, Option<Tip>)>,
     /// Oldest first.
     uncommitted: Vec<ChangeStep>,
 }
@@ -49,15 +57,28 @@ impl Metered {
             self.uncommitted.extend(step);
         }
     }
+
+    /// Queues `replacement`. Of those without a loss, only the ones remain that would once they are committed.
+    fn queue_replacement(&mut self, replacement: Replacement) {
+        self.uncommitted.push(ChangeStep::Replace(Form, replacement));
+        let is_plain = |step: &ChangeStep| matches!(step, ChangeStep::Replace(_, queued) if queued.emptied.is_empty());
+        let mut plain = (0..self.uncommitted.len()).filter(|position| is_plain(&self.uncommitted[*position])).skip(1);
+        if let Some(second) = plain.next().filter(|_| plain.count() >= LATEST_HOLDS) {
+            self.uncommitted.remove(second);
+        }
+    }
 }
 
 impl ChangeMeters {
-    /// Returns the hold that an uncommitted warning places on the point `sequence`.
+    /// Returns the hold that an uncommitted step places on the point `sequence`.
     pub(crate) fn pin(&self, vm: VmId, sequence: u64) -> Option<Hold> {
         let by_vm = self.0.lock();
         by_vm.get(&vm)?.uncommitted.iter().find_map(|step| match step {
             ChangeStep::Warn(UnusualChange { point: Some((point, _)), until, .. }) if point.sequence == sequence => {
                 Some(HoldReason::UnusualChange.until(*until))
+            }
+            ChangeStep::Replace(_, replacement) if replacement.point.sequence == sequence => {
+                Some(HoldReason::Replaced.undated())
             }
             _ => None,
         })
@@ -120,6 +141,41 @@ impl ChangeDetector {
         let step = ChangeStep::Warn(UnusualChange { point, ..change });
         self.meters.0.lock().entry(vm).or_default().uncommitted.push(step);
         wait(async { _ = timeout(COMMIT_TIMEOUT, Box::pin(self.commit_steps_of(vm))).await });
+    }
+
+    /// Holds the newest point of `store` unless `set`, which has just begun, is known to descend from it (invariant
+    /// R26). Blocks the thread.
+    pub(crate) fn hold_replaced_point(&self, vm: VmId, store: &ReplicaStore, set: &ChangeSet) {
+        let state = self.node.state();
+        let newest = store.manifest().newest().filter(|_| state.level >= feature::DESCENT);
+        let Some(newest) = newest.filter(|newest| newest.sequence < set.tip.point_number()) else { return };
+        let emptied = emptied_disks(&newest.specs(), set, |disk, root| is_empty_disk(disk.bytes, root));
+        let Some(mut emptied) = emptied else { return };
+        let is_receiver = state.replicas.get(&vm).is_some_and(|replica| replica.receiver() == self.node.me);
+        // A second copy only pins the point until it hears of the hold. At a third site, the forwarding site warns.
+        if !is_receiver || forwarding_site(&state, vm).is_some() {
+            emptied.clear();
+        }
+        let point = PointName { sequence: newest.sequence, root: newest.root };
+        let arrived_at = known_arrival(&state, vm, point, newest.taken_at).unwrap_or(newest.taken_at);
+        let last = Some(set.tip).filter(|tip| !tip.is_part());
+        let replacement = Replacement { point, arrived_at, next: last.map(|tip| tip.sequence), emptied };
+        let mut by_vm = self.meters.0.lock();
+        let metered = by_vm.entry(vm).or_default();
+        let seen = Some((replacement.clone(), last));
+        if std::mem::replace(&mut metered.replaced, seen.clone()) == seen {
+            return;
+        }
+        metered.queue_replacement(replacement);
+        drop(by_vm);
+        if is_receiver {
+            let message = format!(
+                "change tracking does not explain the next data of VM {vm}, so recovery point {} is held for a week",
+                point.sequence
+            );
+            self.node.events.record(Happening::info("point_held", message).vm(vm).node(&self.node.name));
+            wait(async { _ = timeout(COMMIT_TIMEOUT, Box::pin(self.commit_steps_of(vm))).await });
+        }
     }
 
     /// Returns the intact points from which the VM descends, with their arrival times, oldest first.

@@ -9,31 +9,27 @@ use landfall_proto::message::reading::DiskReading;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::image::LastScan;
 use landfall_replica::image::tree::content_root_of;
-use landfall_replica::image::{Blocks, LastScan};
 use landfall_vm::aside::{BrokeOff, aside};
 use landfall_vm::instant::Mark;
 use landfall_vm::service::{FreezeMethod, Frozen, Image};
 use landfall_vm::standstill::Standstill;
 
 use super::changes::ensure_not_running_elsewhere;
-use super::scan::{ScanJob, ScanOutcome, ScanResults, SpooledScan};
+use super::scan::{DeferredChanges, ScanJob, ScanOutcome, ScanResults, SpooledScan};
 use crate::codes;
 use crate::decide::send::disk_size;
 use crate::node::workers::blocking::blocking;
 use crate::send::source::SourceReader;
 use crate::send::source::marks::release_with_new_mark;
+use crate::send::spool::backlog::descent_of;
 
 /// The result of capturing a point-in-time view.
 pub(super) enum CaptureOutcome {
     Point(CapturedPoint),
-    /// No change set was spooled. `written` lists each disk's dirty blocks, and the bitmap `mark` records later writes.
-    Deferred {
-        written: Vec<Option<Blocks>>,
-        mark: Mark,
-        /// The disk on which change tracking has missed writes, and their bytes.
-        missed: Option<(DiskTarget, u64)>,
-    },
+    /// No change set was spooled. The dirty bitmap of this mark records later writes.
+    Deferred(DeferredChanges, Mark),
 }
 
 /// A spooled recovery point, with statistics about its capture.
@@ -77,12 +73,9 @@ impl SourceReader {
         let consistency_check = ensure_not_running_elsewhere(node, primary.vm.id, method, Duration::ZERO).await;
         let scanned = match consistency_check.and(scanned).flatten() {
             Ok(ScanOutcome::Spooled(scanned)) => *scanned,
-            Ok(ScanOutcome::Deferred { written, missed }) => {
-                return Ok(CaptureOutcome::Deferred {
-                    written,
-                    missed,
-                    mark: release_with_new_mark(node, standstill, backlog.mark_to_keep()).await?,
-                });
+            Ok(ScanOutcome::Deferred(changes)) => {
+                let mark = release_with_new_mark(node, standstill, backlog.mark_to_keep()).await?;
+                return Ok(CaptureOutcome::Deferred(changes, mark));
             }
             Err(refusal) => {
                 drop(standstill.end().await);
@@ -96,15 +89,17 @@ impl SourceReader {
         if let Some(needed) = scanned.writer.lacks() {
             sender_folder.shortage.record(needed, node.outside.clock.now());
         }
-        let SpooledScan { mut writer, guard, results: ScanResults { disks, scans, readings, replaced, .. } } = scanned;
+        let SpooledScan { mut writer, guard, results: ScanResults { disks, scans, readings, replaced, untracked, .. } } =
+            scanned;
         // Announce before sealing. A sealed change set is sent after a crash, but the list of replaced disks would be
         // lost.
         let announced = match announcement {
             Some(announcement) => announcement.send(node, primary, sequence, &replaced).await,
             None => Ok(()),
         };
+        let descent = descent_of(untracked.iter().map(|(target, is_emptied)| (target, true, *is_emptied)));
         let change_set =
-            ChangeSet { base: backlog.base, tip, disks, taken_at, consistency, stays: false, resume_at: 0 };
+            ChangeSet { base: backlog.base, tip, disks, taken_at, consistency, stays: false, resume_at: 0, descent };
         let sealed = change_set.clone();
         let sender_folder = sender_folder.clone();
         let bytes = writer.counts().bytes;

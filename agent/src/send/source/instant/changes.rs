@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::{DiskTarget, Root, VmId};
+use landfall_proto::message::data::Descent;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::Bug;
 use landfall_proto::{Code, Refusal, planted};
@@ -17,7 +18,7 @@ use landfall_vm::service::{FreezeMethod, Frozen, Image, ImageFormat};
 use landfall_vm::standstill::Standstill;
 
 use super::capture::{CaptureOutcome, CapturedPoint};
-use super::scan::ScanJob;
+use super::scan::{DeferredChanges, ScanJob};
 use super::tracking_check::{CheckCursor, CheckSlice};
 use crate::decide::send::rounds::SpoolLimit;
 use crate::decide::send::view_timeout::has_expired;
@@ -164,13 +165,14 @@ impl SourceReader {
                 }
                 Ok(backlog)
             }
-            Ok(CaptureOutcome::Deferred { written, mark, missed }) => {
+            Ok(CaptureOutcome::Deferred(DeferredChanges { written, untracked, missed }, mark)) => {
                 if let Some((disk, bytes)) = missed {
                     self.reporter.warn_missed_writes(&disk, bytes);
                     // As for any lost bitmap, the scan decides whether parts are needed.
                     backlog.in_round = false;
                 }
                 backlog.add_dirty_blocks(&written, mark);
+                backlog.disks.iter_mut().zip(untracked).for_each(|(disk, untracked)| disk.is_untracked.0 = untracked);
                 let is_sent = |target: &DiskTarget| backlog.disks.iter().any(|disk| disk.spec.target == *target);
                 self.direct_disks =
                     Some(DirectDisks::from_instant(&instant, is_sent)).filter(|offered| !offered.is_empty());
@@ -209,6 +211,10 @@ impl SourceReader {
         });
         spool.record.scans = captured.scans;
         self.tracked_root = is_tracked.then_some(captured.change_set.tip.root);
+        if matches!(captured.change_set.descent.0, Descent::Emptied(_)) {
+            // The replica site takes such a disk for a new one, whose image it does not know yet.
+            self.announcement.iter_mut().for_each(|announcement| announcement.is_sent = false);
+        }
         spool.in_flight = Some(captured.change_set);
         self.initial_slot = None;
         self.slice_history = Arc::default();

@@ -22,7 +22,7 @@ pub(crate) struct DiskAnnouncement {
     disks: Vec<SeenDisk>,
     /// Whether a disk was added or removed since the last announcement.
     has_changed_targets: bool,
-    is_sent: bool,
+    pub(super) is_sent: bool,
 }
 
 impl SourceReader {

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use landfall_proto::id::{DiskTarget, Root};
+use landfall_proto::level::Since;
 use landfall_proto::message::data::Extent;
 use landfall_proto::message::reading::DiskReading;
 use landfall_proto::model::DiskSpec;
@@ -16,8 +17,8 @@ use landfall_proto::{Class, Code, Refusal, planted};
 use landfall_replica::image::extent::Proof;
 use landfall_replica::image::room::{Reservation, available, reserve};
 use landfall_replica::image::{
-    Baseline, Blocks, Budget, ChangeSetWriter, ExtentSink, HashIndex, LastScan, Proven, Source, cut_end_outside,
-    extent, may_skip, scan, scan_part, search_range,
+    Baseline, Blocks, Budget, ChangeSetWriter, ExtentSink, FileStamp, HashIndex, LastScan, Proven, Source,
+    cut_end_outside, extent, may_skip, scan, scan_part, search_range,
 };
 use landfall_replica::pack::Packer;
 use landfall_vm::instant::Instant;
@@ -53,12 +54,17 @@ pub(super) struct ScanJob {
 pub(super) enum ScanOutcome {
     Spooled(Box<SpooledScan>),
     /// Nothing was spooled, so the changes go to the backlog.
-    Deferred {
-        /// Each disk's dirty blocks, if known.
-        written: Vec<Option<Blocks>>,
-        /// See [`ScanResults::missed`]. That disk's dirty blocks count as unknown.
-        missed: Option<(DiskTarget, u64)>,
-    },
+    Deferred(DeferredChanges),
+}
+
+/// What a scan job has found out about changes that it has not spooled.
+pub(super) struct DeferredChanges {
+    /// Each disk's dirty blocks, if they are known.
+    pub(super) written: Vec<Option<Blocks>>,
+    /// For each disk, whether it may have changes that tracking has not recorded.
+    pub(super) untracked: Vec<bool>,
+    /// The disk on which change tracking has missed writes, and their bytes.
+    pub(super) missed: Option<(DiskTarget, u64)>,
 }
 
 pub(super) struct SpooledScan {
@@ -78,6 +84,8 @@ pub(super) struct ScanResults {
     pub(super) missed: Option<(DiskTarget, u64)>,
     /// The disks that share almost no data with the same-named disks in the replica.
     pub(super) replaced: Vec<DiskTarget>,
+    /// The disks that may have changes which tracking has not recorded, and whether those destroy almost all its data.
+    pub(super) untracked: Vec<(DiskTarget, bool)>,
 }
 
 /// A disk that is ready to be scanned.
@@ -90,6 +98,8 @@ struct OpenDisk<'a> {
     reported: Option<Blocks>,
     /// The blocks that may differ from the index, or `None` if the whole disk must be read.
     to_read: Option<Blocks>,
+    /// Whether the disk may have changes that neither a dirty bitmap nor the running VM accounts for.
+    is_untracked: bool,
 }
 
 /// Appends changed extents to the spool until the reserved disk space is used up.
@@ -172,9 +182,10 @@ impl ScanJob {
             removed?;
         }
         let is_trusted = |target: &DiskTarget| missed.as_ref().is_none_or(|(other, _)| other != target);
+        let untracked = disks.iter().map(|disk| disk.is_untracked || !is_trusted(&disk.backlog.spec.target)).collect();
         let written =
             disks.into_iter().map(|disk| disk.to_read.filter(|_| is_trusted(&disk.backlog.spec.target))).collect();
-        Ok(ScanOutcome::Deferred { written, missed })
+        Ok(ScanOutcome::Deferred(DeferredChanges { written, untracked, missed }))
     }
 
     /// Opens a disk and determines which of its blocks must be read.
@@ -184,12 +195,21 @@ impl ScanJob {
         find_image(&frozen.images, spec)?;
         if self.skips_unchanged && views.iter().any(|view| view.target == spec.target && view.unchanged) {
             let nothing = || Some(Blocks::default());
-            return Ok(OpenDisk { backlog, source: None, scan: None, reported: nothing(), to_read: nothing() });
+            return Ok(OpenDisk {
+                backlog,
+                source: None,
+                scan: None,
+                reported: nothing(),
+                to_read: nothing(),
+                is_untracked: backlog.is_untracked.0,
+            });
         }
         let source = open_disk_view(&frozen.images, views, spec)?;
         let stamp = source.stamp()?;
         let stopped = frozen.method == FreezeMethod::Off;
-        let scan = stamp.map(|stamp| LastScan {
+        let reported = dirty_blocks(&source, views, spec)?;
+        // A view has no stamp, but the next scan of an untracked disk must know the run of this one.
+        let scan = stamp.or(reported.is_none().then(FileStamp::default)).map(|stamp| LastScan {
             stamp,
             run: frozen.run,
             stopped,
@@ -199,7 +219,8 @@ impl ScanJob {
             planted::is(Bug::RoundForgetsWrites) && self.backlog.base.is_some_and(|base| base.is_part());
         let is_untouched =
             is_planted_bug || backlog.scan.is_some_and(|last| may_skip(&last, stamp.as_ref(), frozen.run, stopped));
-        let reported = dirty_blocks(&source, views, spec)?;
+        let is_unexplained = reported.is_none() && !is_untouched && !self.continues_run(backlog, scan);
+        let mut is_untracked = backlog.is_untracked.0 || is_unexplained;
         let mut to_read = if is_untouched { Some(Blocks::default()) } else { reported.clone() };
         if let Some(to_read) = &mut to_read {
             to_read.join(&backlog.left);
@@ -209,9 +230,22 @@ impl ScanJob {
             {
                 tracing::info!(disk = %spec.target, from = end.start, "resyncing the end of a disk because the disk may have shrunk");
                 to_read.insert(end);
+                is_untracked = true;
             }
         }
-        Ok(OpenDisk { backlog, source: Some(source), scan, reported, to_read })
+        Ok(OpenDisk { backlog, source: Some(source), scan, reported, to_read, is_untracked })
+    }
+
+    /// Returns true if the VM has kept running on the image of `disk` since the previous scan. If a disk cannot be
+    /// tracked at all, that stands in for a dirty bitmap, or every cycle would count as a resync.
+    fn continues_run(&self, disk: &DiskBacklog, scan: Option<LastScan>) -> bool {
+        let frozen = &self.instant.frozen;
+        let is_same_file = |last: &LastScan| {
+            frozen.method == FreezeMethod::Cloned || scan.is_some_and(|scan| scan.stamp.inode == last.stamp.inode)
+        };
+        let was_running = disk.scan.is_some_and(|last| !last.stopped && last.run == frozen.run && is_same_file(&last));
+        frozen.method != FreezeMethod::Off
+            && (was_running || (disk.scan.is_none() && self.sender_folder.is_untracked(&disk.spec.target, frozen.run)))
     }
 
     /// Creates the spool file, and adds the tracking check's range to the blocks to read. Returns `None` if no change
@@ -254,9 +288,9 @@ impl ScanJob {
         spool: &mut SpoolWriter,
         results: &mut ScanResults,
     ) -> Result<(), Refusal> {
-        let DiskBacklog { ref spec, mut root, mut is_replaced, .. } = *disk.backlog;
+        let DiskBacklog { ref spec, mut root, mut is_replaced, is_emptied: Since(mut is_emptied), .. } = *disk.backlog;
         let target = &spec.target;
-        let mut read_bytes = disk.read_bytes();
+        let (mut read_bytes, mut is_untracked) = (disk.read_bytes(), disk.is_untracked);
         let mut differing = Blocks::default();
         if let Some(source) = disk.source.as_ref().filter(|_| disk.read_bytes() > 0) {
             let folder = &self.sender_folder;
@@ -283,8 +317,11 @@ impl ScanJob {
                     scan(source, number, Baseline::Index(&index), index_writer, self.clock.as_ref(), &mut sink)?.root;
                 drop(sink);
                 indexes.keep(target, &root)?;
-                is_replaced |=
+                // Another image can be attached under the name of an untracked disk while the VM runs.
+                let is_other_image =
                     self.detects_replaced && self.backlog.base.is_some() && !index.keeps_data_outside(&differing)?;
+                (is_replaced, is_untracked) = (is_replaced || is_other_image, is_untracked || is_other_image);
+                is_emptied |= is_untracked && self.backlog.base.is_some() && index.loses_data_to(&differing)?;
             }
         }
         if let Some((slice, reported)) = self.check_slice_for(disk).zip(disk.reported.as_ref()) {
@@ -300,6 +337,7 @@ impl ScanJob {
             }
         }
         results.replaced.extend(is_replaced.then(|| target.clone()));
+        results.untracked.extend(is_untracked.then(|| (target.clone(), is_emptied)));
         let tracked = disk.reported.is_some();
         results.readings.push(DiskReading { target: target.clone(), tracked, read_bytes });
         results.scans.extend(disk.scan.map(|scan| (target.clone(), scan)));
