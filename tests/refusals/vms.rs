@@ -172,6 +172,9 @@ fn shrunk(r: &Cluster, node: &Node) {
     let told = shown["fault"]["message"].as_str().unwrap();
     assert!(told.contains("1048576") && told.contains("2097152"), "{told}");
     assert!(shown["fault"]["remedy"].as_str().unwrap().contains("old size"), "{shown}");
+    r.first().wait_for(LONG, "the replica site to say so", ["vm", "show", "good"], |shown| {
+        shown["health"] == "critical" && shown.to_string().contains("primary_stuck")
+    });
     let before = listed(r.first());
     let to = r.folder().join("before-it-shrank");
     r.first().cli(["point", "export", "good", &to.to_string_lossy()]);
@@ -211,7 +214,7 @@ fn disk_grown_while_replication_is_disabled_is_replicated_at_its_new_size_once_r
 }
 
 #[test]
-fn reenabling_replication_of_a_shrunk_disk_returns_an_error_and_both_sites_report_a_fault() {
+fn disk_shrunk_while_replication_is_disabled_is_replicated_as_another_disk_with_a_warning() {
     let r = cluster("R", &["r1"]).start();
     let p = cluster("P", &["p1"]).start();
     let node = p.first();
@@ -223,15 +226,13 @@ fn reenabling_replication_of_a_shrunk_disk_returns_an_error_and_both_sites_repor
     node.cli(["vm", "disable", "good"]);
     OpenOptions::new().write(true).open(&image).unwrap().set_len(1 << 20).unwrap();
     eventually(SOON, "the new size to be known", || node.cli(["vm", "show", "good"])["disks"][0]["bytes"] == 1 << 20);
-    let failure = node.try_cli(enable).unwrap_err();
-    assert!(failure.exit == 3 && failure.message.starts_with("replication is enabled, but"), "{failure}");
-    assert_eq!(node.cli(["vm", "show", "good"])["fault"]["code"], failure.code);
-    eventually(LONG, "the replica's site to say so", || {
-        let shown = r.first().cli(["vm", "show", "good"]);
-        (shown["health"] == "critical" && shown.to_string().contains("primary_stuck"))
-            .then_some(())
-            .ok_or(shown.to_string())
-    });
+    node.cli(enable);
+    let held = r.first().cli(["vm", "acknowledge", "good"])["held_points"][0].to_string();
+    let (new, old) = (r.folder().join("new"), r.folder().join("old"));
+    r.first().cli(["point", "export", "good", &new.to_string_lossy()]);
+    assert!(fs::read(new.join("vda.raw")).unwrap() == fs::read(&image).unwrap());
+    r.first().cli(["point", "export", "good", &old.to_string_lossy(), "--point", &held]);
+    assert_eq!(fs::metadata(old.join("vda.raw")).unwrap().len(), 2 << 20);
 }
 
 /// A file system of 160 MiB, mounted until dropped.

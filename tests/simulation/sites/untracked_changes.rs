@@ -215,7 +215,7 @@ fn no_replicated_write_is_lost_to_an_untracked_change_in_further_histories() {
 
 #[test]
 fn newer_data_outlasts_an_image_from_a_backup_without_an_alert() {
-    run_scenario(1, |seed| {
+    run_scenario(1, |seed| async move {
         run_history(sites(seed, 3, true), async |history| {
             let backup = history.back_up_images(0, DB);
             history.pass(A_WHILE).await;
@@ -233,12 +233,13 @@ fn newer_data_outlasts_an_image_from_a_backup_without_an_alert() {
             history.expect(HOME, &format!("vm enable db --to {} --recovery-points 0", cap(AWAY)), 0).await;
             history.let_points_pass().await;
         })
+        .await
     });
 }
 
 #[test]
 fn replaced_point_is_pinned_while_the_replica_site_has_no_quorum() {
-    run_scenario(1, |seed| {
+    run_scenario(1, |seed| async move {
         run_history(sites(seed, 3, true), async |history| {
             let backup = history.back_up_images(0, DB);
             history.expect(AWAY, "settings set copies=1", 0).await;
@@ -264,6 +265,7 @@ fn replaced_point_is_pinned_while_the_replica_site_has_no_quorum() {
             let now = date(history.now() + Duration::from_secs(6 * 86_400)).0;
             assert_eq!(history.world.state(AWAY).unwrap().replaced_holds(history.id(DB), now).len(), 1);
         })
+        .await
     });
 }
 
@@ -279,8 +281,8 @@ fn emptied_disk_raises_a_warning_and_is_overwritten_only_if_empty_or_named() {
             let remedy = finding["remedy"].as_str().unwrap();
             let restore = remedy.split('`').nth(1).unwrap().strip_prefix("landfall ").unwrap().to_owned();
             let restore = restore.replace(&history.id(DB).to_string(), "db");
-            let plan = history.expect(AWAY, &format!("site failover {} --dry-run", cap(HOME)), 3).await;
-            assert!(plan.contains("lost almost all the data on disk vdb"), "{plan}");
+            let plan = history.expect(AWAY, &format!("site failover {} --dry-run --force", cap(HOME)), 0).await;
+            assert!(plan.contains("disk vdb was replaced, or lost almost all its data"), "{plan}");
 
             let plan = history.expect(HOME, &format!("{restore} --dry-run"), 0).await;
             assert_eq!(plan.contains("add --overwrite vdb"), is_used, "{plan}");

@@ -190,17 +190,14 @@ fn data_loss(state: &State, vm: VmId) -> Option<&DataLoss> {
 
 fn describe_loss(loss: &DataLoss) -> String {
     let disks = Vec::from_iter(loss.disks.iter().map(ToString::to_string)).join(", ");
-    format!(
-        "lost almost all the data on disk {disks} at {}, and change tracking does not explain that",
-        Utc(loss.since)
-    )
+    format!("disk {disks} was replaced, or lost almost all its data, at {}", Utc(loss.since))
 }
 
 /// Returns what a plan must say if it starts `vm` from `point`, and a disk had lost its data by then.
 pub fn loss_note(state: &State, vm: VmId, point: PointName) -> Option<String> {
     let loss = data_loss(state, vm).filter(|loss| point.sequence > loss.point.sequence)?;
     Some(format!(
-        "the VM {}; to start from before that, run `landfall failover unplanned {vm} --point {}`",
+        "{}; to start from before that, run `landfall failover unplanned {vm} --point {}`",
         describe_loss(loss),
         loss.point.sequence
     ))
@@ -209,7 +206,7 @@ pub fn loss_note(state: &State, vm: VmId, point: PointName) -> Option<String> {
 fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
     let (loss, record) = (data_loss(state, vm)?, state.vm(vm));
     let (name, point) = (record.spec()?.name.to_string(), loss.point.sequence);
-    let mut parts = vec![format!("{name} {}", describe_loss(loss))];
+    let mut parts = vec![describe_loss(loss)];
     parts.extend(change_holds(state, vm, now).iter().map(describe_hold));
     let place = record.replica.filter(|_| !record.is_failed_over()).map(|replica| format!(" at {}", replica.primary));
     let (place, disk) = (place.unwrap_or_default(), loss.disks.first()?);

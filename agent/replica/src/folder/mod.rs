@@ -39,6 +39,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `foreign` | checks and claims a folder for `storage import` |
+//! | `forwarded` | records which points of a third site the folder may replace |
 //! | `copying` | copies the folder to another host or storage location |
 //! | `opening` | opens a store, and recovers from a crash |
 //! | `failovers` | begins runs, forks, prunes, and records a VM's own images |

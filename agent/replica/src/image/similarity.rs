@@ -6,7 +6,7 @@ use landfall_proto::Refusal;
 use landfall_proto::model::Overlap;
 
 use super::regions::REGION_BYTES;
-use super::tree::BLOCK_BYTES;
+use super::tree::{BLOCK_BYTES, LEAF_BYTES};
 use super::{Blocks, HashIndex, Readable, search_range};
 
 /// The number of regions that [`HashIndex::shares_data_with`] reads.
@@ -28,7 +28,8 @@ impl HashIndex {
     /// Performs blocking I/O.
     pub fn loses_data_to(&self, changed: &Blocks) -> Result<bool, Refusal> {
         let (kept_bytes, lost_bytes) = self.count_data(changed)?;
-        Ok(kept_bytes < Overlap::least_kept(lost_bytes))
+        // In ordinary use, a guest can rewrite all of a few blocks.
+        Ok(lost_bytes >= LEAF_BYTES && kept_bytes < Overlap::least_kept(lost_bytes))
     }
 
     /// Returns the indexed data outside and inside `changed`. Stops once enough is outside for this to be the same disk.

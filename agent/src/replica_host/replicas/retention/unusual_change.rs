@@ -163,17 +163,20 @@ impl ChangeDetector {
         let mut by_vm = self.meters.0.lock();
         let metered = by_vm.entry(vm).or_default();
         let seen = Some((replacement.clone(), last));
-        if std::mem::replace(&mut metered.replaced, seen.clone()) == seen {
+        let before = std::mem::replace(&mut metered.replaced, seen.clone());
+        if before == seen {
             return;
         }
         metered.queue_replacement(replacement);
         drop(by_vm);
-        if is_receiver {
+        if is_receiver && before.is_none_or(|(earlier, _)| earlier.point != point) {
             let message = format!(
                 "change tracking does not explain the next data of VM {vm}, so recovery point {} is held for a week",
                 point.sequence
             );
             self.node.events.record(Happening::info("point_held", message).vm(vm).node(&self.node.name));
+        }
+        if is_receiver {
             wait(async { _ = timeout(COMMIT_TIMEOUT, Box::pin(self.commit_steps_of(vm))).await });
         }
     }

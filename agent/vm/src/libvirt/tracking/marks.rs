@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(trust(&mark, snapshot(written("base"))), [false; 2]);
         assert_eq!(trust(&mark, vec![layer("top"), written("base")]), [false, true], "a commit between backing files");
         assert_eq!(trust(&mark, vec![written("mid"), layer("base")]), [false, true], "a commit of the top");
-        assert_eq!(trust(&mark, vec![written("mid"), written("base")]), [false, true], "two commits");
+        assert_eq!(trust(&mark, vec![written("mid"), written("base")]), [false; 2], "that commit explains only one");
         let cleaned = Layer { bitmap_count: 0, ..written("mid") };
         assert_eq!(trust(&mark, vec![layer("top"), cleaned, layer("base")]), [false, true], "a deleted checkpoint");
 
