@@ -182,6 +182,7 @@ impl Membership {
             config,
             external: setup.external,
             outside,
+            retention_clock: owner.retention_clock.clone(),
             gate: ConsensusGate::new(new, &consensus),
             consensus,
             owner,
@@ -265,6 +266,7 @@ impl Membership {
         freshness.start(node);
         node.start_loop("zeroes", node, crate::node::replication::zeroes::keep);
         crate::node::files::largest_files::start_worker(node);
+        crate::node::retention_clock::start_worker(node);
         crate::vms::versions::recording::start(&self.control);
         node.tasks.spawn(start_workers_when_caught_up(self.control.clone(), receiver));
     }

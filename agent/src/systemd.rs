@@ -76,10 +76,11 @@ async fn status_line(operations: &dyn Operations) -> String {
         .filter(|_| cluster.quorate)
         .map_or_else(|| "no leader".to_owned(), |owner| format!("leader {owner}"));
     let vms = operations.vm_list().await.unwrap_or_default();
-    let worst_rpo = match vms.iter().filter_map(|vm| Some((vm.exposure()?, &vm.name))).max() {
+    let worst_rpo = match vms.iter().filter_map(|vm| Some((vm.exposure()?, &vm.name, vm.age_unknown))).max() {
         None => String::new(),
-        Some((u64::MAX, name)) => format!(", no recovery point of {name}"),
-        Some((seconds, name)) => format!(", worst RPO {} ({name})", format_seconds(seconds)),
+        Some((_, name, true)) => format!(", unknown RPO ({name})"),
+        Some((u64::MAX, name, _)) => format!(", no recovery point of {name}"),
+        Some((seconds, name, _)) => format!(", worst RPO {} ({name})", format_seconds(seconds)),
     };
     let hint = if vms.iter().any(|vm| vm.health > Health::Normal) { "; see `landfall status`" } else { "" };
     format!("{}: {owner}{worst_rpo}{hint}", cluster.cluster)

@@ -149,3 +149,5 @@ pub const UNSENT_CHANGES: Level = Level(10);
 /// A change set says whether change tracking explains it, and the replica site holds the point that it replaces if not.
 /// A disk may be replaced by a smaller one.
 pub const DESCENT: Level = Level(10);
+/// The leader commits a time for retention, which does not follow a clock that jumps.
+pub const RETENTION_TIME: Level = Level(10);

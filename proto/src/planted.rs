@@ -127,6 +127,8 @@ bugs! {
     RetiredCaCounts,
     /// One clock that is years ahead makes every certificate expire.
     WildClockBelieved,
+    /// Retention follows a wall clock that jumps.
+    ClockJumpFollowed,
     /// The files of a member of the in-sync set count as left over.
     CopyIsLeftOver,
     /// A replica is placed on a node that is down.

@@ -28,7 +28,8 @@ impl Time {
     }
 }
 
-/// A source of time. Measure durations with the monotonic clock; the wall clock is for display and certificates.
+/// A source of time. Measure durations with the monotonic clock; the wall clock is for display and certificates,
+/// and never decides what expires.
 pub trait Clock: Send + Sync + fmt::Debug {
     /// Returns the monotonic time.
     fn now(&self) -> Time;

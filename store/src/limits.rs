@@ -125,3 +125,6 @@ pub const CANCELLED_FAILOVERS: usize = 8;
 pub const ENDED_RUNS: usize = REPLICAS;
 /// Maximum number of restored disks whose new image a host has yet to use, summed over all hosts.
 pub const NEW_IMAGES: usize = 4 * PRIMARIES;
+
+/// The largest step of a wall clock that retention follows. It covers a reboot, and the skew between hosts without NTP.
+pub const CLOCK_STEP_MAX: Duration = Duration::from_secs(15 * 60);

@@ -187,6 +187,7 @@ fn of_reading_and_outages() -> Vec<Found> {
         seeded("1..2", line(RestartedFromOldPoint, "R15", Simulation, "sites::stories::outages::failed_over_vm_restarts_from_newest_recovery_point_after_host_loss_and_fails_back", "which a reachable host has in a point")),
         seeded("1", line(CancelledPointTaken, "R16", Simulation, "sites::stories::outages::new_failover_ignores_recovery_points_of_a_cancelled_failover_by_default", "a cancelled point is taken")),
         seeded("1", line(EarlierPointsDisplaced, "R15", Simulation, "sites::stories::outages::recovery_points_from_before_a_failover_are_retained_until_the_failover_is_completed", "an earlier point has gone")),
+        seeded("1", line(ClockJumpFollowed, "R15", Simulation, "sites::stories::clocks::clock_that_is_a_year_ahead_for_30_seconds_deletes_nothing_and_raises_an_alert", "has expired early")),
         seeded("1", line(OlderDisksReplicated, "R23", Simulation, "sites::restored_hosts::host_restored_from_backup_suspends_replication_until_vms_get_newer_data", "replaces the newer data")),
         seeded("1", line(UntrackedChangeNotHeld, "R26", Simulation, "sites::untracked_changes::newer_data_outlasts_an_image_from_a_backup_without_an_alert", "are lost")),
         seeded("1", line(OlderPointForwarded, "R25", Simulation, "sites::stories::third_site_guards::old_disk_at_near_does_not_set_far_back_until_an_operator_or_a_new_point_says_so", "Near has set Far back")),

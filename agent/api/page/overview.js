@@ -52,7 +52,7 @@ function rpoTile({ vms }) {
   const [worst] = byRpo(replicated);
   const without = replicated.filter(vm => rpoOf(vm) === null).length;
   if (!worst) return tile("clock", "Worst RPO", "#vms", "–", "No VM replicates between the sites");
-  if (trouble()) return tile("clock", "Worst RPO", "#vms", "Unknown");
+  if (trouble() || replicated.some(vm => vm.age_unknown)) return tile("clock", "Worst RPO", "#vms", "Unknown");
   const detail = without > 0 ? [`${count(without)} without a known recovery point`] : ["What VM “", named(worst.name), "” would lose now"];
   return tile("clock", "Worst RPO", "#vms", rpoText(worst), ...detail);
 }

@@ -81,8 +81,8 @@ function notes({ obstacle, fault, result, notes, branch }) {
 function pointColumns(run) {
   // An outage that began after the run says nothing about the run's loss.
   const dead = run.goal === "failover" && run.vms.flatMap(vm => vm.loss_if_died ?? []).find(({ at }) => at <= run.begun_at);
-  const cells = (/** @type {RunVmStatus} */ { loss_seconds: age, loss_if_died: loss }) => {
-    if (age === null) return ["–", "–"];
+  const cells = (/** @type {RunVmStatus} */ { point, loss_seconds: age, loss_if_died: loss }) => {
+    if (age === null) return point === null ? ["–", "–"] : [`Point ${point}`, "Unknown"];
     const [end, seconds] = dead && loss ? [loss.at, loss.seconds] : [run.begun_at, age];
     return [exactClock(Date.parse(end) - 1000 * seconds), span(seconds)];
   };

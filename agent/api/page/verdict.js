@@ -45,7 +45,7 @@ function losses({ vms }, peer) {
       `${vm.order ?? ""}`,
       vmLink(vm, "loss"),
       vm.last_point_at ? exactClock(vm.last_point_at) : "–",
-      loss === null ? status("critical", "No recovery point") : make("strong", "", span(loss)),
+      loss === null ? status("critical", vm.age_unknown ? "Unknown" : "No recovery point") : make("strong", "", span(loss)),
       vm.proven_at ? clock(vm.proven_at) : faint("Not yet"),
     ];
   });

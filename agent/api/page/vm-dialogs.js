@@ -96,11 +96,10 @@ export function takeStep(vm, name, choice) {
       const loss =
         name === "unplanned" &&
         plan.taken_at &&
-        plan.loss_seconds !== null &&
         alert(
           "warning",
           `All changes after ${time(plan.taken_at)} will be lost`,
-          make("p", "", `Data loss: ${span(plan.loss_if_died?.seconds ?? plan.loss_seconds)}`),
+          make("p", "", `Data loss: ${plan.loss_seconds === null ? "unknown" : span(plan.loss_if_died?.seconds ?? plan.loss_seconds)}`),
           plan.loss_if_died && make("p", "faint", lossBasis(plan.loss_if_died)),
         );
       const peers = name === "cancel" && vm.phase === "failed_over" ? /** @type {SiteOverview} */ (await ask("site")).peers : [];

@@ -132,7 +132,7 @@ export const rpoOf = vm => (isReplicated(vm) ? (vm.loss_if_died?.seconds ?? vm.r
 /** @param {VmSummary} vm */
 export function rpoText(vm) {
   const seconds = rpoOf(vm);
-  return trouble() ? faint("unknown") : seconds === null ? faint("–") : span(seconds);
+  return trouble() || vm.age_unknown ? faint("unknown") : seconds === null ? faint("–") : span(seconds);
 }
 
 /** The replication lag of up to 24 hours, as a small line. Drawing it requests the history. @param {VmSummary} vm */

@@ -42,6 +42,7 @@ landfall_proto::declare_codes! {
     CAP_ADDRESS_UNHELD = "cap_address_unheld", Stays, "The leader does not have the site's floating (CAP) address.";
     CAP_ADDRESS_UNREACHABLE = "cap_address_unreachable", Stays, "No agent answers at the site's floating (CAP) address.";
     CERTIFICATE_EXPIRES = "certificate_expires", Stays, "The host's certificate was not renewed, and expires soon.", Alerts;
+    CLOCK_JUMPED = "clock_jumped", Stays, "A host's clock has jumped, or the site was off for more than a day. Nothing expires because of that.", Alerts;
     CLOCK_SKEW = "clock_skew", Stays, "Two clocks differ so much that the ages of recovery points are inaccurate.";
     CONNECTION_LOST = "connection_lost", Stays, "A connection was lost. Landfall retries automatically.";
     CONSENT_NEEDED = "consent_needed", Stays, "A failback would remove a disk's encryption, or overwrite an image whose use is unknown. Run `landfall failover allow` at the VM's primary site to permit this.";

@@ -21,7 +21,7 @@ use crate::replica_host::replicas::Replicas;
 
 /// Returns the expiry time for a temporary branch that is created now.
 pub(super) fn branch_expiry(node: &Node) -> UnixMillis {
-    UnixMillis(node.outside.clock.wall().0 + BRANCH_RETENTION_DAYS * node.config.testing.day_ms())
+    node.retention_clock.after(BRANCH_RETENTION_DAYS * node.config.testing.day_ms())
 }
 
 impl Replicas {

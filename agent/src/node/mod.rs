@@ -11,6 +11,7 @@
 //! | `vm_service` | this host's VM service, and what the other hosts report about their VMs |
 //! | `replication` | what the sending end, the receiving end and failovers share about a VM's data |
 //! | `files` | this host's own folders and the limits of its storage |
+//! | `retention_clock` | the time by which recovery points, holds and branches expire |
 //! | `workers` | background workers and tasks, what wakes them, and blocking I/O |
 
 pub mod files;
@@ -19,6 +20,7 @@ pub mod members;
 pub mod network;
 pub mod quorum;
 pub mod replication;
+pub mod retention_clock;
 pub mod vm_service;
 pub mod workers;
 
@@ -88,6 +90,8 @@ pub struct Handles {
     pub external: landfall_proto::model::External,
     /// The clock, random source, network and cryptography provider.
     pub outside: Outside,
+    /// The time by which recovery points, holds and branches expire.
+    pub retention_clock: retention_clock::RetentionClock,
     /// The consensus log and the committed state.
     pub consensus: Consensus,
     /// The leader lease.

@@ -79,7 +79,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         [vm_notes.unwrap_or_default(), alerts, low_space.clone(), hooks.unwrap_or_default()].concat();
     facts.vm_service_findings.extend(run_space.unwrap_or_default());
     facts.vm_service_findings.extend(stale_tests::findings(&state, facts.now, node.config.testing.day_ms()));
-    facts.vm_service_findings.extend(unusual_change::findings(&state, facts.now));
+    facts.vm_service_findings.extend(unusual_change::findings(&state, node.retention_clock.now()));
     let mut advice =
         [add_site_findings(node, &state, site.as_ref().ok(), &mut facts), estimates.unwrap_or_default()].concat();
     advice.extend(vms.iter_mut().flat_map(|vms| take_selftests(&state, vms)));

@@ -162,7 +162,7 @@ async fn take_over(
         let is_marked =
             extension(&state, replica.vm.id).is_some_and(|row| row.mark.is_some() && row.chain.near == *primary);
         if !is_marked {
-            take_over::check_takeover(replica, &holder, since_contact, local_site, node.outside.clock.wall())?;
+            take_over::check_takeover(replica, &holder, since_contact, local_site, node.retention_clock.after(0))?;
         }
         retained =
             holder.points.last().map(|newest| newest.sequence).filter(|_| state.level >= feature::RETAINED_POINTS);

@@ -282,8 +282,8 @@ pub enum Command {
         on: bool,
     },
     /// Records each member's log progress, so that a node can detect a rollback of its data directory. Also checks that
-    /// writes still commit and apply.
-    Mark(BTreeMap<MemberId, LogMark>),
+    /// writes still commit and apply, and records the leader's retention time.
+    Mark(BTreeMap<MemberId, LogMark>, Since<10, Option<UnixMillis>>),
     /// Starts a CA rotation. Both CAs are trusted until [`Command::RetireCa`].
     RotateCa(Box<Succession>),
     /// Records that a member has a certificate from `ca`, and also the CA's key if the member may issue.

@@ -105,10 +105,20 @@ pub struct Promotion {
 /// The data loss of a failover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// The age of the chosen point when the failover began, in milliseconds.
+    /// The age of the chosen point when the failover began, in milliseconds, or [`Loss::UNKNOWN_MILLIS`].
     pub millis: u64,
     /// The size of the changes in newer points. Excludes writes that the primary never sent, which are unknown.
     pub bytes: u64,
+}
+
+impl Loss {
+    /// Stands for an age that the clocks do not tell. Older versions show it as very large, which promises nothing.
+    pub const UNKNOWN_MILLIS: u64 = u64::MAX;
+
+    /// Returns the age of the chosen point in milliseconds, if it is known.
+    pub fn known_millis(self) -> Option<u64> {
+        (self.millis != Self::UNKNOWN_MILLIS).then_some(self.millis)
+    }
 }
 
 /// The data loss of a failover, assuming that the primary site stopped writing when it became unreachable.

@@ -426,7 +426,7 @@ fn commands() -> Vec<Command> {
         },
         Command::Yield(member_id),
         Command::Drain { member: member_id, on: true },
-        Command::Mark([(member_id, LogMark { vote: 4, index: 300 })].into()),
+        Command::Mark([(member_id, LogMark { vote: 4, index: 300 })].into(), Default::default()),
     ];
     commands.extend(ca_commands());
     commands.push(Command::HalfEnded { vm: vm_id, cap: cap(), at: Position::new(3, 71) });

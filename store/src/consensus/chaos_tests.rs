@@ -69,7 +69,7 @@ async fn try_mark(cluster: &TestCluster, id: MemberId) -> Option<()> {
     if node.state().claim.is_none_or(|claim| claim.member != id) {
         tokio::time::timeout(half, cluster.propose_as(id, None, Command::Claim(id))).await.ok()?.ok()?.ok()?;
     }
-    let marks = Command::Mark(node.status().marks(id));
+    let marks = Command::Mark(node.status().marks(id), Default::default());
     tokio::time::timeout(half, cluster.propose_as(id, node.state().term(), marks)).await.ok()?.ok()?.ok()?;
     Some(())
 }
@@ -85,7 +85,7 @@ async fn put_back(id_at: usize, seed: u64) {
         cluster.set(ONE, value).await;
     }
     cluster.wait_converged(&all).await;
-    cluster.propose(ONE, Command::Mark(cluster.node(ONE).status().marks(ONE))).await;
+    cluster.propose(ONE, Command::Mark(cluster.node(ONE).status().marks(ONE), Default::default())).await;
     cluster.wait_converged(&all).await;
     let marks = cluster.node(ONE).state().marks.clone();
     assert_eq!(marks.len(), 3);

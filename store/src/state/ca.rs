@@ -77,7 +77,7 @@ impl State {
         let cap = self.cap().cloned().ok_or_else(no_rotation_error)?;
         let line = &self.ca.line;
         let at =
-            succession::verify(line.newest(), step, &cap, entry.at).map_err(|why| rejected_ca_error(&cap, &why))?;
+            succession::verify(line.newest(), step, &cap, entry.wall).map_err(|why| rejected_ca_error(&cap, &why))?;
         if at.incarnation() != self.incarnation || at < line.changed {
             let why = Unfit::Stale { told: at, known: line.changed };
             return Err(rejected_ca_error(&cap, &why));
@@ -93,7 +93,7 @@ impl State {
         if let Some(peer) = peer_with_same_ca {
             return Err(ca_in_use_error(&cap, peer));
         }
-        let rotation = Rotation { begun_at: entry.at, renewed: BTreeSet::new(), followed: BTreeSet::new() };
+        let rotation = Rotation { begun_at: entry.wall, renewed: BTreeSet::new(), followed: BTreeSet::new() };
         self.ca = CaState { line, rotation: Some(rotation) };
         Ok(Outcome::Done)
     }
@@ -160,7 +160,7 @@ impl State {
             ));
         }
         let timed_out =
-            entry.at.0 >= begun_at.0.saturating_add(u64::try_from(ROTATION_MOST.as_millis()).unwrap_or(u64::MAX));
+            entry.wall.0 >= begun_at.0.saturating_add(u64::try_from(ROTATION_MOST.as_millis()).unwrap_or(u64::MAX));
         let is_complete = members.is_empty() && peers.is_empty();
         if !(is_complete || timed_out || give_up) {
             let message =
@@ -183,7 +183,7 @@ impl State {
             return Ok(Outcome::Done);
         }
         check_sizes(line)?;
-        succession::check(&peer.line, line, cap, entry.at).map_err(|why| rejected_ca_error(cap, &why))?;
+        succession::check(&peer.line, line, cap, entry.wall).map_err(|why| rejected_ca_error(cap, &why))?;
         self.check_ca_unused(cap, line)?;
         if let Some(peer) = self.peers.edit(cap) {
             peer.line = line.clone();
@@ -216,14 +216,14 @@ impl State {
         self.check_ca_unused(cap, line)?;
         let Some(stored_peer) = self.peers.get(cap) else {
             let steps = line.all().zip(&line.after);
-            let results = steps.map(|(before, step)| succession::verify(before, step, cap, entry.at));
+            let results = steps.map(|(before, step)| succession::verify(before, step, cap, entry.wall));
             results.collect::<Result<Vec<Position>, Unfit>>().map_err(|why| rejected_ca_error(cap, &why))?;
             return Ok(line.clone());
         };
         if line.changed <= stored_peer.line.changed {
             return Ok(stored_peer.line.clone());
         }
-        succession::check(&stored_peer.line, line, cap, entry.at).map_err(|why| rejected_ca_error(cap, &why))?;
+        succession::check(&stored_peer.line, line, cap, entry.wall).map_err(|why| rejected_ca_error(cap, &why))?;
         Ok(line.clone())
     }
 

@@ -100,7 +100,7 @@ impl State {
         }
         let term = Term(entry.position);
         let vacant = self.claim.is_none() || planted::is(Bug::AlwaysVacant);
-        self.claim = Some(Claim { member, term, since: entry.at });
+        self.claim = Some(Claim { member, term, since: entry.wall });
         Ok(Outcome::Claimed { term, vacant })
     }
 

@@ -21,7 +21,7 @@ impl State {
     pub(super) fn record_shutdown(&mut self, entry: Entry, row: (u64, VmId), step: RunStep) {
         let is_down = matches!(step, RunStep::Stopping | RunStep::Stopped);
         if is_down && self.level >= feature::RECOVERY && !self.site.shutdowns.contains(&row) {
-            self.site.shutdowns.put(row, entry.at);
+            self.site.shutdowns.put(row, entry.wall);
         }
     }
 }

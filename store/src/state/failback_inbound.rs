@@ -90,7 +90,7 @@ impl State {
     pub fn as_replica(&self, spec: VmSpec, host: MemberId) -> Result<Replica, Refusal> {
         check_vm(&spec)?;
         let primary = self.require_primary(spec.id)?;
-        let entry = Entry { position: self.applied, at: UnixMillis(0) };
+        let entry = self.entry(self.applied, UnixMillis(0));
         let schedule = (primary.frequency, primary.recovery_points);
         let permit = super::storage_moves::permit_for(self, &primary.to, spec.id)?;
         Ok(new_replica(entry, spec, primary.to.clone(), permit, schedule, host))
@@ -151,11 +151,11 @@ impl State {
         self.clear_inbound_refusal(vm);
         self.rivals.take(&vm);
         if self.level >= feature::TAKEOVERS {
-            self.site.takeovers.put(vm, entry.at);
+            self.site.takeovers.put(vm, entry.wall);
         }
         // The other site holds the right to run the VM, and must learn that it is contested.
         if self.departures.take(&vm).is_some() || self.is_right_unknown(vm) {
-            self.unknown_rights.put(vm, UnknownRight { since: entry.at, lost_run: false, decided: Some(Side::Here) });
+            self.unknown_rights.put(vm, UnknownRight { since: entry.wall, lost_run: false, decided: Some(Side::Here) });
         }
     }
 

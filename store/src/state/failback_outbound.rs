@@ -130,7 +130,7 @@ impl State {
             replica.vm = sending.vm;
         }
         self.record_last_images(entry, vm);
-        self.end_run_on_host(vm, RunEnd::HandedOver, entry.at);
+        self.end_run_on_host(vm, RunEnd::HandedOver, entry.wall);
         if !planted::is(Bug::HandBackForksBack) {
             self.site.forks.take(&vm);
         }

@@ -56,7 +56,7 @@ impl State {
     pub(super) fn apply_stay_step(&mut self, entry: Entry, vm: VmId, step: &StayStep) -> Answer {
         match *step {
             StayStep::Fork { epoch, run, from, number } => {
-                self.commit_fork(entry, vm, epoch, Fork { from, number, run, first: number, at: entry.at })?;
+                self.commit_fork(entry, vm, epoch, Fork { from, number, run, first: number, at: entry.wall })?;
             }
             StayStep::Disks { point, ref seen } => self.record_failed_over_disks(entry, vm, point, seen)?,
             StayStep::PlanRestart { id, to } => self.plan_restart(vm, id, to)?,

@@ -60,7 +60,7 @@ impl State {
 
     /// Checks whether `step` would be accepted, by applying it to a copy of the state.
     pub fn check_history(&self, vm: VmId, step: &HistoryStep) -> Result<(), Refusal> {
-        self.clone().apply_history_step(Entry { position: self.applied, at: Default::default() }, vm, step).map(drop)
+        self.clone().apply_history_step(self.entry(self.applied, Default::default()), vm, step).map(drop)
     }
 
     /// Returns true if `vm` is a primary or is failed over at this site, rather than only a replica.
@@ -89,7 +89,7 @@ impl State {
         self.replicated(vm).ok_or_else(|| unreplicated_error(vm))?;
         self.require_host(node)?;
         self.refuse_tested(vm)?;
-        self.tests.put(vm, TestRun { id, point, node, started_at: entry.at });
+        self.tests.put(vm, TestRun { id, point, node, started_at: entry.wall });
         Ok(Outcome::Done)
     }
 

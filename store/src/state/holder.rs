@@ -177,7 +177,7 @@ impl State {
                             .field("to")
                             .remedy("try again when the move has finished"));
                     }
-                    None => Some(Handover { to, since: entry.at, begun: entry.position }),
+                    None => Some(Handover { to, since: entry.wall, begun: entry.position }),
                 }
             }
         };

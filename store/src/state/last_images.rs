@@ -70,7 +70,14 @@ impl State {
         {
             self.site.last_images.put(
                 vm,
-                LastImages { branch: run.id, host: promotion.holder, base, newer_than, at: entry.at, resumed_by: None },
+                LastImages {
+                    branch: run.id,
+                    host: promotion.holder,
+                    base,
+                    newer_than,
+                    at: entry.wall,
+                    resumed_by: None,
+                },
             );
         }
     }

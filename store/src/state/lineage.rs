@@ -115,7 +115,7 @@ impl State {
         if self.level >= feature::STAYS {
             self.prune_point_history();
             self.site.cancel_stay(vm);
-            self.site.change_stays(vm, |stays| stays.push(Stay { from, since: entry.at, next: None }));
+            self.site.change_stays(vm, |stays| stays.push(Stay { from, since: entry.wall, next: None }));
         }
     }
 
@@ -136,7 +136,7 @@ impl State {
         // Relisting the newest point advances the number by two. Only a larger step abandons points.
         if since.is_some() || number - from > 2 {
             self.site.cancel_stay(vm);
-            let stay = Stay { from, since: since.unwrap_or(entry.at), next: Some(number) };
+            let stay = Stay { from, since: since.unwrap_or(entry.wall), next: Some(number) };
             self.site.change_stays(vm, |stays| stays.push(stay));
         }
         self.inherit_disks(entry, vm, from, number);

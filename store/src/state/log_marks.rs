@@ -39,11 +39,14 @@ mod tests {
     fn members_raft_log_high_water_mark_never_decreases_and_is_removed_with_the_member() {
         let mut bench = Bench::founded();
         let (r2, stranger) = (bench.join("r2", 2), MemberId::from_number(77));
-        bench.ok(Command::Mark([(R1, mark(3, 40)), (r2, mark(3, 35)), (stranger, mark(3, 40))].into()));
+        bench.ok(Command::Mark(
+            [(R1, mark(3, 40)), (r2, mark(3, 35)), (stranger, mark(3, 40))].into(),
+            Default::default(),
+        ));
         assert_eq!(bench.state.marks.get(&r2), Some(&mark(3, 35)));
         assert!(!bench.state.marks.contains(&stranger), "one a member");
         // A newly elected leader may report a lower index.
-        bench.ok(Command::Mark([(r2, mark(4, 20))].into()));
+        bench.ok(Command::Mark([(r2, mark(4, 20))].into(), Default::default()));
         assert_eq!(bench.state.marks.get(&r2), Some(&mark(4, 35)));
         assert_eq!(bench.state.marks.get(&R1), Some(&mark(3, 40)), "a member without a new mark keeps its own");
         let read = State::from_archive(&bench.state.archive().unwrap()).unwrap();
@@ -57,7 +60,7 @@ mod tests {
     #[test]
     fn quorum_loss_recovery_clears_raft_log_high_water_marks() {
         let mut bench = Bench::founded();
-        bench.ok(Command::Mark([(R1, mark(9, 900))].into()));
+        bench.ok(Command::Mark([(R1, mark(9, 900))].into(), Default::default()));
         let state = bench.state.clone();
         bench.recover(state, R1, &[]);
         assert!(bench.state.marks.is_empty());

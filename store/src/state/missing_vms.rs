@@ -34,7 +34,7 @@ impl State {
         reappeared_vms.iter().for_each(|vm| _ = self.site.gone.take(vm));
         for vm in missing_vms {
             if !self.site.gone.contains(&vm) {
-                self.site.gone.put(vm, entry.at);
+                self.site.gone.put(vm, entry.wall);
             }
         }
     }

@@ -125,8 +125,8 @@ pub use suspect::ONLY_FROM_AWAY;
 pub use table::Table;
 pub use volume_bars::VolumeBar;
 
-use crate::codes;
 use crate::settings::{Settings, Values};
+use crate::{codes, limits};
 
 /// A leader's claim to the CAP (the site's client access point).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -220,14 +220,23 @@ pub struct State {
     pub site: SiteState,
 }
 
-/// The log position and timestamp of the command being applied.
+/// The log position and times of the command being applied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     pub(crate) position: Position,
+    /// The retention time, which cannot jump. Use it for whatever retains or expires guest data.
     pub(crate) at: UnixMillis,
+    /// The leader's wall clock, for certificates, tokens, timeouts and the times that people compare with their own.
+    pub(crate) wall: UnixMillis,
 }
 
 impl State {
+    /// Returns the entry at `position` that a leader proposed when its clock showed `wall`.
+    fn entry(&self, position: Position, wall: UnixMillis) -> Entry {
+        let has_jumped = |time: &UnixMillis| u128::from(time.0.abs_diff(wall.0)) > limits::CLOCK_STEP_MAX.as_millis();
+        Entry { position, at: self.site.retention_time.filter(has_jumped).unwrap_or(wall), wall }
+    }
+
     /// Applies one entry and returns its result. A rejected command updates only `applied` and its client session.
     pub fn apply(&mut self, position: Position, proposal: &Proposal) -> Answer {
         self.pass(position);
@@ -241,7 +250,7 @@ impl State {
         if let Some(request) = proposal.request {
             self.check_session(request)?;
         }
-        let answer = self.apply_command(Entry { position, at: proposal.at }, &proposal.command);
+        let answer = self.apply_command(self.entry(position, proposal.at), &proposal.command);
         if let Some(request) = proposal.request {
             self.cache_answer(request, position, &answer);
         }
@@ -344,7 +353,10 @@ impl State {
             Command::RetainDefinition { form: _, vm, definition } => self.retain_definition(*vm, definition),
             Command::Yield(member) => self.release_cap(*member),
             Command::Drain { member, on } => self.set_drained(entry, *member, *on),
-            Command::Mark(marks) => Ok(self.raise_log_marks(marks)),
+            Command::Mark(marks, Since(time)) => {
+                self.site.retention_time = time.or(self.site.retention_time);
+                Ok(self.raise_log_marks(marks))
+            }
             Command::RotateCa(step) => self.rotate_ca(entry, step),
             Command::Renewed { member, ca } => self.record_renewal(*member, ca),
             Command::Followed { cap, ca } => self.record_ca_accepted(cap, ca),

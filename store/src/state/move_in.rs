@@ -51,7 +51,7 @@ impl State {
         let rows = number.and_then(|number| self.site.runs.edit(&number)).into_iter().flat_map(|run| &mut run.vms);
         for row in rows.filter(|row| row.vm == vm) {
             row.progress =
-                Progress { failover: Some(id), point: Some(point), ..row.progress.at(RunStep::Released, entry.at) };
+                Progress { failover: Some(id), point: Some(point), ..row.progress.at(RunStep::Released, entry.wall) };
         }
         Ok(Outcome::Done)
     }

@@ -48,7 +48,7 @@ impl State {
         let number = self.site.active().find(|(_, run)| is_open(run)).map(|(number, _)| number);
         let rows = number.and_then(|number| self.site.runs.edit(&number)).into_iter().flat_map(|run| &mut run.vms);
         for row in rows.filter(|row| row.vm == vm) {
-            let failed = Progress { fault: Some(why.clone()), ..row.progress.at(RunStep::Failed, entry.at) };
+            let failed = Progress { fault: Some(why.clone()), ..row.progress.at(RunStep::Failed, entry.wall) };
             row.progress = failed.bounded(SiteRun::TEXT_MAX);
         }
     }

@@ -324,7 +324,7 @@ impl State {
         if let Some(primary) = self.primaries.edit(&vm) {
             primary.to = to.clone();
             // Use a new epoch, so that a point at the old destination is never mistaken for one at the new.
-            primary.created_at = entry.at;
+            primary.created_at = entry.wall;
             primary.sender_epoch = primary.sender.map_or(primary.sender_epoch, |_| SenderEpoch(entry.position));
             primary.resync = Some(entry.position);
         }

@@ -66,8 +66,8 @@ impl State {
             return Ok(Outcome::Done);
         }
         self.pause_replication(entry, vm)?;
-        let since = self.paused_since(vm).unwrap_or(entry.at);
-        let until = UnixMillis(entry.at.0.saturating_add(millis)).max(earlier_end.unwrap_or_default());
+        let since = self.paused_since(vm).unwrap_or(entry.wall);
+        let until = UnixMillis(entry.wall.0.saturating_add(millis)).max(earlier_end.unwrap_or_default());
         self.site.timed_pauses.put(vm, TimedPause { since, until });
         Ok(Outcome::Done)
     }
@@ -75,7 +75,7 @@ impl State {
     /// Resumes `vm` if its pause has expired. The pause may have been extended since this command was proposed.
     pub(super) fn end_timed_pause(&mut self, entry: Entry, vm: VmId) -> Answer {
         match self.paused_until(vm) {
-            Some(until) if until <= entry.at => return self.resume_replication(vm),
+            Some(until) if until <= entry.wall => return self.resume_replication(vm),
             Some(_) => {}
             None => {
                 // A failover hides the replica's pause. Clear it, or a cancel would restore it with no expiry.
@@ -92,11 +92,11 @@ impl State {
     /// Pauses replication at this site indefinitely. An existing pause keeps its start time.
     pub(super) fn pause_replication(&mut self, entry: Entry, vm: VmId) -> Answer {
         match self.edit_sending(vm) {
-            Ok(sending) => sending.paused = sending.paused.or(Some(entry.at)),
+            Ok(sending) => sending.paused = sending.paused.or(Some(entry.wall)),
             Err(_) => _ = self.require_replica(vm)?,
         }
         if let Some(replica) = self.replicas.edit(&vm) {
-            replica.paused = replica.paused.or(Some(entry.at));
+            replica.paused = replica.paused.or(Some(entry.wall));
         }
         self.site.timed_pauses.take(&vm);
         Ok(Outcome::Done)

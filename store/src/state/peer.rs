@@ -61,7 +61,8 @@ impl State {
                 "if {cap} was reinitialized, run `landfall peer remove {cap}` at the other site, then pair again"
             )));
         }
-        let mut stored = Peer { confirmed_at: entry.at, line: self.ca_chain_for_pairing(entry, peer)?, ..peer.clone() };
+        let mut stored =
+            Peer { confirmed_at: entry.wall, line: self.ca_chain_for_pairing(entry, peer)?, ..peer.clone() };
         match self.peers.get(cap) {
             Some(existing) if existing.list.position >= peer.list.position => stored.list = existing.list.clone(),
             Some(_) => {}
@@ -94,7 +95,7 @@ impl State {
         }
         if let Some(peer) = self.peers.edit(&list.cap) {
             peer.list = list.clone();
-            peer.confirmed_at = entry.at;
+            peer.confirmed_at = entry.wall;
         }
         Ok(Outcome::Done)
     }

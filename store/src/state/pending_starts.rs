@@ -60,7 +60,7 @@ impl State {
             .remedy("run `landfall site status` to see whether the operation finished or was cancelled"));
         }
         if self.site.debts.get(&vm).is_none_or(|debt| debt.by != by) {
-            self.site.debts.put(vm, Debt { by, host, since: entry.at });
+            self.site.debts.put(vm, Debt { by, host, since: entry.wall });
         }
         Ok(())
     }

@@ -67,7 +67,7 @@ impl State {
         check_vm(vm)?;
         check_excluded(vm, excluded)?;
         check_points(recovery_points)?;
-        check_start(entry.at, starts_at)?;
+        check_start(entry.wall, starts_at)?;
         self.check_target(vm, to)?;
         self.retain_exclusions(vm.id, excluded);
         if let Some(primary) = self.primaries.edit(&vm.id) {
@@ -80,7 +80,7 @@ impl State {
             return Ok(Outcome::Done);
         }
         Self::check_limit(self.primaries.len(), limits::PRIMARIES, "replicated VMs")?;
-        let primary = new_primary(vm.clone(), to.clone(), (frequency, recovery_points), entry.at);
+        let primary = new_primary(vm.clone(), to.clone(), (frequency, recovery_points), entry.wall);
         self.primaries.put(vm.id, Primary { starts_at, limit, excluded: excluded.to_vec(), formats, ..primary });
         if self.has_no_other_home(vm.id) {
             self.homes.put(vm.id, Vec::new());

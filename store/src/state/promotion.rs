@@ -172,8 +172,8 @@ impl State {
         let node = self.require_startable(vm, epoch)?.holder;
         self.refuse_promoted(vm)?;
         self.refuse_tested(vm)?;
-        self.tests.put(vm, TestRun { id, point, node, started_at: entry.at });
-        self.edit_replica(vm)?.tested_at = Some(entry.at);
+        self.tests.put(vm, TestRun { id, point, node, started_at: entry.wall });
+        self.edit_replica(vm)?.tested_at = Some(entry.wall);
         Ok(Outcome::Done)
     }
 
@@ -205,7 +205,7 @@ impl State {
         // The right to run a VM that was rewound has never left this site.
         let order = order.or(self.rewound_under(vm).map(|_| entry.position));
         let (parent, state) = (self.lineage(vm), PromotionState::Running);
-        let promotion = Promotion { id, parent, kind, point, holder, order, state, started_at: entry.at, loss };
+        let promotion = Promotion { id, parent, kind, point, holder, order, state, started_at: entry.wall, loss };
         self.promotions.put(vm, promotion);
         self.note_failover(vm, id);
         self.begin_stay(entry, vm, point.sequence);
@@ -309,7 +309,7 @@ impl State {
     /// Ends a failover in any state, when no host is left to report that the VM has stopped.
     fn force_end_failover(&mut self, entry: Entry, vm: VmId, id: PromotionId) -> Answer {
         if self.promotions.get(&vm).is_some_and(|promotion| promotion.id == id) {
-            self.end_run_on_host(vm, RunEnd::Lost, entry.at);
+            self.end_run_on_host(vm, RunEnd::Lost, entry.wall);
             self.drop_promotion(vm);
             self.drop_rewind(vm);
             self.remove_failed_over(vm);

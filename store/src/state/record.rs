@@ -9,7 +9,7 @@ use landfall_proto::model::{
     Side, TestRun, UnknownRight, VmSpec,
 };
 
-use super::{Entry, State};
+use super::State;
 
 /// The rows of one VM. Borrowed from the state; never stored or sent.
 #[derive(Clone, Copy, Debug)]
@@ -193,6 +193,6 @@ impl State {
 
     /// Checks whether `step` would be accepted, by applying it to a copy of the state.
     pub fn check(&self, vm: VmId, step: &FailoverStep) -> Result<(), Refusal> {
-        self.clone().apply_standalone_step(Entry { position: self.applied, at: UnixMillis(0) }, vm, step).map(drop)
+        self.clone().apply_standalone_step(self.entry(self.applied, UnixMillis(0)), vm, step).map(drop)
     }
 }

@@ -68,7 +68,7 @@ pub(super) fn new_replica(
         handover: None,
         joiner: None,
         stopped: None,
-        created_at: entry.at,
+        created_at: entry.wall,
         paused: None,
         tested_at: None,
         allocated: Since::default(),
@@ -290,7 +290,7 @@ impl State {
         let has_hold = !change_holds(self, vm, entry.at).is_empty() || (has_replaced && extension(self, vm).is_some());
         self.leave_chain(entry, vm);
         if primary.is_some() && (has_journal || has_label || has_kept || has_hold) {
-            self.site.ended.put(vm, entry.at);
+            self.site.ended.put(vm, entry.wall);
             return Ok(Outcome::Done);
         }
         self.tests.take(&vm);

@@ -138,7 +138,7 @@ impl State {
         self.check_restart(vm, to, is_planned)?;
         let from = self.require_replica(vm)?.holder;
         self.cancel_failback(entry, vm);
-        self.end_run_on_host(vm, if is_planned { RunEnd::HandedOver } else { RunEnd::Lost }, entry.at);
+        self.end_run_on_host(vm, if is_planned { RunEnd::HandedOver } else { RunEnd::Lost }, entry.wall);
         self.begin_next_run(vm, id, is_planned.then_some(from));
         if let Some(promotion) = self.promotions.edit(&vm) {
             promotion.holder = to;

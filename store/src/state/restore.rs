@@ -113,7 +113,7 @@ impl State {
         self.cancel_failback(entry, vm);
         if let Some(number) = self.restore_that_gives_way(vm) {
             for row in self.site.runs.edit(&number).into_iter().flat_map(|run| &mut run.vms) {
-                row.progress = row.progress.at(RunStep::Done, entry.at);
+                row.progress = row.progress.at(RunStep::Done, entry.wall);
             }
             self.end_run(entry, number);
         }

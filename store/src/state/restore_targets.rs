@@ -63,7 +63,7 @@ impl State {
                     self.label_previous_point(entry, vm, previous, until)?;
                 }
                 self.inherit_disks(entry, vm, from.sequence, number);
-                self.site.forks.put(vm, Fork { from, number, run: None, first: number, at: entry.at });
+                self.site.forks.put(vm, Fork { from, number, run: None, first: number, at: entry.wall });
             }
             RecoveryStep::ServeDisks(token, newest) => self.serve_disks(vm, token, newest)?,
             RecoveryStep::ForgetImages(branch) => self.forget_last_images(vm, branch),

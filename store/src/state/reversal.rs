@@ -131,7 +131,7 @@ impl State {
         let schedule = (replica.frequency, replica.recovery_points);
         // No formats are recorded: the images are new, so their sender will report them.
         let primary =
-            Primary { limit, excluded, ..new_primary(self.with_home_addresses(spec), to, schedule, entry.at) };
+            Primary { limit, excluded, ..new_primary(self.with_home_addresses(spec), to, schedule, entry.wall) };
         self.end_own_points(entry, vm);
         self.forget_promotion(vm);
         self.replicas.take(&vm);
@@ -217,7 +217,7 @@ impl State {
         if diverging_failover(self, vm).is_none() {
             self.site.diverged.take(&vm);
         }
-        let new_rival = Rival { since: entry.at, keep: None, yielded: false, ..rival.clone() };
+        let new_rival = Rival { since: entry.wall, keep: None, yielded: false, ..rival.clone() };
         self.rivals.put(vm, new_rival);
         self.note_rival(vm, rival.id);
         self.clear_inbound_refusal(vm);

@@ -200,8 +200,8 @@ impl State {
         }
         self.abort_selftest_runs(entry, run);
         let number = self.site.runs.keys().max().map_or(1, |last| last + 1);
-        let mut run = SiteRun { begun_at: entry.at, ended_at: None, cancelled: false, ..run.clone().bounded() };
-        run.vms.iter_mut().for_each(|row| row.progress.since = entry.at);
+        let mut run = SiteRun { begun_at: entry.wall, ended_at: None, cancelled: false, ..run.clone().bounded() };
+        run.vms.iter_mut().for_each(|row| row.progress.since = entry.wall);
         self.prune_runs_for(&run);
         for vm in run.taking_part().map(|row| row.vm).filter(|_| is_failback && run.arrives) {
             self.forget_home(vm);
@@ -336,7 +336,7 @@ impl State {
         let original = run.ok_or_else(|| stale_run_error(number))?.clone();
         let mut run = original.clone();
         for row in run.vms.iter_mut().filter(|row| row.progress.step == RunStep::Stopped) {
-            row.progress = row.progress.at(RunStep::Released, entry.at);
+            row.progress = row.progress.at(RunStep::Released, entry.wall);
             if self.outbound(row.vm).is_some() {
                 // This ID tells the home site about the hand-back, even if the row later fails.
                 row.progress.failover = Some(departure_in(&original, row.vm));
@@ -420,7 +420,7 @@ impl State {
                 Some(departure.id) == row.progress.failover && departure.state == DepartureState::Preparing
             });
             if !row.progress.step.is_over() {
-                row.progress = row.progress.at(RunStep::Cancelled, entry.at);
+                row.progress = row.progress.at(RunStep::Cancelled, entry.wall);
             }
         }
         self.end_run(entry, number);
@@ -429,7 +429,7 @@ impl State {
     /// Ends a run, including the test failovers of a drill.
     pub(super) fn end_run(&mut self, entry: Entry, number: u64) {
         let Some(run) = self.site.runs.edit(&number) else { return };
-        run.ended_at.get_or_insert(entry.at);
+        run.ended_at.get_or_insert(entry.wall);
         self.site.in_place.take(&run.token);
         self.site.choices.take(&number);
         for row in &run.vms {

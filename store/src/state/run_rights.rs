@@ -178,7 +178,7 @@ impl State {
                 self.record_branch(entry, vm, right);
             }
             Resolution::Gone(id, order, point) => {
-                let started_at = self.departures.get(&vm).map_or(entry.at, |departure| departure.started_at);
+                let started_at = self.departures.get(&vm).map_or(entry.wall, |departure| departure.started_at);
                 let state = DepartureState::Departed(point);
                 self.departures.put(vm, Departure { id, order, state, started_at });
                 self.note_bar(vm, id);
@@ -196,7 +196,7 @@ impl State {
     fn record_branch(&mut self, entry: Entry, vm: VmId, right: &Right) {
         let Right::Branch { id, parent, point } = *right else { return };
         let Some(from) = self.primaries.get(&vm).map(|primary| primary.to.clone()) else { return };
-        let rival = Rival { id, parent, from, point, since: entry.at, keep: None, yielded: false };
+        let rival = Rival { id, parent, from, point, since: entry.wall, keep: None, yielded: false };
         // Ignore the error: a branch with a different parent does not conflict with this VM.
         drop(self.record_rival(entry, vm, &rival));
     }

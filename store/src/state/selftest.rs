@@ -108,7 +108,7 @@ impl State {
         let mut others = selftests(self).map(|id| self.vm(id));
         let Some(other) = others.find(|other| other.peer() == Some(primary) && !other.is_home) else { return Ok(()) };
         let created_at = other.replica.map(|row| row.created_at).or(other.primary.map(|row| row.created_at));
-        let age_minutes = entry.at.0.saturating_sub(created_at.unwrap_or(entry.at).0) / 60_000;
+        let age_minutes = entry.wall.0.saturating_sub(created_at.unwrap_or(entry.wall).0) / 60_000;
         let message = format!(
             "{here} still has the VM of another self-test of {primary}, and deletes it within {} min",
             LIFETIME_MINUTES.saturating_sub(age_minutes).max(1)

@@ -87,7 +87,7 @@ impl State {
         self.settings.values = values;
         self.settings.refresh_resolved();
         self.settings.revision = revision;
-        self.settings.history.push_back(Arc::new(SettingsChange { revision, at: entry.at, by, changes: changed }));
+        self.settings.history.push_back(Arc::new(SettingsChange { revision, at: entry.wall, by, changes: changed }));
         while self.settings.history.len() > limits::SETTINGS_HISTORY {
             if let Some(dropped) = self.settings.history.pop_front() {
                 self.settings.floor = dropped.revision;

@@ -160,6 +160,8 @@ site_tables! {
     60, level 9: pub(super) extensions: Table<VmId, Extension>,
     /// The third site of the protection rule.
     61, level 9: pub(super) extension_rule: Option<Fqdn>,
+    /// The leader's retention time at its last disk probe.
+    66, level 10: pub retention_time: Option<UnixMillis>,
 }
 
 /// The options of a primary that a replica record cannot store.

@@ -18,7 +18,7 @@ pub(super) enum Purpose {
 
 impl State {
     pub(super) fn add_ticket(&mut self, entry: Entry, ticket: &Ticket) -> Answer {
-        if ticket.expires_at <= entry.at {
+        if ticket.expires_at <= entry.wall {
             return Err(Refusal::invalid("ttl", "0", "give a time to live such as 1h"));
         }
         if ticket.used_by.is_some() {
@@ -31,13 +31,13 @@ impl State {
                 Refusal::not_found("node", node.as_str()).remedy("omit --replaces to add a host with a new name")
             );
         }
-        let unexpired = self.tickets.values().filter(|stored| stored.expires_at > entry.at);
+        let unexpired = self.tickets.values().filter(|stored| stored.expires_at > entry.wall);
         Self::check_limit(unexpired.count(), limits::TICKETS, "tickets")?;
-        if self.tickets.get(&ticket.id).is_some_and(|stored| stored.expires_at > entry.at) {
+        if self.tickets.get(&ticket.id).is_some_and(|stored| stored.expires_at > entry.wall) {
             return Err(Refusal::new(Class::Failed, codes::TICKET_EXISTS, "a token with this number already exists")
                 .remedy("repeat the command"));
         }
-        self.tickets.remove_where(|_, stored| stored.expires_at <= entry.at);
+        self.tickets.remove_where(|_, stored| stored.expires_at <= entry.wall);
         self.tickets.put(ticket.id, ticket.clone());
         Ok(Outcome::Done)
     }
@@ -70,7 +70,7 @@ impl State {
         let ticket = stored.ok_or_else(|| {
             refuse(codes::UNKNOWN_TICKET, "this token is unknown: it was used or revoked, or it has expired")
         })?;
-        if ticket.expires_at <= entry.at {
+        if ticket.expires_at <= entry.wall {
             return Err(refuse(codes::TICKET_EXPIRED, "this token has expired"));
         }
         if ticket.used_by.is_some_and(|user| user != *key) && !planted::is(Bug::TokenTakesSecondKey) {

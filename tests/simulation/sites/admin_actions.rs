@@ -173,12 +173,17 @@ impl History {
         Some(())
     }
 
+    /// Steps the wall clock of `host`, so that it is `millis` ahead of the true time. The error survives a reboot.
+    pub(super) fn set_clock_error(&self, host: usize, millis: i64) {
+        let node = &self.world.nodes[host];
+        self.record(&format!("the clock of {} is off by {millis} ms", node.name));
+        node.clock.set_wall_offset(millis);
+    }
+
     /// A wrong clock makes the ledger's time checks less precise, so most histories keep their clocks correct.
     fn set_clock(&self) -> Option<()> {
         let error = self.random.one_of(CLOCK_ERRORS).filter(|_| self.seed % 4 == 3)?;
-        let node = self.random.one_of(&self.world.nodes)?;
-        self.record(&format!("the clock of {} is off by {error} ms", node.name));
-        node.clock.set_wall_offset(error);
+        self.set_clock_error(self.random.one_of(0..self.world.nodes.len())?, error);
         self.hypervisors().ledger.tolerance += Duration::from_millis(error.unsigned_abs());
         Some(())
     }

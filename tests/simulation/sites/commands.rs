@@ -183,6 +183,8 @@ impl History {
         for row in plan["vms"].as_array().into_iter().flatten() {
             let vm = self.vms().find(|vm| row["name"] == self.name(*vm));
             let as_of = row["loss_seconds"].as_u64().map(|loss| asked_at.saturating_sub(Duration::from_secs(loss)));
+            // An unknown loss promises nothing.
+            let as_of = as_of.or(row["point"].is_u64().then_some(Duration::ZERO));
             self.watch.announced.extend(vm.zip(as_of));
         }
     }

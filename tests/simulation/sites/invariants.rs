@@ -151,7 +151,9 @@ impl History {
                 // The loss counts from the command. Its point may be read back before the failover is committed.
                 let typed_at = self.failovers_typed_at.iter().map(|at| WALL_START.0 + at.as_millis() as u64);
                 let typed_at = typed_at.rev().find(|at| *at <= promotion.started_at.0);
-                let announced = typed_at.unwrap_or(promotion.started_at.0) - promotion.loss.millis;
+                // An unknown loss promises nothing.
+                let announced =
+                    promotion.loss.known_millis().map_or(0, |age| typed_at.unwrap_or(promotion.started_at.0) - age);
                 // The ledger learns of a restore when its VM starts. If the site is lost before that, the restore's own
                 // plan has announced the loss of the writes after its target.
                 self.watch.restored.get(&promotion.point.root).map_or(announced, |target| announced.min(*target))

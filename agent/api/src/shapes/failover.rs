@@ -131,7 +131,7 @@ pub struct FailoverStatus {
     pub verified_percent: Option<u8>,
     /// When the failover started.
     pub started_at: Option<Utc>,
-    /// The age of `point` when the failover started.
+    /// The age of `point` when the failover started. Null if that is unknown because a clock is wrong.
     pub loss_seconds: Option<u64>,
     /// The data loss if the primary site has failed. Null unless that site was unreachable when the failover started.
     #[serde(default)]
@@ -195,7 +195,7 @@ pub struct FailoverPlan {
     pub verified_at: Option<Utc>,
     /// The host that would perform the action.
     pub node: Option<NodeName>,
-    /// How many seconds of the VM's writes would be lost.
+    /// How many seconds of the VM's writes would be lost. Null if that is unknown because a clock is wrong.
     pub loss_seconds: Option<u64>,
     /// The data loss if the primary site has failed. Null unless that site is known to be unreachable.
     #[serde(default)]

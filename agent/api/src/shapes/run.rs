@@ -266,7 +266,7 @@ pub struct RunVmStatus {
     /// The root hash of `point`.
     pub root: Option<RootHex>,
     /// The age of `point` when the run started. The plan of a failback has it only if the old copy's later writes will
-    /// be saved as a branch.
+    /// be saved as a branch. Null if it is unknown because a clock is wrong.
     pub loss_seconds: Option<u64>,
     /// The data loss if the VM's unreachable site has failed.
     pub loss_if_died: Option<LossIfDied>,

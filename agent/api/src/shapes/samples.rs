@@ -202,6 +202,7 @@ pub fn vm_status() -> VmStatus {
         consistency: Some(Consistency::Crash),
         last_point_at: Some(at()),
         lag_seconds: Some(14),
+        age_unknown: false,
         recoverable_rpo_seconds: Some(14),
         sent_bytes: 3 << 20,
         wire_bytes: 1_200_000,

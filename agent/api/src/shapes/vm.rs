@@ -135,6 +135,9 @@ pub struct VmStatus {
     pub lag_seconds: Option<u64>,
     /// How many seconds of writes would be lost if the VM were recovered now from a reachable point.
     pub recoverable_rpo_seconds: Option<u64>,
+    /// Whether the newest usable point is dated in the future, so that a clock is wrong. Its age is then null.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub age_unknown: bool,
     /// At the primary: the disk content sent since replication was enabled, before compression and excluding zeroes. At
     /// the replica: the content received since the host's agent started.
     pub sent_bytes: u64,
@@ -179,8 +182,13 @@ pub struct VmStatus {
 }
 
 impl VmStatus {
+    /// Returns true if a failover has a recovery point to start from.
+    pub fn has_usable_point(&self) -> bool {
+        self.recoverable_rpo_seconds.is_some() || self.age_unknown
+    }
+
     /// Returns the seconds of writes that would be lost if the VM's site failed now, or `u64::MAX` if no recovery point
-    /// is reachable. Returns `None` if the VM is not replicated or is in a failover.
+    /// of a known age is reachable. Returns `None` if the VM is not replicated or is in a failover.
     pub fn exposure(&self) -> Option<u64> {
         use ReplicationState::{Disabled, FailedOver, FailedOverWaitingCompletion, PreparedForFailover};
         let has_data_at_risk =

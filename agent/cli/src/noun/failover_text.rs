@@ -85,12 +85,9 @@ fn describe_state(status: &FailoverStatus) -> String {
 
 /// Describes the data lost in an unplanned failover.
 fn describe_loss(status: &FailoverStatus) -> Option<String> {
-    let age = status.loss_seconds.filter(|_| status.kind == Some(FailoverWord::Unplanned))?;
-    Some(format!(
-        "changes made after recovery point {} ({})",
-        status.point?,
-        loss::text(age, status.loss_if_died, seconds)
-    ))
+    let point = status.point.filter(|_| status.kind == Some(FailoverWord::Unplanned))?;
+    let loss = format_lost_time(true, status.loss_seconds, status.loss_if_died);
+    Some(format!("changes made after recovery point {point} ({loss})"))
 }
 
 /// Formats `failover status` for a terminal.
@@ -130,8 +127,9 @@ pub(super) fn format_branches(branches: &[BranchStatus], style: &Style) -> Strin
 
 /// Returns the data loss, steps and warnings to show before the user confirms a plan.
 pub(super) fn consequences(plan: &FailoverPlan) -> Facts {
-    let loss = plan.taken_at.zip(plan.loss_seconds).map(|(at, age)| {
-        format!("everything {} has written after {at}: {}", plan.name, loss::text(age, plan.loss_if_died, seconds))
+    let loss = plan.taken_at.filter(|_| plan.loss_bytes.is_some()).map(|at| {
+        let loss = format_lost_time(true, plan.loss_seconds, plan.loss_if_died);
+        format!("everything {} has written after {at}: {loss}", plan.name)
     });
     Facts::default().each("lost", loss).each("step", &plan.steps).each("warning", &plan.warnings)
 }
@@ -153,7 +151,7 @@ impl ToText for FailoverStatus {
             .fact("point verified", or_dash(verified_text))
             .each("read back", self.verified_percent.map(|percent| format!("{percent} %")))
             .fact("started", or_dash(self.started_at))
-            .fact("loss", format_lost_time(self.loss_seconds, self.loss_if_died))
+            .fact("loss", format_lost_time(self.loss_bytes.is_some(), self.loss_seconds, self.loss_if_died))
             .fact("lost changes", format_lost_changes(self.loss_seconds, self.loss_bytes))
             .fact("node", or_dash(self.node.as_ref()))
             .fact("runs as", or_dash(self.run_vm))
@@ -177,7 +175,7 @@ impl ToText for FailoverPlan {
             .fact("taken", or_dash(self.taken_at))
             .fact("verified", verified_text)
             .fact("node", or_dash(self.node.as_ref()))
-            .fact("loss", format_lost_time(self.loss_seconds, self.loss_if_died))
+            .fact("loss", format_lost_time(self.loss_bytes.is_some(), self.loss_seconds, self.loss_if_died))
             .fact("lost changes", format_lost_changes(self.loss_seconds, self.loss_bytes))
             .each("command", (!style.is_brief() || !self.command.is_empty()).then(|| self.command.join(" ")));
         for (number, step) in self.steps.iter().enumerate() {
@@ -193,14 +191,15 @@ impl ToText for FailoverPlan {
     }
 }
 
-fn format_lost_time(age: Option<u64>, if_died: Option<LossIfDied>) -> String {
-    or_dash(age.map(|age| loss::text(age, if_died, seconds)))
+/// Formats the data loss as a time. A loss without an `age` is unknown, because a clock is wrong.
+fn format_lost_time(has_loss: bool, age: Option<u64>, if_died: Option<LossIfDied>) -> String {
+    or_dash(age.map(|age| loss::text(age, if_died, seconds)).or(has_loss.then(|| "unknown".to_owned())))
 }
 
 /// Formats the size of the lost changes. Only replicated changes can be counted, so zero may mean unknown.
 fn format_lost_changes(seconds: Option<u64>, counted_bytes: Option<u64>) -> String {
     match counted_bytes {
-        Some(0) if seconds > Some(0) => "unknown".to_owned(),
+        Some(0) if seconds != Some(0) => "unknown".to_owned(),
         counted_bytes => or_dash(counted_bytes.map(bytes)),
     }
 }

@@ -135,6 +135,7 @@ fn plan_table(run: &RunStatus) -> Table {
             match (run.goal.has_two_halves(), loss_text) {
                 (true, None) => "nothing".to_owned(),
                 (true, Some(_)) => "old copy's writes".to_owned(),
+                (false, None) if vm.point.is_some() => "unknown".to_owned(),
                 (false, loss_text) => or_dash(loss_text),
             },
             or_dash(vm.node.as_ref()),

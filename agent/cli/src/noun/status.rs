@@ -73,6 +73,7 @@ impl Overview {
             }
             None if self.host_loss().is_some() => "no VM is being replicated to another site".to_owned(),
             None => "no VM is being replicated".to_owned(),
+            Some((_, vm)) if vm.age_unknown => format!("unknown for {}, because a clock is wrong", vm.name),
             Some((u64::MAX, vm)) => format!("this site knows of no recovery point for {}", vm.name),
             Some((age, vm)) if vm.loss_if_died.is_some() => {
                 format!("{} would lose {}", vm.name, loss::text(age, vm.loss_if_died, seconds))

@@ -68,7 +68,10 @@ fn table(result: &StorageImported, style: &Style) -> String {
             ImportOutcome::Present => "already here",
             _ => "failed",
         };
-        let (home, age) = (or_dash(vm.home.as_ref()), or_dash(vm.age_seconds.map(seconds)));
+        let (home, age) = (
+            or_dash(vm.home.as_ref()),
+            or_dash(vm.age_seconds.map(seconds).or(vm.taken_at.map(|_| "unknown".to_owned()))),
+        );
         table.row([name_of(vm), home, or_dash(vm.point), age, vm.node.to_string(), outcome.to_owned()]);
     }
     table.text(style)

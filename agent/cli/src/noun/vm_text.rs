@@ -11,6 +11,11 @@ use landfall_api::shapes::vm::{
     DiskStatus, Health, PointMark, ReplicationStatistics, VmDetail, VmLocation, VmPower, VmStatus,
 };
 
+/// Returns `age`, the formatted age of the newest point of `vm`, or why there is none.
+fn age_text(vm: &VmStatus, age: Option<String>) -> String {
+    or_dash(age.or(vm.age_unknown.then(|| "unknown".to_owned())))
+}
+
 impl ToText for VmDisabled {
     fn text(&self, _: &Style) -> String {
         let uuid = self.uuid;
@@ -59,8 +64,8 @@ impl ToText for Vec<VmStatus> {
                 or_dash(vm.primary_host.as_ref()),
                 or_dash(vm.replica_host.as_ref()),
                 joined(&vm.in_sync),
-                or_dash(vm.lag_seconds.map(seconds)),
-                or_dash(vm.recoverable_rpo_seconds.map(seconds)),
+                age_text(vm, vm.lag_seconds.map(seconds)),
+                age_text(vm, vm.recoverable_rpo_seconds.map(seconds)),
                 vm.uuid.to_string(),
                 or_dash(vm.proven_at.map(|at| format!("{:.10}", at.to_string()))),
             ]);
@@ -164,10 +169,10 @@ fn status_facts(vm: &VmStatus, style: &Style) -> Facts {
         .fact("epoch", or_dash(vm.epoch))
         .fact("last point", or_dash(vm.last_point_at))
         .fact("consistency", or_dash(vm.consistency.map(|consistency| json_name(&consistency))))
-        .fact("lag", or_dash(vm.lag_seconds.map(seconds)))
+        .fact("lag", age_text(vm, vm.lag_seconds.map(seconds)))
         .fact(
             "recoverable rpo",
-            or_dash(vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds))),
+            age_text(vm, vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds))),
         )
         .each("boot order", vm.order)
         .each("ready at port", vm.port)

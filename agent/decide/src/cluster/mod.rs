@@ -15,6 +15,7 @@ pub mod proposal_rights;
 pub mod recovery;
 pub mod renewal;
 pub mod replica_reassignment;
+pub mod retention_clock;
 pub mod rollback;
 pub mod rotation;
 pub mod voters;

@@ -64,7 +64,7 @@ pub fn allowed_proposer(command: &Command) -> AllowedProposer {
         Command::Found(_)
         | Command::Claim(_)
         | Command::Yield(_)
-        | Command::Mark(_)
+        | Command::Mark(..)
         | Command::Raise(..)
         | Command::Notified(..)
         | Command::Place { .. }

@@ -17,7 +17,7 @@ pub mod switch;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
 use landfall_proto::message::control::{Consistency, HandOffRequest, Point, PointState, RunFigures};
 use landfall_proto::message::reading::Note;
 use landfall_proto::message::rewind::TrailFigures;
@@ -30,6 +30,7 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 
 use crate::codes;
+use crate::vms::health_rules::known_age_ms;
 use crate::vms::reason::CHECK_LOG_REMEDY;
 use landfall_api::shapes::words::Step;
 
@@ -113,7 +114,7 @@ pub fn paused_error(primary: &Primary) -> Option<Refusal> {
 pub fn estimate_loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
     let newer_points = points.iter().filter(|point| point.sequence > chosen.sequence);
     Loss {
-        millis: now.saturating_sub(chosen.taken_at.0),
+        millis: known_age_ms(chosen.taken_at, UnixMillis(now)).unwrap_or(Loss::UNKNOWN_MILLIS),
         bytes: newer_points.fold(0, |sum, point| sum.saturating_add(point.bytes)),
     }
 }
@@ -229,6 +230,8 @@ mod tests {
         let points: Vec<Point> = (1..=4).map(|sequence| point(sequence, Consistency::Crash)).collect();
         assert_eq!(estimate_loss(&points, &points[1], 9_500), Loss { millis: 7_500, bytes: 200 });
         assert_eq!(estimate_loss(&points, &points[3], 0), Loss { millis: 0, bytes: 0 });
+        let from_the_future = Point { taken_at: UnixMillis(60_000), ..points[3].clone() };
+        assert_eq!(estimate_loss(&points, &from_the_future, 0).known_millis(), None);
     }
 
     #[test]

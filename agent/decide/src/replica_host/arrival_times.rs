@@ -82,7 +82,9 @@ pub fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMi
     let site = &state.site;
     let kept = site.kept_as(vm, point).map(|kept| kept.at);
     if let Some(dates) = site.dates_of(vm) {
-        return dates.iter().filter(|(dated, _)| *dated == point).map(|(_, at)| *at).chain(kept).min();
+        // A kept point's date is in retention time, which is too early while the site catches up after an outage.
+        let dated = dates.iter().find(|(dated, _)| *dated == point);
+        return dated.map(|(_, at)| *at).or(kept.map(|at| at.max(taken_at)));
     }
     // Below compatibility level 5, the site only samples the newest sequence number. The samples are valid within one
     // replica.
@@ -92,6 +94,12 @@ pub fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMi
     // Trust the sender's clock only for points from before this site recorded any arrival.
     let claimed_time = samples().all(|(sequence, _)| point.sequence <= sequence).then_some(taken_at);
     covering.chain(kept).chain(claimed_time).min()
+}
+
+/// Returns when this site received `point`, if it is a kept point.
+pub fn kept_at(state: &State, vm: VmId, point: &Point) -> Option<UnixMillis> {
+    let kept = state.site.kept_as(vm, point_name(point))?;
+    known_arrival(state, vm, point_name(point), point.taken_at).max(Some(kept.at))
 }
 
 /// Returns the newest point that had arrived by `time` and is not abandoned, or the newest point if `time` is `None`.

@@ -1,5 +1,5 @@
-//! Chooses the daily and weekly recovery points to retain for `keep_days`. Uses this site's clock, because a primary
-//! can lie about its own.
+//! Chooses the daily and weekly recovery points to retain for `keep_days`. Uses this site's retention time, because a
+//! primary can lie about its clock.
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
@@ -8,7 +8,7 @@ use landfall_store::state::SiteState;
 /// Daily points are retained for this many days. Older points are thinned to this spacing.
 const DAYS_PER_WEEK: u64 = 7;
 
-/// Maximum number of points pruned per newly kept point, so a clock that jumps by years costs only two a day.
+/// Maximum number of points pruned per newly kept point, so that a long outage costs only two a day.
 const DROPPED_MAX: usize = 2;
 
 /// The retention change to commit for a replica's newest point.
@@ -43,7 +43,9 @@ impl RetentionPolicy {
             last.is_none_or(|(sequence, at)| newest.sequence != *sequence && now.0.abs_diff(at.0) >= pause)
         };
         let is_not_kept_yet = site.kept(vm, newest.sequence).is_none();
-        if newest.state == PointState::Listed && is_not_kept_yet && is_due(kept.last(), self.day_ms) {
+        // The nearest date counts, because a wrong clock may have left one in the future.
+        let nearest = kept.iter().min_by_key(|(_, at)| now.0.abs_diff(at.0));
+        if newest.state == PointState::Listed && is_not_kept_yet && is_due(nearest, self.day_ms) {
             return Some(RetentionChange {
                 keep: true,
                 drop: self.expired_points(&kept, now).take(DROPPED_MAX).collect(),

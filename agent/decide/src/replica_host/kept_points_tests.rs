@@ -77,3 +77,10 @@ fn recovery_points_are_still_retained_after_sequence_numbers_restart() {
         |sequence| keeping.next_change(&site, VM, &point(sequence, 0), UnixMillis(2 * DAY)).is_some_and(|one| one.keep);
     assert_eq!([keeps(3), keeps(DAY)], [true, false], "a number names one kept point");
 }
+
+#[test]
+fn point_dated_in_the_future_does_not_make_every_point_a_daily_point() {
+    let mut site = SiteState::default();
+    offered(&mut site, 35, [365 * DAY].into_iter().chain((0..3 * DAY).step_by(100)), 0);
+    assert_eq!(Vec::from_iter(site.kept_of(VM).map(|(_, kept)| kept.at.0 / DAY)), [0, 1, 2, 365]);
+}

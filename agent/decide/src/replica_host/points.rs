@@ -11,6 +11,7 @@ use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
 
 use crate::codes;
+use crate::vms::health_rules::known_age_ms;
 use crate::vms::reason::{Reasons, Verdict};
 
 /// Returns true if a change set applied now is retained as a recovery point. `last_point_age` is the age of the last
@@ -26,10 +27,10 @@ pub fn estimated_age(newest: UnixMillis, last: UnixMillis, interval: Duration) -
     Duration::from_millis(newest.0.saturating_sub(last.0)).min(interval)
 }
 
-/// Returns the seconds of writes that a failover now would lose: the age of the newest usable point. `points` is oldest
-/// first.
+/// Returns the seconds of writes that a failover now would lose: the age of the newest usable point, if it is known.
+/// `points` is oldest first.
 pub fn recoverable_rpo(points: &[Point], now: UnixMillis) -> Option<u64> {
-    Some(now.0.saturating_sub(newest_recoverable(points)?.taken_at.0) / 1000)
+    Some(known_age_ms(newest_recoverable(points)?.taken_at, now)? / 1000)
 }
 
 /// Returns the newest point that a failover can use. `points` is sorted oldest first.

@@ -227,7 +227,7 @@ impl ReadinessInputs<'_> {
         }
         let names = |predicate: fn(&VmStatus) -> bool| vms.iter().filter(move |vm| predicate(vm)).map(|vm| &vm.name);
         let doctor = "run `landfall doctor` for the cause";
-        let has_no_point = |vm: &VmStatus| vm.recoverable_rpo_seconds.is_none() || vm.phase == Some(Phase::Returning);
+        let has_no_point = |vm: &VmStatus| !vm.has_usable_point() || vm.phase == Some(Phase::Returning);
         problems.add_for_vms(
             (Level::Critical, codes::NO_POINT),
             "there is no recovery point of",

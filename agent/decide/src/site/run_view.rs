@@ -14,6 +14,7 @@ use super::run::obstacles;
 use super::summarize_names;
 use crate::codes;
 use crate::operations::unreachable_peer::loss_if_died;
+use crate::vms::health_rules::known_age_ms;
 
 /// Formats seconds in their two largest units, such as "3 min 20 s".
 pub fn format_duration(seconds: u64) -> String {
@@ -246,7 +247,11 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
             .map(|point| point.sequence)
             .filter(|number| *number != landfall_proto::internal::UNSTORED),
         root: progress.point.map(|point| point.root.into()),
-        loss_seconds: progress.taken_at.map(|taken_at| seconds_between(taken_at, run.begun_at)),
+        loss_seconds: progress
+            .taken_at
+            // In a run with two halves, the field only tells that there are writes to save.
+            .filter(|taken_at| run.goal.has_two_halves() || known_age_ms(*taken_at, run.begun_at).is_some())
+            .map(|taken_at| seconds_between(taken_at, run.begun_at)),
         loss_if_died: if_died.map(Into::into),
         proven_at: state.site.proven.get(&row.vm).map(|proven| proven.at.into()),
         started_at: progress.started_at.map(Into::into),

@@ -173,7 +173,7 @@ fn add_data_at_risk(reasons: &mut Reasons, state: &State, replica: &Replica, hos
         reasons.warning(codes::POINTS_STOPPED, message, reasons.vm_command("show"));
         reasons.set_remedy(Some(format!("run `{}` to resume replication", reasons.vm_command("resume"))));
     } else if is_late(replica, age) {
-        let lost = format_seconds(reports.failover_loss.map_or(age, |(lost, _)| lost));
+        let lost = format_seconds(reports.failover_loss.and_then(|(lost, _)| lost).unwrap_or(age));
         let message = format!(
             "the VM has had no new recovery point for {lost}, so losing {host} would lose the writes of that \
                  period"

@@ -31,6 +31,11 @@ const VM_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// ages and event times misleading.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
 
+/// Returns the milliseconds from `then` until `now`, or `None` if `then` is clearly later, so that a clock is wrong.
+pub fn known_age_ms(then: UnixMillis, now: UnixMillis) -> Option<u64> {
+    skew_from_point(then, now).is_none().then(|| now.0.saturating_sub(then.0))
+}
+
 /// Returns the age of the newest point if it exceeds one hour or five intervals, whichever is shorter. With a 30 s
 /// interval, the expected protection is lost long before Hyper-V's hour has passed.
 pub fn age_if_late(taken_at: UnixMillis, interval: Duration, now: UnixMillis) -> Option<Duration> {

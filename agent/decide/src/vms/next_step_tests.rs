@@ -248,7 +248,7 @@ fn outdated_disks_are_never_shown_as_protected_or_offered_for_failover() {
         let mut late = Reasons::new(VM);
         late.warning("point_late", "it is old", "landfall vm show web");
         let seen = Observed { old_disks_at: Some(UnixMillis(1)), ..Observed::default() };
-        let reports = Reports { seen, silent_since, failover_loss: Some((9_000, None)), ..Reports::default() };
+        let reports = Reports { seen, silent_since, failover_loss: Some((Some(9_000), None)), ..Reports::default() };
         let shown = build_view(home, &home.vm(VM), &reports, late.into_verdict(ReplicationState::Replicating));
         assert_eq!((shown.phase, shown.verdict.state), (Shown::Returning, ReplicationState::Resynchronizing));
         assert!(!format!("{shown:?}").to_lowercase().contains("unplanned"), "{shown:?}");

@@ -31,7 +31,7 @@ pub fn protection(state: &State, vm: &VmStatus) -> VmProtection {
         Some(Phase::Receiving) => replicated(vm, VmProtection::Unprotected),
         Some(Phase::FailedOver | Phase::Reversing) => {
             let has_second_copy = state.makes_own_points(vm.uuid) && vm.in_sync.len() > 1;
-            match has_second_copy && vm.recoverable_rpo_seconds.is_some() && !lacks_new_points(vm) {
+            match has_second_copy && vm.has_usable_point() && !lacks_new_points(vm) {
                 true => VmProtection::Local,
                 false => VmProtection::Unprotected,
             }
@@ -54,10 +54,10 @@ fn replicated(vm: &VmStatus, without_point: VmProtection) -> VmProtection {
     use ReplicationState::{
         InitialReplication, Moving, ReadyForInitialReplication, Replicating, Resynchronizing, Seeding,
     };
-    match (vm.recoverable_rpo_seconds, vm.state) {
-        (None, ReadyForInitialReplication | InitialReplication | Seeding | Resynchronizing) => VmProtection::Pending,
-        (None, _) => without_point,
-        (Some(_), Replicating | Moving | Resynchronizing) if !lacks_new_points(vm) => VmProtection::Protected,
-        (Some(_), _) => VmProtection::Stale,
+    match (vm.has_usable_point(), vm.state) {
+        (false, ReadyForInitialReplication | InitialReplication | Seeding | Resynchronizing) => VmProtection::Pending,
+        (false, _) => without_point,
+        (true, Replicating | Moving | Resynchronizing) if !lacks_new_points(vm) => VmProtection::Protected,
+        (true, _) => VmProtection::Stale,
     }
 }

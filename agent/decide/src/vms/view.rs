@@ -42,7 +42,7 @@ pub struct Reports {
     /// When the other site became unreachable, if it is.
     pub silent_since: Option<UnixMillis>,
     /// At the replica site: the age in seconds of the newest usable point, and the loss if the primary site has died.
-    pub failover_loss: Option<(u64, Option<LossIfDied>)>,
+    pub failover_loss: Option<(Option<u64>, Option<LossIfDied>)>,
     /// Whether the VM is failed over to a point that is damaged.
     pub runs_damaged: bool,
     /// Seconds since a failed-over VM last made a recovery point, if it should be making them.
@@ -305,7 +305,8 @@ fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicat
     let silent_since =
         reports.silent_since.filter(|_| third_site.and_then(|sites| hops::other_claimant(state, sites)).is_none());
     if let (Some(since), Some((age, if_died))) = (silent_since, reports.failover_loss) {
-        let (site, since, loss) = (&replica.primary, Utc(since), loss::text(age, if_died, format_seconds));
+        let loss = age.map_or("an unknown amount of work".to_owned(), |age| loss::text(age, if_died, format_seconds));
+        let (site, since) = (&replica.primary, Utc(since));
         let best_site = third_site.and_then(|sites| sites.fail_over_at.as_ref());
         let is_second_best = best_site.is_some_and(|site| state.cap() != Some(site));
         let action =

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::feature;
+use landfall_proto::id::UnixMillis;
 use landfall_proto::level::Level;
 use landfall_proto::model::{Hold, HoldReason};
 use landfall_proto::planted::{self, Bug};
@@ -64,6 +65,11 @@ pub trait Wants: std::fmt::Debug + Send + Sync {
     /// no new journal starts.
     fn rewind(&self) -> Option<Duration> {
         None
+    }
+
+    /// Returns the time by which data expires. Unlike the wall clock, which dates rewind points, it never jumps.
+    fn retention_time(&self) -> UnixMillis {
+        UnixMillis(u64::MAX)
     }
 
     /// Returns the feature level supported by every program that may read the files.
@@ -192,6 +198,10 @@ impl Shared {
 
     pub(super) fn rewind(&self) -> Option<Duration> {
         self.policy.rewind()
+    }
+
+    pub(super) fn retention_time(&self) -> UnixMillis {
+        self.policy.retention_time()
     }
 
     pub(super) fn slice_bytes(&self) -> Option<u64> {

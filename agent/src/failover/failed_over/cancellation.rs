@@ -38,7 +38,7 @@ impl FailedOverVms {
         // Last images hold writes from before this failover, so they must not expire with it.
         let has_last_images = resumed_images(&self.node.state(), vm, id).is_some();
         let end = if keep_branch || has_last_images { End::GaveWay } else { End::Cancelled(branch_expiry(&self.node)) };
-        let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.outside.clock.wall()) } else { end };
+        let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.retention_clock.now()) } else { end };
         if has_files {
             self.close_run(&run.replica, id, end).await?;
         }

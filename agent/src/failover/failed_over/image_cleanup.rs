@@ -80,7 +80,7 @@ impl FailedOverVms {
         let StorageScan { branches, with_runs, overwritten } =
             blocking(move || Ok(scan_storage(&state, &locations))).await?;
         self.sweep_guards(&with_runs, &overwritten).await;
-        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+        let (state, now) = (self.node.state(), self.node.retention_clock.now());
         // A failback in progress relies on the branch that holds the old copy.
         let has_expired = |(vm, branch): &(VmId, Branch)| {
             branch.expires_at.is_some_and(|at| at <= now) && state.outbound(*vm).is_none()

@@ -139,7 +139,7 @@ impl FailedOverVms {
         for id in leftover {
             if listed.iter().all(|report| report.vm.id != test_vm_id(id)) && self.has_test_ended(test_vm_id(id)).await?
             {
-                if let Some(why) = self.close_run(replica, id, End::Test(self.node.outside.clock.wall())).await? {
+                if let Some(why) = self.close_run(replica, id, End::Test(self.node.retention_clock.now())).await? {
                     self.report_kept_branch(replica, id, &why);
                     continue;
                 }

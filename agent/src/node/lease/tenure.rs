@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use landfall_proto::id::{MemberId, Term, UnixMillis};
+use landfall_proto::level::Since;
 use landfall_proto::model::{Command, Outcome, Proposal};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::{Clock, Time};
@@ -26,9 +27,10 @@ use super::handover::{self, HandoverRequest, HandoverSlot};
 use crate::codes;
 use crate::decide::cluster::lease;
 use crate::latest::{Latest, LatestAndUpdate};
+use crate::node::retention_clock::RetentionClock;
 
 /// How often the leader tests its disk with a small commit, since lease renewal tests only the network. The commit
-/// also records each member's log position for [`crate::decide::cluster::rollback`].
+/// also records each member's log position for [`crate::decide::cluster::rollback`], and the retention time.
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The same for a site's only member. No other member could take over or use the positions, and each commit wears
@@ -75,6 +77,7 @@ pub struct Owner {
     pub(crate) lease: Duration,
     pub(crate) consensus: Consensus,
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) retention_clock: RetentionClock,
     pub(crate) elections: ElectionBlocker,
     tenure: watch::Sender<Option<Tenure>>,
     resources: Arc<Mutex<Vec<Arc<dyn LeaderResource>>>>,
@@ -94,7 +97,8 @@ impl Owner {
     pub fn new(me: MemberId, witness: bool, lease: Duration, consensus: Consensus, clock: Arc<dyn Clock>) -> Self {
         let elections = ElectionBlocker::new(&consensus);
         let (tenure, resources, handover) = (watch::Sender::new(None), Arc::default(), Arc::default());
-        Self { me, witness, lease, consensus, clock, elections, tenure, resources, handover }
+        let retention_clock = RetentionClock::new(consensus.clone(), Arc::clone(&clock));
+        Self { me, witness, lease, consensus, clock, retention_clock, elections, tenure, resources, handover }
     }
 
     /// Returns the current term if this node holds an unexpired lease.
@@ -295,7 +299,7 @@ impl Owner {
     /// On timeout, steps down and suspends heartbeats until the local write completes, so that a node with a working
     /// disk is elected.
     async fn probe_disk(&self, term: Term) -> bool {
-        let command = Command::Mark(self.consensus.status().marks(self.me));
+        let command = Command::Mark(self.consensus.status().marks(self.me), Since(self.retention_clock.propose()));
         let probe = Proposal { request: None, at: self.clock.wall(), term: Some(term), command };
         let pending = self.consensus.propose(probe);
         tokio::pin!(pending);

@@ -11,6 +11,7 @@ use landfall_proto::calls::{CallError, Calls};
 use landfall_proto::endpoint::DialError;
 use landfall_proto::id::{MemberId, Position, RequestId, Term};
 use landfall_proto::level::Form;
+use landfall_proto::level::Since;
 use landfall_proto::model::{Answer, Command, Outcome, Proposal, SiteChange, TicketKind};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::{Clock, Outside, Random};
@@ -183,8 +184,15 @@ impl Proposer {
                 return Ok((Err(refusal), self.consensus.state().applied));
             }
         }
-        let proposal = Proposal { request, at: self.clock.wall(), term: Some(term), command };
-        match self.consensus.propose(proposal).await {
+        let propose = |request, command| {
+            self.consensus.propose(Proposal { request, at: self.clock.wall(), term: Some(term), command })
+        };
+        if self.owner.retention_clock.is_commit_due() {
+            let time = Command::Mark(Default::default(), Since(self.owner.retention_clock.propose()));
+            let committed = Box::pin(propose(None, time)).await;
+            committed.map_err(|error| Refusal::new(Class::Unreachable, codes::NOT_OWNER, error.to_string()))?;
+        }
+        match propose(request, command).await {
             Ok(applied) => match applied.answer {
                 Err(refusal) if Code::of(&refusal) == Some(Code::StaleTerm) => Err(refusal),
                 answer => Ok((answer, applied.position)),

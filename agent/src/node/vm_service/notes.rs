@@ -1,4 +1,4 @@
-//! Collects a member's diagnostic notes about its VMs and workers.
+//! Collects a member's diagnostic notes about its VMs, its workers and its clock.
 
 use std::time::Duration;
 
@@ -24,8 +24,9 @@ pub async fn fetch_from_member(node: &Node, member: MemberId, vm: Option<VmId>, 
 
 /// Returns this node's notes about `vm`, or its host-wide findings if `vm` is `None`.
 pub async fn collect_local(node: &Node, vm: Option<VmId>) -> Vec<Note> {
-    let worker_notes = if vm.is_none() { node.supervisor.notes() } else { Vec::new() };
-    let mut notes = [worker_notes, node.vms.notes(vm).await].concat();
+    let host_notes = || node.supervisor.notes().into_iter().chain(node.retention_clock.note()).collect();
+    let host_notes = if vm.is_none() { host_notes() } else { Vec::new() };
+    let mut notes = [host_notes, node.vms.notes(vm).await].concat();
     notes.retain(|note| !is_outdated(node, note));
     notes
 }

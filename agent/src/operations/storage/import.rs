@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use crate::codes;
 use crate::decide::replica_host::folder_origin::{newest_copy, stale_reason};
+use crate::decide::vms::health_rules::known_age_ms;
 use crate::node::{Node, quorum::confirm};
 use crate::operations::pairing::await_level;
 use crate::replica_host::imports::{FolderSurvey, amend, import_on, survey};
@@ -75,7 +76,7 @@ fn describe(node: &Node, state: &State, host: MemberId, folder: &FoundFolder) ->
     if let Ok((point, taken_at)) = folder.newest {
         row.point = Some(point);
         row.taken_at = Some(taken_at.into());
-        row.age_seconds = Some(node.outside.clock.wall().0.saturating_sub(taken_at.0) / 1000);
+        row.age_seconds = known_age_ms(taken_at, node.outside.clock.wall()).map(|age| age / 1000);
     }
     row
 }

@@ -158,7 +158,7 @@ impl Receiver {
     }
 
     fn branch_expiry(&self) -> UnixMillis {
-        UnixMillis(self.node.outside.clock.wall().0 + BRANCH_RETENTION_DAYS * self.node.config.testing.day_ms())
+        self.node.retention_clock.after(BRANCH_RETENTION_DAYS * self.node.config.testing.day_ms())
     }
 
     pub(super) async fn answer_upload(

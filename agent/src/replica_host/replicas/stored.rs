@@ -192,7 +192,7 @@ pub(super) fn claim(node: &Node, folder: &Path, vm: VmId) -> Result<(), Refusal>
 }
 
 pub(super) fn current_record(node: &Node, state: &State, vm: VmId) -> Option<ReplicaRecord> {
-    replica_record(state, vm, node.outside.clock.wall(), node.config.testing.day_ms())
+    replica_record(state, vm, node.retention_clock.now(), node.config.testing.day_ms())
 }
 
 pub(super) fn needs_claim(state: &State, folder: &Path, vm: VmId) -> bool {

@@ -353,7 +353,7 @@ impl Stores {
         local: &Manifest,
         replacement: Option<&Manifest>,
     ) -> Result<(), Refusal> {
-        let lost = lost_points(&self.node.state(), local.vm, self.node.outside.clock.wall());
+        let lost = lost_points(&self.node.state(), local.vm, self.node.retention_clock.now());
         let is_only_here =
             |point: &&PointName| has_point(local, point) && !replacement.is_some_and(|other| has_point(other, point));
         let Some(point) = lost.iter().find(is_only_here) else { return Ok(()) };

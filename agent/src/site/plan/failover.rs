@@ -232,6 +232,7 @@ pub(in crate::site) async fn plan_failover(
         super::failback_rounds::add_inbound_vms(context, &state, &mut plan, selection).await;
     }
     plan.warnings.extend(low_space_warnings(context).await);
+    plan.warnings.extend(context.node.retention_clock.plan_warning());
     if plan.run.taking_part().all(lacks_readable_points) {
         let first_error = plan.run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
         let no_replicas = Refusal::new(
@@ -280,7 +281,8 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
         }
         (Some(promotion), _) if run.goal == Goal::Failover && !may_rewind(state, run, vm.id) => {
             row.progress.point = Some(promotion.point);
-            row.progress.taken_at = Some(UnixMillis(promotion.started_at.0.saturating_sub(promotion.loss.millis)))
+            row.progress.taken_at =
+                promotion.loss.known_millis().map(|age| UnixMillis(promotion.started_at.0.saturating_sub(age)))
         }
         (_, Some(at)) if before.is_none() => {
             let why = refused(

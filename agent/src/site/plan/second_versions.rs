@@ -94,7 +94,8 @@ impl OldCopies {
             };
             plan.notes.extend(comparison.lines.iter().map(|line| (row.vm, line.clone())));
             // The time tells the plan's reader that the old copy's later writes go into a branch.
-            let point_time = state.vm(row.vm).promotion.map(|own| own.started_at.0.saturating_sub(own.loss.millis));
+            let point_time =
+                state.vm(row.vm).promotion.and_then(|own| own.started_at.0.checked_sub(own.loss.known_millis()?));
             row.progress.taken_at = Some(point_time.map_or(plan.run.begun_at, UnixMillis));
         }
     }

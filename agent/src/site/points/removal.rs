@@ -84,7 +84,9 @@ pub async fn remove(
         return Err(Refusal::invalid("points", "", "specify either points or older_than_seconds"));
     }
     let vm = resolve_including_former(context, selector).await?;
-    let (state, now) = (context.node.state(), context.node.outside.clock.wall());
+    // Arrival times come from the wall clock, so a point is old only if both clocks say so.
+    let (state, now) =
+        (context.node.state(), context.node.retention_clock.now().min(context.node.outside.clock.wall()));
     let host_points = points_by_host(context, &state, vm).await?;
     let selected: Vec<_> = host_points
         .iter()
@@ -133,13 +135,13 @@ pub(in crate::site) async fn remove_local(
     let message = format!("an operator removed the recovery points {numbers:?} of {vm}");
     node.events.record(Happening::info("points_removed", message).vm(vm).node(&node.name));
     let state = node.state();
-    if state.site.labels_of(vm, node.outside.clock.wall()).any(|label| points.contains(&label.point)) {
+    if state.site.labels_of(vm, node.retention_clock.now()).any(|label| points.contains(&label.point)) {
         node.proposer.commit_change(SiteChange::Unlabel(Form, vm, points.clone())).await?;
     }
-    if change_holds(&state, vm, node.outside.clock.wall()).iter().any(|hold| points.contains(&hold.point)) {
+    if change_holds(&state, vm, node.retention_clock.now()).iter().any(|hold| points.contains(&hold.point)) {
         node.proposer.commit_change(SiteChange::Changes(Form, vm, ChangeStep::Release(points.clone()))).await?;
     }
-    if numbers.iter().any(|number| is_replaced(&state, vm, *number, node.outside.clock.wall())) {
+    if numbers.iter().any(|number| is_replaced(&state, vm, *number, node.retention_clock.now())) {
         node.proposer.commit_change(ExtensionStep::Release(numbers).change(vm)).await?;
     }
     let dropped_numbers: Vec<u64> =

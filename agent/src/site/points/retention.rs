@@ -7,6 +7,7 @@ use landfall_proto::level::Form;
 use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
 use landfall_proto::{Refusal, feature};
 use landfall_store::internal::imported_until;
+use landfall_store::limits::CLOCK_STEP_MAX;
 
 use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::kept_points::RetentionPolicy;
@@ -73,8 +74,13 @@ async fn apply_to_replica(context: &AgentContext, replica: &Replica, policy: Ret
     // Hold the lock until the retention change is committed, or the next change set could replace this point.
     let Ok(store) = store.try_lock() else { return Ok(()) };
     let Some(newest) = store.points().pop() else { return Ok(()) };
-    let (state, now) = (node.state(), node.outside.clock.wall());
-    let Some(mut change) = policy.next_change(&state.site, vm, &newest, now) else { return Ok(()) };
+    let (state, now) = (node.state(), node.retention_clock.now());
+    // Until the site has a retention time, the leader dates kept points by its wall clock.
+    let date = if state.site.retention_time.is_some() { now } else { node.outside.clock.wall() };
+    let Some(mut change) = policy.next_change(&state.site, vm, &newest, date) else { return Ok(()) };
+    if policy.days > 0 && u128::from(date.0.saturating_sub(now.0)) > CLOCK_STEP_MAX.as_millis() {
+        change.drop.clear();
+    }
     if policy.days == 0 {
         // The mark of an imported point has the VM's specification of that time, so it lasts as long as the point.
         change.drop.retain(|sequence| imported_until(&state, vm, *sequence, now).is_none());

@@ -19,7 +19,7 @@ pub async fn acknowledge(context: &AgentContext, selector: &VmSelector) -> Resul
     let node = &context.node;
     require_level(node, "`vm acknowledge`", feature::UNUSUAL_CHANGE)?;
     let vm = resolve(node, selector).await?;
-    let (state, now) = (node.state(), node.outside.clock.wall());
+    let (state, now) = (node.state(), node.retention_clock.now());
     let Some(warning) = finding(&state, vm, now) else {
         let remedy =
             "run `landfall doctor` to list this site's warnings; only the replica site warns of unusual changes";

@@ -14,7 +14,7 @@ use landfall_proto::{Class, Refusal};
 use super::exports::{self, NO_DEADLINE};
 use super::failover::point_not_found_error;
 use crate::codes;
-use crate::decide::replica_host::arrival_times::point_name;
+use crate::decide::replica_host::arrival_times;
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
@@ -64,7 +64,7 @@ async fn annotate_copies(context: &AgentContext, receiver: MemberId, id: VmId, p
         if !reported.is_empty() && point.state != PointState::Unreachable {
             point.copies = nodes(false);
         }
-        let kept_at = state.site.kept_as(id, point_name(&point)).map(|kept| kept.at.into());
+        let kept_at = arrival_times::kept_at(&state, id, &point).map(Into::into);
         PointStatus { damaged_at: nodes(true), kept_at, ..point.into() }
     };
     points.into_iter().map(to_status).collect()
@@ -88,7 +88,7 @@ async fn list_former_points(context: &AgentContext, vm: VmId) -> Result<Vec<Poin
     let (state, mut merged) = (context.node.state(), Vec::<PointStatus>::new());
     for (replica, points) in history::former_replicas(context, vm).await {
         for point in points {
-            let kept_at = state.site.kept_as(vm, point_name(&point)).map(|kept| kept.at.into());
+            let kept_at = arrival_times::kept_at(&state, vm, &point).map(Into::into);
             let is_damaged = point.state == PointState::Damaged;
             let status = PointStatus { kept_at, copies: Vec::new(), ..point.into() };
             let existing = merged.iter().position(|other| (other.point, other.root) == (status.point, status.root));

@@ -292,7 +292,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     } else if let Some(detach) = super::split_brain::detach_step(context, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
     } else if state.replicas.contains(&id) {
-        refuse_removal(&state, id, node.outside.clock.wall(), node.config.testing.day_ms())?;
+        refuse_removal(&state, id, node.retention_clock.now(), node.config.testing.day_ms())?;
         node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
     } else if is_replica_expected(&state) {
         node.proposer.commit_change(SiteChange::Exempt(id)).await?;

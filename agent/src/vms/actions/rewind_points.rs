@@ -188,7 +188,7 @@ async fn label_newest_point(context: &AgentContext, vm: VmId, label: Label) -> R
         let message = format!("a newer recovery point arrived before point {} could be labelled", label.point.sequence);
         return Err(Refusal::new(Class::Failed, codes::NOT_SENT, message).remedy("repeat the command"));
     }
-    let until = UnixMillis(context.node.outside.clock.wall().0.saturating_add(label.until.0));
+    let until = context.node.retention_clock.after(label.until.0);
     let change = SiteChange::Label(Form, vm, Label { until, ..label });
     context.node.proposer.commit_change(change).await
 }

@@ -111,7 +111,7 @@ async fn prepare_for_point(
     replaces: Option<u64>,
 ) -> Result<(), Refusal> {
     let node = &context.node;
-    let (state, now) = (node.state(), node.outside.clock.wall());
+    let (state, now) = (node.state(), node.retention_clock.now());
     let is_recent = |since: &UnixMillis| now.0.saturating_sub(since.0) < HOLD_RENEWAL_MS;
     let is_held = |point: &u64| state.replaced_holds(vm, now).iter().any(|(held, at)| held == point && is_recent(at));
     if let Some((replaced, replica)) = replaces.filter(|point| !is_held(point)).zip(state.replicas.get(&vm)) {

@@ -120,7 +120,7 @@ fn fill_from_state(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus
         status.parent = promotion.parent.map(|id| id.to_string());
         status.point = Some(promotion.point.sequence);
         status.started_at = Some(promotion.started_at.into());
-        status.loss_seconds = Some(promotion.loss.millis.div_ceil(1000));
+        status.loss_seconds = promotion.loss.known_millis().map(|millis| millis.div_ceil(1000));
         status.loss_if_died = state.losses_if_died.get(&vm.id).map(|loss| (*loss).into());
         status.loss_bytes = Some(promotion.loss.bytes);
         status.run_vm = Some(vm.id);

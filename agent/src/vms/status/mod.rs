@@ -28,6 +28,7 @@ use crate::codes;
 use crate::decide::operations::unreachable_peer;
 use crate::decide::replica_host::points::{newest_recoverable, recoverable_rpo, with_verification_warning};
 use crate::decide::vms::health::{self, ReplicaReports};
+use crate::decide::vms::health_rules::known_age_ms;
 use crate::decide::vms::next_step::{Observed, next_step};
 use crate::decide::vms::view::{View, build_view};
 use crate::decide::vms::{doubts, failed_over};
@@ -115,6 +116,7 @@ fn base_status(state: &State, vm: &VmSpec, role: VmRole, View { verdict, phase, 
         last_point_at: None,
         lag_seconds: None,
         recoverable_rpo_seconds: None,
+        age_unknown: false,
         sent_bytes: 0,
         wire_bytes: 0,
         interval_seconds: None,
@@ -148,7 +150,7 @@ pub(crate) async fn primary_status(
     reports.seen.may_be_down = is_down;
     reports.seen.hops = hops::known(context, state, vm.id, None);
     let newest = sender.as_ref().and_then(|sender| sender.acknowledged.clone());
-    let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
+    let age = newest.as_ref().and_then(|point| known_age_ms(point.taken_at, now)).map(|age| age / 1000);
     let status = VmStatus {
         connection_point: Some(primary.to.clone()),
         primary_host: primary.sender.map(|member| member_name(state, member).to_string()),
@@ -160,6 +162,7 @@ pub(crate) async fn primary_status(
         last_point_at: newest.as_ref().map(|point| point.taken_at.into()),
         lag_seconds: age,
         recoverable_rpo_seconds: age,
+        age_unknown: newest.is_some() && age.is_none(),
         sent_bytes: sender.as_ref().map_or(0, |sender| sender.traffic.sent_bytes),
         wire_bytes: sender.as_ref().map_or(0, |sender| sender.traffic.wire_bytes),
         interval_seconds: Some(primary.frequency.into()),
@@ -208,7 +211,7 @@ async fn replica_status(
     };
     let points = holder.as_ref().map_or(&[][..], |holder| &holder.points);
     let verdict = doubts::with_behind_report(state, replica, points, verdict);
-    let rpo = recoverable_rpo(points, now);
+    let (rpo, has_usable_point) = (recoverable_rpo(points, now), newest_recoverable(points).is_some());
     let loss_if_died = newest_recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
     let loss_if_died =
         loss_if_died.and_then(|(point, since)| unreachable_peer::loss_if_died(point.taken_at, since)).map(Into::into);
@@ -221,8 +224,8 @@ async fn replica_status(
     let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;
     reports.seen.old_disks_at = newest.filter(is_old).filter(|_| vm.lineage.is_some()).map(|point| point.taken_at);
     reports.seen.hops = hops::known(context, state, vm.id, newest.map(|point| point.taken_at));
-    (reports.seen.may_be_down, reports.failover_loss) = (is_down, rpo.map(|age| (age, loss_if_died)));
-    let age = newest.as_ref().map(|point| now.0.saturating_sub(point.taken_at.0) / 1000);
+    (reports.seen.may_be_down, reports.failover_loss) = (is_down, has_usable_point.then_some((rpo, loss_if_died)));
+    let age = newest.as_ref().and_then(|point| known_age_ms(point.taken_at, now)).map(|age| age / 1000);
     let status = VmStatus {
         connection_point: Some(replica.primary.clone()),
         replica_cluster: state.cap().cloned(),
@@ -233,6 +236,7 @@ async fn replica_status(
         last_point_at: newest.as_ref().map(|point| point.taken_at.into()),
         lag_seconds: age,
         recoverable_rpo_seconds: rpo,
+        age_unknown: has_usable_point && rpo.is_none(),
         loss_if_died,
         read_back_at: read_back_at.map(Into::into),
         sent_bytes: holder.as_ref().map_or(0, |holder| holder.received.sent_bytes),
@@ -264,7 +268,7 @@ pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, R
     let until = state.paused_until(id).map(landfall_api::shapes::Utc::from);
     vm_detail.notes.extend(until.map(|until| format!("replication resumes automatically at {until}")));
     if let Some(rule) = crate::replica_host::replicas::retention::unusual_change::change_rule(&context.node, &state) {
-        vm_detail.notes.extend(rule.notes(&state, id, context.node.outside.clock.wall()));
+        vm_detail.notes.extend(rule.notes(&state, id, context.node.retention_clock.now()));
     }
     vm_detail.notes.extend(state.given_back(id).map(|why| format!("the VM's last move failed: {why}")));
     vm_detail.notes.extend(state.stays_off(id).then(|| {

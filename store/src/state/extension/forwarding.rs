@@ -117,11 +117,11 @@ impl State {
             // A row without a replica cannot keep another site from using the VM's ID.
             _ => {
                 self.make_room_for_row();
-                Extension::new(chain.clone(), entry.at)
+                Extension::new(chain.clone(), entry.wall)
             }
         };
         if row.chain != *chain {
-            (row.chain, row.since, row.mark) = (chain.clone(), entry.at, None);
+            (row.chain, row.since, row.mark) = (chain.clone(), entry.wall, None);
         }
         if is_far && *state == ChainState::Active {
             row.forwarded_up_to = ALL_POINTS;
@@ -240,7 +240,7 @@ impl State {
         if chain_role(self, vm) == Some(ChainRole::Far)
             && let Some(row) = self.site.extensions.edit(&vm)
         {
-            row.deactivate(entry.at);
+            row.deactivate(entry.wall);
             row.overrule_mark();
             row.forwarded_up_to = row.forwarded_up_to.min(newest.unwrap_or(ALL_POINTS));
         }

@@ -117,7 +117,7 @@ impl State {
         let chain = Chain { home, near, far: far.clone(), state };
         let (overruled, known) =
             extension(self, vm).map(|row| (row.overruled.clone(), row.known.clone())).unwrap_or_default();
-        self.site.extensions.put(vm, Extension { overruled, known, ..Extension::new(chain, entry.at) });
+        self.site.extensions.put(vm, Extension { overruled, known, ..Extension::new(chain, entry.wall) });
         self.cancel_disable_notice(vm, far);
         previous.iter().for_each(|chain| self.end_replica_outside_chain(entry, vm, &chain.near));
         Ok(())
@@ -138,7 +138,7 @@ impl State {
             // The row keeps the protection rule from extending the VM later.
             let sites = self.cap().cloned().zip(self.site.extension_rule.clone().filter(|far| *far != near));
             let chain = sites.map(|(home, far)| Chain { home, near, far, state: ChainState::Off });
-            self.site.extensions.set(vm, chain.map(|chain| Extension::new(chain, entry.at)));
+            self.site.extensions.set(vm, chain.map(|chain| Extension::new(chain, entry.wall)));
         }
         self.release_chain(entry, vm);
         Ok(())
@@ -157,7 +157,7 @@ impl State {
         self.end_replica_outside_chain(entry, vm, &previous);
         let is_to_near = live_chain(self, vm).is_some_and(|chain| chain.near == *to);
         if is_to_near && planted::is(Bug::EarlyActivation) {
-            self.edit_extension(vm)?.set_state(ChainState::Active, entry.at);
+            self.edit_extension(vm)?.set_state(ChainState::Active, entry.wall);
         }
         Ok(())
     }
@@ -166,7 +166,7 @@ impl State {
         let (primary, chain) = (self.require_primary(vm)?, &self.require_extension(vm)?.chain);
         let is_due = chain.state == ChainState::Inactive && self.cap() == Some(&chain.home);
         if is_due && primary.to == chain.near && primary.created_at == relationship {
-            self.edit_extension(vm)?.set_state(ChainState::Active, entry.at);
+            self.edit_extension(vm)?.set_state(ChainState::Active, entry.wall);
         }
         Ok(())
     }
@@ -179,7 +179,7 @@ impl State {
         }
         let bars = &mut self.edit_extension(vm)?.bars;
         bars.retain(|known| known.from != bar.from);
-        bars.push(Rival { since: entry.at, keep: None, yielded: false, ..bar.clone() });
+        bars.push(Rival { since: entry.wall, keep: None, yielded: false, ..bar.clone() });
         // A failback would hand over a VM that cannot start here. Ending it leaves the VM running where it is.
         let brings_vm = |run: &SiteRun| run.arrives && run.taking_part().any(|row| row.vm == vm);
         let failback = self.site.active().find(|(_, run)| run.goal.has_two_halves() && brings_vm(run));
@@ -287,7 +287,7 @@ impl State {
         self.site.diverged.take(&vm);
         self.dropped.edit(&vm).into_iter().for_each(|ids| ids.retain(|dropped| *dropped != id));
         let keep = Some(Side::There);
-        self.rivals.put(vm, Rival { id, parent, from: site.clone(), point, since: entry.at, keep, yielded: false });
+        self.rivals.put(vm, Rival { id, parent, from: site.clone(), point, since: entry.wall, keep, yielded: false });
         self.clear_inbound_refusal(vm);
         Ok(())
     }

@@ -163,7 +163,7 @@ pub fn rule_extension(state: &State) -> Option<&Fqdn> {
 
 /// Checks whether `step` would be accepted, by applying it to a copy of the state.
 pub fn check_extension_step(state: &State, vm: VmId, step: &ExtensionStep, now: UnixMillis) -> Result<(), Refusal> {
-    state.clone().apply_extension_step(Entry { position: state.applied, at: now }, vm, step)
+    state.clone().apply_extension_step(state.entry(state.applied, now), vm, step)
 }
 
 fn not_extended_error(state: &State, vm: VmId) -> Refusal {
@@ -231,13 +231,13 @@ impl State {
 
     /// Stops the forwarding of `vm` until Home activates its chain again.
     pub(super) fn deactivate_chain(&mut self, entry: Entry, vm: VmId) {
-        self.site.extensions.edit(&vm).into_iter().for_each(|row| row.deactivate(entry.at));
+        self.site.extensions.edit(&vm).into_iter().for_each(|row| row.deactivate(entry.wall));
     }
 
     /// Ends the chain of `vm` at this site alone, because its replica has ended or has another primary site.
     pub(super) fn leave_chain(&mut self, entry: Entry, vm: VmId) {
         if let Some(row) = self.site.extensions.edit(&vm) {
-            row.set_state(ChainState::Off, entry.at);
+            row.set_state(ChainState::Off, entry.wall);
             row.mark = None;
         }
     }
@@ -252,7 +252,7 @@ impl State {
             _ if record.mark.is_some() => ChainState::Active,
             _ => ChainState::Inactive,
         };
-        let mut row = Extension::new(Chain { state, ..record.chain.clone() }, entry.at);
+        let mut row = Extension::new(Chain { state, ..record.chain.clone() }, entry.wall);
         record.marked.iter().for_each(|id| remember(&mut row.marked, *id));
         row.mark = record.mark.filter(|_| state == ChainState::Active);
         row.forwarded_up_to = if self.cap() == Some(&record.chain.far) { ALL_POINTS } else { 0 };

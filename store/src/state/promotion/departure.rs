@@ -25,7 +25,7 @@ impl State {
                 .remedy(format!("run `landfall vm show {vm}` to see why")));
         }
         let state = DepartureState::Preparing;
-        self.departures.put(vm, Departure { id, order: entry.position, state, started_at: entry.at });
+        self.departures.put(vm, Departure { id, order: entry.position, state, started_at: entry.wall });
         self.note_bar(vm, id);
         Ok(Outcome::Done)
     }

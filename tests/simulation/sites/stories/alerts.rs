@@ -30,7 +30,7 @@ async fn poll(client: Client) -> Option<Notice> {
     due.notice
 }
 
-fn has_alert(inbox: &[Notice], code: &str) -> bool {
+pub(super) fn has_alert(inbox: &[Notice], code: &str) -> bool {
     inbox.iter().flat_map(|notice| &notice.findings).any(|finding| finding.code == code)
 }
 
@@ -43,7 +43,7 @@ fn two_sites(seed: u64) -> History {
 
 impl History {
     /// Lets `time` pass while a notifier runs beside every agent, and returns the alerts.
-    async fn alerts_during(&mut self, time: Duration) -> Inboxes {
+    pub(super) async fn alerts_during(&mut self, time: Duration) -> Inboxes {
         let mut inboxes = vec![Vec::new(); self.world.sites().count()];
         let until = self.now() + time;
         while self.now() < until {

@@ -2,6 +2,7 @@
 
 mod alerts;
 mod batched_transfers;
+mod clocks;
 mod consecutive_commands;
 mod exclusions;
 mod failback_rounds;

@@ -90,5 +90,5 @@ fn is_stuck_without_point(vm: &VmStatus) -> bool {
                 | ReplicationState::Seeding
         );
     let has_error = vm.health_details.iter().any(|detail| detail.severity == Health::Critical);
-    vm.recoverable_rpo_seconds.is_none() && !is_under_way && !has_error
+    !vm.has_usable_point() && !is_under_way && !has_error
 }

@@ -22,7 +22,7 @@ use landfall_store::internal::{ChainRole, chain_role, committed_claim, extension
 pub use self::problems::{findings, soften_third_site_findings};
 pub use self::site_advice::{amend_remedies, amend_site_steps};
 use super::claims::SiteViews;
-use super::health_rules::{forwarding_interval, late_after};
+use super::health_rules::{forwarding_interval, known_age_ms, late_after};
 use crate::codes;
 use crate::failover::peer_vm::excerpt;
 use crate::operations::causes::format_seconds;
@@ -201,7 +201,7 @@ impl ThreeSites<'_> {
             status.sentence = if is_paired { "does not answer" } else { "is not paired with this site" }.to_owned();
             return status;
         };
-        let age = report.captured_at.map(|at| self.facts.now.0.saturating_sub(at.0) / 1000);
+        let age = report.captured_at.map(|at| known_age_ms(at, self.facts.now).map(|age| age / 1000));
         let is_unfed = self.flow() == Flow::Away || (self.flow() == Flow::Direct && *site == self.chain.near);
         let (verdict, words) = match age {
             _ if self.has_superseded_claim(site) => (ReplicaVerdict::Superseded, "has an outdated failover of the VM"),
@@ -209,13 +209,16 @@ impl ThreeSites<'_> {
             _ if !report.has_replica => (ReplicaVerdict::NoReplica, "has no active replica"),
             None => (ReplicaVerdict::Pending, "has no recovery point yet, or its replica host does not answer"),
             Some(_) if is_unfed => (ReplicaVerdict::Stale, "is stale, because nothing is sent to it"),
-            Some(age) if age > self.age_limit(site).as_secs() => (ReplicaVerdict::Late, "is late"),
+            Some(Some(age)) if age > self.age_limit(site).as_secs() => (ReplicaVerdict::Late, "is late"),
             Some(_) => (ReplicaVerdict::Current, "is current"),
         };
-        let captured = age.map(|age| format!("; its newest point was captured {} ago", format_seconds(age)));
+        let captured = age.map(|age| match age {
+            Some(age) => format!("; its newest point was captured {} ago", format_seconds(age)),
+            None => "; the age of its newest point is unknown, because a clock is wrong".to_owned(),
+        });
         status.sentence = format!("{words}{}", captured.unwrap_or_default());
         (status.answers, status.claims) = (true, report.claim.is_some());
-        (status.age_seconds, status.verdict) = (age, verdict);
+        (status.age_seconds, status.verdict) = (age.flatten(), verdict);
         status
     }
 

@@ -1,7 +1,7 @@
 //! Adds each applied change set to the rewind journal, and deletes expired segments (legs).
 //!
-//! Expiry depends only on the timestamps of the rewind points, not on the current time. All copies therefore agree, and
-//! the journal of a dead primary does not expire.
+//! Only newer rewind points age the older ones, so the journal of a dead primary does not expire. A jump of the clock
+//! between two rewind points ages nothing.
 
 use std::time::UNIX_EPOCH;
 
@@ -23,24 +23,39 @@ const LEGS_MAX: usize = 12;
 /// If the clock goes back by at most this much, the previous timestamp is reused. A larger step starts a new segment,
 /// so that timestamps within each segment are ordered.
 const CLOCK_SLACK_MS: u64 = 60_000;
-/// For expiry, a long pause between rewind points counts as only `rewind` divided by this number, since the clock may
-/// have jumped ahead.
+/// For expiry, a long pause between rewind points counts as only `rewind` divided by this number, so that an outage
+/// does not expire the whole journal.
 const PAUSE_DIVISOR: u64 = 4;
 /// Minimum length of a long pause, which starts a new segment.
 const LONG_PAUSE_MS: u64 = 3_600_000;
+/// Minimum length of a pause that starts a new segment if it ends after the retention time. That time follows smaller
+/// steps.
+const JUMP_MIN_MS: u64 = 15 * 60_000;
 
-/// Returns how many of the oldest `legs` have expired, because the later ones already cover `rewind_ms`.
-fn count_expired(legs: &[Leg], rewind_ms: u64) -> usize {
+/// Returns how many of the oldest `legs` have expired, because the later ones already cover `rewind_ms`. `now` is the
+/// retention time.
+fn count_expired(legs: &[Leg], rewind_ms: u64, now: UnixMillis) -> usize {
     let mut age: u64 = 0;
     for (older, pair) in legs.windows(2).enumerate().rev() {
         let pause = pair[1].first.at.0.saturating_sub(pair[0].last.at.0);
-        let counted = if is_long_pause(pause, rewind_ms) { rewind_ms / PAUSE_DIVISOR } else { pause };
+        let mut later_times = legs[older + 2..].iter().map(|leg| leg.first.at).chain([now]);
+        let ends_in_future = later_times.any(|later| is_after(pair[1].first.at, later));
+        let starts_in_past = legs[..older].iter().any(|earlier| is_after(earlier.last.at, pair[0].last.at));
+        let counted = match is_long_pause(pause, rewind_ms) {
+            _ if ends_in_future || starts_in_past => 0,
+            true => rewind_ms / PAUSE_DIVISOR,
+            false => pause,
+        };
         age = age.saturating_add(counted).saturating_add(pair[1].last.at.0.saturating_sub(pair[1].first.at.0));
         if age >= rewind_ms {
             return older + 1;
         }
     }
     0
+}
+
+fn is_after(time: UnixMillis, other: UnixMillis) -> bool {
+    time.0 > other.0.saturating_add(CLOCK_SLACK_MS)
 }
 
 fn is_long_pause(pause_ms: u64, rewind_ms: u64) -> bool {
@@ -100,9 +115,10 @@ fn append_to_journal(core: &Core, mut tick: Tick, before: Option<Tip>, stays: bo
     let mut legs = Trail::of(core.folder())?.legs;
     // Segments from before a failover may be the only clean history, so newer ticks do not age them.
     legs.retain(|leg| !core.shared.is_held_for(leg.base, |reason| reason == HoldReason::BeforeFailover));
+    let now = core.shared.retention_time();
     let can_extend = |leg: &&mut Leg| {
-        let has_gone_back = leg.last.at.0 > tick.at.0.saturating_add(CLOCK_SLACK_MS);
-        let has_jumped = is_long_pause(tick.at.0.saturating_sub(leg.last.at.0), rewind_ms);
+        let (has_gone_back, pause) = (is_after(leg.last.at, tick.at), tick.at.0.saturating_sub(leg.last.at.0));
+        let has_jumped = is_long_pause(pause, rewind_ms) || (pause > JUMP_MIN_MS && is_after(tick.at, now));
         (Some(leg.last.tip) == before && !has_gone_back && !has_jumped) || leg.last.tip == tick.tip
     };
     let mut starts_leg = true;
@@ -117,7 +133,7 @@ fn append_to_journal(core: &Core, mut tick: Tick, before: Option<Tip>, stays: bo
     if starts_leg && legs.last().is_none_or(|leg| leg.base != tick.tip.sequence) {
         legs.push(Leg::create(core.folder(), tick)?);
     }
-    legs.drain(..count_expired(&legs, rewind_ms)).try_for_each(|leg| leg.remove())?;
+    legs.drain(..count_expired(&legs, rewind_ms, now)).try_for_each(|leg| leg.remove())?;
     // Prune the shortest segment, so that a primary with repeated gaps loses only the segments between those gaps.
     let ended = legs.iter().rev().skip(1).filter(|_| legs.len() > LEGS_MAX);
     let shortest = ended.min_by_key(|leg| leg.last.at.0.saturating_sub(leg.first.at.0));

@@ -1,5 +1,6 @@
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use landfall_proto::message::rewind::{ROWS_MAX, TrailFigures, Window};
@@ -176,6 +177,41 @@ fn clock_jumps_neither_remove_journal_recovery_points_nor_break_lookup_by_time()
     assert_eq!([300_000, 650_000, 800_000].map(before), [2, 4, 10]);
     let is_twice = |ms| trail.has_shown_twice(UnixMillis(HOUR + ms), 3000);
     assert_eq!([2000, 103_000, 300_000, 702_000].map(is_twice), [false, true, false, false]);
+}
+
+/// A rewind period of a day, and a retention time that the test sets.
+#[derive(Debug, Default)]
+struct SteadyDay(AtomicU64);
+
+impl Wants for SteadyDay {
+    fn rewind(&self) -> Option<Duration> {
+        Some(Duration::from_secs(24 * 3600))
+    }
+
+    fn retention_time(&self) -> UnixMillis {
+        UnixMillis(self.0.load(Ordering::Relaxed))
+    }
+}
+
+#[test]
+fn clock_jump_does_not_age_a_full_rewind_journal() {
+    const HOUR: u64 = 3_600_000;
+    const START: u64 = 20_000 * HOUR;
+    for error_hours in [9000, 5, -9000] {
+        let (mut holder, policy) = (Holder::new(24 * 3600, 1), Arc::new(SteadyDay::default()));
+        holder.store = ReplicaStore::open_wanted(&holder.root.path().join("b"), VM, policy.clone()).unwrap();
+        holder.primary.stays_every = 1;
+        let mut cycle_at = |time: u64, error_hours: i64| {
+            policy.0.store(time, Ordering::Relaxed);
+            holder.now = time.saturating_add_signed(error_hours * HOUR as i64);
+            holder.cycles(1);
+            holder.ticks()[0]
+        };
+        let oldest = (0..=28).map(|hour| cycle_at(START + hour * HOUR, 0)).last().unwrap();
+        assert!(oldest > 1, "the journal is not full");
+        let later = [(10_000, error_hours), (20_000, error_hours), (30_000, 0), (40_000, 0)];
+        assert_eq!(later.map(|(ms, error)| cycle_at(START + 28 * HOUR + ms, error)), [oldest; 4], "{error_hours} h");
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::frame::{self, FrameError};
-use landfall_proto::id::{DiskTarget, Fingerprint, Fqdn, UnixMillis, VmId};
+use landfall_proto::id::{DiskTarget, Fingerprint, Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rewind::{FetchAnswer, FetchHello, FetchPlace, FetchUse};
@@ -81,7 +81,7 @@ impl Receiver {
 
     /// Labels `point` so that it is retained for a week after each batch. Partly restored disks depend on this point.
     async fn label_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
-        let until = UnixMillis(self.node.outside.clock.wall().0 + Label::DAYS * self.node.config.testing.day_ms());
+        let until = self.node.retention_clock.after(Label::DAYS * self.node.config.testing.day_ms());
         let label = Label { point, text: Label::IN_PLACE.to_owned(), until, undoes: true };
         self.node.proposer.commit_change(SiteChange::Label(Form, vm, label)).await
     }

@@ -76,7 +76,7 @@ impl Integrity {
     /// Fails if replacing this host's files of `replica` with the copy `incoming` would delete a reappeared point.
     pub(crate) async fn ensure_replaceable(&self, replica: &Replica, incoming: &Manifest) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        if lost_points(&self.node.state(), vm, self.node.outside.clock.wall()).is_empty() {
+        if lost_points(&self.node.state(), vm, self.node.retention_clock.now()).is_empty() {
             return Ok(());
         }
         let folder = self.stores.folder(&replica.storage, vm)?;

@@ -121,7 +121,7 @@ impl Inventory {
         if facts.defined.is_none_or(|(_, is_running)| !is_running) {
             vm_locations::refuse_running_elsewhere(node, vm, MAX_REPORT_AGE).await?;
         }
-        let (now, next_run) = (node.outside.clock.wall(), PromotionId(node.outside.random.u128()));
+        let (now, next_run) = (node.retention_clock.after(0), PromotionId(node.outside.random.u128()));
         let surroundings = Surroundings { host: node.me, now, day_ms: node.config.testing.day_ms(), next_run };
         let (import, notes) = plan_import(&request, &facts, surroundings)?;
         let (name, home) = (import.record.vm.name.clone(), import.record.home.clone());

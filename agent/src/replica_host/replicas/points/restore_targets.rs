@@ -24,7 +24,7 @@ const RELIST_DEADLINE: Duration = Duration::from_secs(3);
 
 impl Points {
     fn days_from_now(&self, days: u64) -> UnixMillis {
-        UnixMillis(self.node.outside.clock.wall().0 + days * self.node.config.testing.day_ms())
+        self.node.retention_clock.after(days * self.node.config.testing.day_ms())
     }
 
     /// Pins `point` as the target of a restore. Each session of the restore renews the pin.
@@ -79,7 +79,7 @@ impl Points {
     pub(crate) async fn record_finished(&self, vm: VmId, target: PointName) -> Result<(), Refusal> {
         let is_open = |restore: &ReportedRestore| restore.target == target && restore.finished_at.is_none();
         let Some(restore) = reported_restore(&self.node.state(), vm).filter(is_open) else { return Ok(()) };
-        let finished_at = Some(self.node.outside.clock.wall());
+        let finished_at = Some(self.node.retention_clock.after(0));
         self.record_restore(vm, Some(ReportedRestore { finished_at, ..restore })).await
     }
 

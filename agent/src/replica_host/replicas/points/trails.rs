@@ -55,10 +55,10 @@ impl Points {
         let (state, intact) = (self.node.state(), intact_tips(&points));
         Ok(TrailListing {
             node: self.node.name.clone(),
-            rewind_seconds: rewind_of(&state, vm, self.node.outside.clock.wall()).map(|span| span.as_secs()),
+            rewind_seconds: rewind_of(&state, vm, self.node.retention_clock.now()).map(|span| span.as_secs()),
             trail: blocking(move || Ok(Trail::of(&folder)?.figures(window, &intact, gap_ms))).await?,
             points,
-            labels: state.site.labels_of(vm, self.node.outside.clock.wall()).cloned().collect(),
+            labels: state.site.labels_of(vm, self.node.retention_clock.now()).cloned().collect(),
         })
     }
 
@@ -130,7 +130,7 @@ impl Points {
     fn check_trails(&self, state: &State) -> Result<Vec<Note>, Refusal> {
         let Some(rewind) = state.rewind_span() else {
             // An imported journal has its own retention.
-            let (trails, now) = (self.space.scan_trails(|_| true), self.node.outside.clock.wall());
+            let (trails, now) = (self.space.scan_trails(|_| true), self.node.retention_clock.now());
             let mut unwanted = trails.iter().filter(|(vm, _)| rewind_of(state, *vm, now).is_none());
             return unwanted.try_for_each(|(_, trail)| trail.remove()).map(|()| Vec::new());
         };

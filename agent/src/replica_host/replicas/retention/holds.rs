@@ -1,13 +1,12 @@
 //! Supplies a replica's store with the settings and *holds* (reasons to retain a point) that are not stored in its
 //! folder.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use landfall_proto::id::VmId;
+use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{Hold, HoldReason};
-use landfall_proto::seam::Clock;
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::pins::Wants;
 use landfall_store::consensus::Consensus;
@@ -19,6 +18,7 @@ use super::failover_pins::TemporaryPins;
 use super::merge_queue::MergeQueue;
 use super::unusual_change::ChangeMeters;
 use crate::decide::replica_host::{holds, reserve};
+use crate::node::retention_clock::RetentionClock;
 
 /// The bytes merged between syncs: half a second on a hard disk, far less than the timeout for a second copy.
 const SLICE_BYTES: u64 = 32 << 20;
@@ -31,7 +31,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct StorePolicy {
     consensus: Consensus,
-    clock: Arc<dyn Clock>,
+    clock: RetentionClock,
     vm: VmId,
     day_ms: u64,
     node_started_at: Instant,
@@ -48,7 +48,7 @@ impl StorePolicy {
         let node = &retention.node;
         Self {
             consensus: node.consensus.clone(),
-            clock: Arc::clone(&node.outside.clock),
+            clock: node.retention_clock.clone(),
             vm,
             day_ms: node.config.testing.day_ms(),
             node_started_at: node.started_at,
@@ -66,7 +66,7 @@ impl Wants for StorePolicy {
         // Read before the state, because the pin ends when the state has the hold.
         let uncommitted = self.change_meters.pin(self.vm, sequence);
         let state = self.consensus.state();
-        let now = self.clock.wall();
+        let now = self.clock.now();
         let mut holds = holds::committed_holds(&state, self.vm, sequence, now, self.day_ms);
         holds.extend(uncommitted);
         holds.extend(self.pins.holds(self.vm, sequence, Instant::now(), now));
@@ -82,8 +82,12 @@ impl Wants for StorePolicy {
     }
 
     fn rewind(&self) -> Option<Duration> {
-        let rewind = || rewind_of(&self.consensus.state(), self.vm, self.clock.wall()).unwrap_or_default();
+        let rewind = || rewind_of(&self.consensus.state(), self.vm, self.clock.now()).unwrap_or_default();
         self.consensus.has_caught_up().then(rewind)
+    }
+
+    fn retention_time(&self) -> UnixMillis {
+        self.clock.now()
     }
 
     fn level(&self) -> Level {

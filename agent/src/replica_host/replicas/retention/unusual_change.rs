@@ -100,7 +100,7 @@ pub(crate) struct ChangeDetector {
 impl ChangeDetector {
     /// Records that data of `vm` is arriving.
     pub(crate) fn hear_data(&self, vm: VmId) {
-        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+        let (state, now) = (self.node.state(), self.node.retention_clock.now());
         let Some(rule) = change_rule(&self.node, &state) else { return };
         // After a restart, the silence began with the newest point. The committed times bound what its sender claims.
         let last_heard = || {
@@ -126,7 +126,7 @@ impl ChangeDetector {
             return;
         };
         self.hear_data(vm);
-        let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+        let (state, now) = (self.node.state(), self.node.retention_clock.now());
         let history = change_history(&state, vm);
         let mut by_vm = self.meters.0.lock();
         let metered = by_vm.entry(vm).or_default();

@@ -106,7 +106,7 @@ impl Space {
         if state.failovers().any(|vm| vm.promotion.is_some_and(|promotion| promotion.holder == self.node.me)) {
             return 0;
         }
-        let now = self.node.outside.clock.wall();
+        let now = self.node.retention_clock.now();
         let bytes = |replica: &Replica| {
             let vm = replica.vm.id;
             let is_held =

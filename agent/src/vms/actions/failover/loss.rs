@@ -30,7 +30,8 @@ pub(super) async fn select_point(
     }
     prepared.plan.point = Some(point.sequence);
     prepared.plan.taken_at = Some(point.taken_at.into());
-    prepared.plan.loss_seconds = Some(prepared.choice.loss.millis.div_ceil(1000));
+    prepared.plan.loss_seconds = prepared.choice.loss.known_millis().map(|millis| millis.div_ceil(1000));
+    prepared.plan.warnings.extend(context.node.retention_clock.plan_warning());
     prepared.plan.loss_bytes = Some(prepared.choice.loss.bytes);
     prepared.choice.point = Some(PointName { sequence: point.sequence, root: point.root });
     prepared.chosen_point = Some(point.clone());
