@@ -57,6 +57,7 @@ declare_codes! {
     BEHIND = "behind", Stays, "An agent does not know the current replica host yet.";
     BIND_FAILED = "bind_failed", Stays, "The agent cannot listen on an address in its configuration file.";
     BOOT_FILES = "boot_files", Stays, "These boot files on the host are replicated with the VM.";
+    BRANCH_KEPT = "branch_kept", Stays, "A branch (a saved version of the VM's disks) remains until it is discarded.";
     BROKER_UNREACHABLE = "broker_unreachable", Stays, "No host of the other site is reachable through its client access point (CAP).";
     BUSY = "busy", Passes, "The agent has reached a limit, or is already running the same operation. Try again.";
     CERTIFICATE_FAILED = "certificate_failed", Stays, "A certificate could not be created.";
@@ -76,6 +77,7 @@ declare_codes! {
     INTERNAL_SNAPSHOTS = "internal_snapshots", Stays, "QEMU refuses to revert to an internal snapshot while the image has bitmaps.";
     INVALID_VALUE = "invalid_value", Stays, "A value is not allowed. `field` names it.";
     IO_ERROR = "io_error", Stays, "A disk reported an I/O error.";
+    KEPT_POINTS_PRUNED = "kept_points_pruned", Stays, "Daily points of the default retention were deleted early because disk space is low.", AlertsAtOnce;
     MISSING_FILE = "missing_file", Stays, "A file is missing.";
     NO_ADDRESS = "no_address", Stays, "`config new` cannot determine this host's address.";
     NO_CLUSTER = "no_cluster", Stays, "The host belongs to no site yet.";

@@ -151,3 +151,5 @@ pub const UNSENT_CHANGES: Level = Level(10);
 pub const DESCENT: Level = Level(10);
 /// The leader commits a time for retention, which does not follow a clock that jumps.
 pub const RETENTION_TIME: Level = Level(10);
+/// Daily points are kept and resyncs start at once by default, and a replica has room for more held points.
+pub const SAFE_DEFAULTS: Level = Level(10);

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use landfall_proto::feature;
+use landfall_proto::level::Level;
+
 /// Maximum members of a cluster, as in Windows failover clusters. Gossip works well up to about 25.
 pub const MEMBERS: usize = 64;
 /// Maximum unexpired join tokens and pairing codes. Operators create them by hand.
@@ -112,7 +115,12 @@ pub const RULE_GATEWAYS: usize = 64;
 pub const ARRIVALS: usize = 48;
 
 /// Maximum recovery points per VM with a recorded arrival time. This exceeds what a replica can list.
-pub const DATES: usize = 64;
+pub const DATES: usize = 100;
+
+/// Returns the limit [`DATES`] of a site at `level`.
+pub fn dates(level: Level) -> usize {
+    if level >= feature::SAFE_DEFAULTS { DATES } else { 64 }
+}
 
 /// Changes to a VM's set of disks that are retained. The disks of older points can no longer be identified.
 pub const DISK_CHANGES: usize = 64;

@@ -15,6 +15,7 @@ fn disabling_replication_while_the_replica_site_is_down_completes_there_when_it_
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     pair_with_one_copy(&p, &r);
+    r.first().cli(["settings", "set", "keep_days=0"]);
     let (r1, p1) = (r.first(), p.first());
     let vm = VmFolder::new(WORK).disk("vda", 2 << 20, 1).writing(50);
     vm.create_in(&p1.vm_path()).unwrap();

@@ -162,8 +162,11 @@ fn qcow2_disk_is_replicated_by_its_guest_visible_content() {
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     pair_with_one_copy(&p, &r);
+    r.first().cli(["settings", "set", "keep_days=0"]);
     let (r1, p1) = (r.first(), p.first());
-    let replicate = |vm: &str| p1.cli(["vm", "enable", vm, "--to", R_CAP, "--frequency", "30", "--timeout", "120s"]);
+    let replicate = |vm: &str| {
+        p1.cli(["vm", "enable", vm, "--to", R_CAP, "--frequency", "30", "--recovery-points", "0", "--timeout", "120s"])
+    };
     let raw = VmFolder::new("raw").disk("vda", (3 << 20) + 512, 6);
     let content = std::fs::read(raw.create_in(&p1.vm_path()).unwrap().join("vda.raw")).unwrap();
     found(p1, raw.name());

@@ -64,6 +64,8 @@ fn recreated_vm_with_the_name_of_a_replicated_vm_makes_the_name_ambiguous() {
         assert!(remedy.contains(&format!("{new} on p1, is not replicated")), "{remedy}");
     }
     p1.cli(["vm", "disable", &old]);
+    // The replica remains for its daily points until its own site disables it too.
+    r.first().cli(["vm", "disable", &old]);
     // The name is unambiguous again.
     enable(p1, WORK);
     left_files_are_listed_and_removed(&r, &old, &new);

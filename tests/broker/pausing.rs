@@ -89,10 +89,14 @@ fn reenabling_without_options_keeps_the_recovery_point_count() {
 fn reinstalled_primary_site_keeps_retention_and_waits_for_unreachable_replica_host() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let mut p = one_to(&r);
+    // More than the default, which would preserve the points by chance.
+    p.first().cli(["vm", "set", WORK, "--recovery-points", "14"]);
     let enable = ["vm", "enable", WORK, "--to", R_CAP];
     for command in [&enable[..], &["site", "protect", "--recovery-points", "1"]] {
         let holder = r.node(&holder(r.first(), WORK));
-        eventually(LONG, "four older points", || holder.cli(["point", "list", WORK]).as_array().unwrap().len() == 5);
+        eventually(LONG, "14 hourly points and a daily one", || {
+            holder.cli(["point", "list", WORK]).as_array().unwrap().len() == 16
+        });
         p.first().lose();
         holder.cli(["peer", "remove", P_CAP, "--yes"]);
         p = primaries(&["p1"]).start();
@@ -108,7 +112,7 @@ fn reinstalled_primary_site_keeps_retention_and_waits_for_unreachable_replica_ho
             let answer = p.first().call_within(LONG, command.iter().copied());
             if p.first().cli(["vm", "show", WORK])["state"] == "disabled" { Err(answer.to_string()) } else { Ok(()) }
         });
-        assert_eq!(p.first().cli(["vm", "show", WORK])["recovery_points"], 4, "{command:?}");
+        assert_eq!(p.first().cli(["vm", "show", WORK])["recovery_points"], 14, "{command:?}");
         wait_for_new_points(holder, WORK);
     }
 }
@@ -138,6 +142,9 @@ fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync
 
     p1.cli(["settings", "set", "auto_resync=never"]);
     lose_indexes(p1);
+    p1.wait_for(LONG, "the automatic resync", ["vm", "show", WORK], |shown| shown["compared"]["code"] == "index_lost");
+    wait_for_new_points(r1, WORK);
+    set_replica_back(r1);
     let shown = wait_for_state(p1, "waiting_to_resynchronize", "critical");
     let reason = &shown["health_details"][0];
     assert_eq!(reason["code"], "resync_required", "{shown}");
@@ -147,13 +154,27 @@ fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync
     assert!(wait_for_new_points(r1, WORK) > last);
     assert_eq!(p1.cli(["vm", "show", WORK])["compared"]["code"], "asked");
 
-    p1.cli(["settings", "set", "auto_resync=always"]);
-    lose_indexes(p1);
-    p1.wait_for(LONG, "the automatic resync", ["vm", "show", WORK], |shown| shown["compared"]["code"] == "index_lost");
+    p1.cli(["settings", "set", "auto_resync="]);
+    set_replica_back(r1);
+    p1.wait_for(LONG, "the automatic resync", ["vm", "show", WORK], |shown| shown["compared"]["code"] == "diverged");
     wait_for_new_points(r1, WORK);
     let folder = r.folder().join("after-lost-indexes");
     export(r1, WORK, None, &folder).unwrap();
     check(r1, &folder);
+}
+
+/// Replaces the replica on `node` with an older copy of itself, as a restore of its storage would.
+fn set_replica_back(node: &Node) {
+    let (folder, backup) =
+        (node.storage_path().join(text(&node.cli(["vm", "show", WORK])["uuid"])), node.folder().join("backup"));
+    node.kill_agent();
+    assert!(std::process::Command::new("cp").arg("-a").args([&folder, &backup]).status().unwrap().success());
+    node.start_and_wait();
+    wait_for_new_points(node, WORK);
+    node.kill_agent();
+    fs::remove_dir_all(&folder).unwrap();
+    fs::rename(&backup, &folder).unwrap();
+    node.start_and_wait();
 }
 
 /// Removes every index of the sender on `node`, as a damaged file system would.

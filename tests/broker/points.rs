@@ -16,6 +16,7 @@ fn recovery_points_are_consistent_and_the_newest_equals_the_stopped_vms_disks() 
     let r = replicas().node("r1").start();
     let p = primaries(&["p1"]).start();
     pair_with_one_copy(&p, &r);
+    r.first().cli(["settings", "set", "keep_days=0"]);
     let folder = put(&workload(WORK), p.first());
     enable(p.first(), WORK);
     let mut earlier = 0;

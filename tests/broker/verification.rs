@@ -29,6 +29,7 @@ fn older_recovery_points_are_spaced_by_the_interval_and_the_newest_never_regress
     let r = replicas().node("r1").with_testing(&format!("point_interval_ms = {}", APART.as_millis())).start();
     let p = primaries(&["p1"]).start();
     pair_with_one_copy(&p, &r);
+    r.first().cli(["settings", "set", "keep_days=0"]);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
     let mut last = 0;

@@ -120,6 +120,8 @@ fn storage_move_is_refused_while_a_vm_uses_an_image_and_its_location_survives_re
     eventually(LONG, "the VM to be gone", || node.try_cli(["vm", "show", "rescue"]).is_err());
     move_to(node, "large");
     p.first().cli(["vm", "disable", WORK]);
+    // The replica remains for its daily points until its own site disables it too.
+    node.cli(["vm", "disable", WORK]);
     eventually(LONG, "the replica to end", || node.cli(["vm", "list"]) == serde_json::json!([]));
     enable(p.first(), WORK);
     wait_for_new_points(node, WORK);

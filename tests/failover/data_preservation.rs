@@ -64,7 +64,7 @@ fn has_qemu(test: &str) -> bool {
 }
 
 #[test]
-fn cancelling_a_site_failover_stops_only_the_vms_it_started_and_keeps_their_writes_for_a_week() {
+fn cancelling_a_site_failover_stops_only_the_vms_it_started_and_keeps_their_writes_until_discarded() {
     let (r, p) = sites(&["r1"], "minute_ms = 4000\nday_ms = 6000");
     let (away, home) = (r.first(), p.first());
     ["db", "web"].into_iter().for_each(|name| drop(make(home, name)));
@@ -92,7 +92,13 @@ fn cancelling_a_site_failover_stops_only_the_vms_it_started_and_keeps_their_writ
     assert_eq!(away.cli(["vm", "show", "db"])["vm_state"], "running");
     assert_eq!(away.try_cli(["site", "cancel", "--yes"]).unwrap_err().code, "nothing_to_cancel");
 
-    eventually(LONG, "the branch to expire", || branches(away, "web") == json!([]));
+    let branch = branches(away, "web")[0].as_str().unwrap().to_owned();
+    assert!(away.call(["failover", "status", "web", "-o", "table"]).stdout.contains("you discard it"));
+    let advice =
+        || serde_json::from_str::<Value>(&away.call(["doctor", "-o", "json"]).stdout).unwrap()["advice"].to_string();
+    assert!(advice().contains("branch_kept") && advice().contains(&format!("--branch {branch}")), "{}", advice());
+    away.cli(["failover", "discard", "web", "--branch", &branch, "--yes"]);
+    assert!(!advice().contains("branch_kept"), "{}", advice());
     assert!(!kept[0].exists() && run_images(away, "run").len() == 1);
 }
 

@@ -12,6 +12,7 @@ const Q_CAP: &str = "q-broker-cap.contoso.test";
 fn vm_with_a_duplicate_uuid_takes_over_a_replica_only_after_the_first_is_paused() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
+    r1.cli(["settings", "set", "keep_days=0"]);
     let q = Cluster::of(LANDFALL, "Cluster-Q", Q_CAP).spec(quick("q1")).start();
     pair(&q, &r);
     r1.accept_replicas_from(Q_CAP);
@@ -41,7 +42,7 @@ fn vm_with_a_duplicate_uuid_takes_over_a_replica_only_after_the_first_is_paused(
     assert_eq!((failure.exit, failure.code.as_str()), (3, "primary_still_sends"), "{failure}");
     assert!(failure.message.contains(p.cap()) && failure.remedy.unwrap().contains("landfall vm pause"));
     r1.pause_replica(WORK, p1);
-    let failure = takes_over(&[]).unwrap_err();
+    let failure = takes_over(&["--recovery-points", "3"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "fewer_points"), "{failure}");
     let kept = points(r1).unwrap();
     let last = *kept.last().unwrap();

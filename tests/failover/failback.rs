@@ -79,7 +79,7 @@ fn failed_over_vm_replicated_to_a_third_site_fails_back_to_its_original_images()
     assert_eq!((&home["to"], column(&home, "notes")), (&json!(P_CAP), json!([[]])));
     assert_eq!([&p, &r].map(|site| running(site, DB.1)), [1, 0]);
     assert_eq!(p.first().cli(["vm", "show", "db"])["disks"][0]["path"], json!(folder.join("vda.raw")));
-    until(s.first(), &["vm", "list"], "the spare replica to end", |vms| *vms == json!([]));
+    until(s.first(), &["vm", "list"], "the spare replica to end", |vms| vms[0]["state"] == "disabled");
     p.first().cli(["vm", "stop", "db"]);
     assert!(records(p.first(), &folder) > 0);
     advises_no_failback(p.first());
@@ -172,4 +172,27 @@ fn failback_of_vms_already_at_their_original_site_restores_image_paths_and_repli
     p.first().cli(["vm", "stop", "db"]);
     assert!(records(p.first(), &folder) > 0);
     advises_no_failback(p.first());
+}
+
+#[test]
+fn protecting_a_failed_over_vm_at_another_site_keeps_its_earlier_points() {
+    let (r, p) = sites(&["r1"], "point_interval_ms = 2000");
+    make(p.first(), DB, &[]);
+    eventually(LONG, "`db` to be protected", || p.first().try_cli(["vm", "enable", "db", "--to", R_CAP]));
+    let (r1, s, list) = (r.first(), third("Spare", S_CAP, &r), ["point", "list", "db"]);
+    until(r1, &list, "hourly points", |points| points.as_array().unwrap().len() > 5);
+    p.first().cli(["vm", "pause", "db", "--wait"]);
+    let numbers = |points: Value| column(&json!({ "vms": points }), "point").as_array().unwrap().clone();
+    let earlier = numbers(r1.cli(list));
+    disaster(&p, &r);
+
+    r1.cli(["site", "protect", "--to", "Spare"]);
+    are_sent(s.first(), 1);
+    until(r1, &["vm", "show", "db"], "the failover to end", |shown| shown["phase"] == "sending");
+    s.first().wait_for_new_points(LONG, "db");
+    let uuid = r1.cli(["vm", "show", "db"])["uuid"].as_str().unwrap().to_owned();
+    for point in earlier {
+        let to = r.folder().join(format!("export-{point}"));
+        r1.cli(["point", "export", &uuid, "--point", &point.to_string(), &to.to_string_lossy()]);
+    }
 }

@@ -23,6 +23,7 @@ fn recovery_point_before_a_mass_overwrite_is_protected_without_quorum_and_after_
     let r = Cluster::of(LANDFALL, "Away", R_CAP).spec(replica_host).witness("rw").start();
     let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1", "")).start();
     pair_and_enable(&p, &r);
+    r.first().cli(["settings", "set", "keep_days=0"]);
     let (r1, witness, show) = (r.first(), r.node("rw"), ["vm", "show", WORK]);
     let vm = VmFolder::new(WORK).disk("vda", 1 << 20, 1);
     let image = vm.create_in(&p.first().vm_path()).unwrap().join("vda.raw");

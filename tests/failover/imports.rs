@@ -198,7 +198,8 @@ fn replica_import_restores_recovery_points_boot_order_and_addresses_but_changes_
     assert_eq!(r1.try_cli(["site", "drill"]).unwrap_err().code, "nothing_proven");
     assert_eq!(column(&r1.cli(["site", "status", "last"]), "result"), json!(["unproven"]));
 
-    // Retention is applied as new points arrive, and this site has `keep_days=0`.
+    // Retention is applied as new points arrive.
+    r1.cli(["settings", "set", "keep_days=0"]);
     resume_with_differences(&r, &p);
     history.assert_is_at(&r);
 }

@@ -49,7 +49,7 @@ impl Story {
         let (r, p) = sites(r_nodes, testing);
         let folder = workload(script).create_in(&p.first().vm_path()).unwrap();
         runs(p.first());
-        run_command(r.first(), "settings set rewind=1h");
+        run_command(r.first(), "settings set rewind=1h keep_days=0");
         run_command(p.first(), &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
         Self { r, p, folder }
     }
@@ -293,7 +293,9 @@ fn recovery_journal_is_not_pruned_if_that_frees_too_little_space_for_pending_cha
     run_command(p1, "vm pause VM --wait");
 
     make(p1, ("small", "20006"), &[]);
-    eventually(LONG, "its replication", || p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--wait"]));
+    eventually(LONG, "its replication", || {
+        p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--recovery-points", "0", "--wait"])
+    });
     let list = ["point", "list", "small", "--from", "1h"];
     let has_logs = |trail: &Value| trail["rows"].as_array().unwrap().iter().skip(1).any(|row| row["bytes"] != 0);
     let oldest = until(r1, &list, "its trail", has_logs)["rows"][0].clone();
@@ -323,13 +325,15 @@ fn write_flood_on_one_vm_prunes_no_recovery_points_of_other_vms_if_merging_frees
     };
     flood(0);
     runs(p1);
-    run_command(r1, "settings set rewind=1h");
+    run_command(r1, "settings set rewind=1h keep_days=0");
     run_command(p1, &format!("vm enable VM --to {R_CAP} --recovery-points 0 --wait"));
     flood(1);
     goes_on(r1);
     run_command(p1, "vm pause VM --wait");
     make(p1, ("small", "20006"), &[]);
-    eventually(LONG, "its replication", || p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--wait"]));
+    eventually(LONG, "its replication", || {
+        p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--recovery-points", "0", "--wait"])
+    });
     let list = ["point", "list", "small", "--from", "1h"];
     let oldest = until(r1, &list, "its trail", |trail| trail["ticks"].as_u64() > Some(3))["rows"][0].clone();
     run_command(p1, "vm pause small --wait");

@@ -56,6 +56,7 @@ fn test_failover_runs_beside_replication_and_leaves_no_files() {
 #[test]
 fn newest_recovery_point_can_be_exported_verified_and_tested_while_replication_replaces_it() {
     let (r, p, _) = paired(&["r1", "r2"], &workload(""));
+    r.first().cli(["settings", "set", "keep_days=0"]);
     p.first().cli(["vm", "enable", WORK, "--to", R_CAP, "--recovery-points", "0", "--timeout", "55s"]);
     for (round, node) in r.nodes().iter().cycle().take(6).enumerate() {
         let to = r.folder().join(format!("round-{round}"));

@@ -94,6 +94,7 @@ fn extending_is_refused_without_changes_until_all_sites_are_paired_and_authorize
     until(p1, &["site", "status"], "the VM to be measured", |site| {
         site["unprotected"][0]["name"] == WORK && site["unprotected"][0]["fault"].is_null()
     });
+    f1.cli(["settings", "set", "keep_days=0"]);
     let done = p1.cli(protect);
     assert_eq!(json!([done["third_site"], done["extended"]]), json!([FAR_CAP, [WORK]]), "{done}");
     assert!(done["warnings"].to_string().contains("keep_days"), "{done}");

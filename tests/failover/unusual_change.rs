@@ -21,6 +21,7 @@ fn recovery_point_before_a_mass_overwrite_survives_pruning_alert_dismissal_and_d
     let r = Cluster::of(LANDFALL, "Away", R_CAP).spec(replica_host).start();
     let p = Cluster::of(LANDFALL, "Home", P_CAP).spec(spec("p1", "")).start();
     pair_both_ways(&p, &r);
+    r.first().cli(["settings", "set", "keep_days=0"]);
     let (r1, p1, show) = (r.first(), p.first(), ["vm", "show", WORK]);
     // A guest that writes would raise the limit by an amount that depends on the load of this machine.
     let image = workload("exec sleep infinity").create_in(&p1.vm_path()).unwrap().join("vda.raw");

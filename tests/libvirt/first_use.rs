@@ -51,6 +51,7 @@ fn estimate_before_pairing_is_within_20_percent_of_actual_use() {
     assert_eq!(p1.cli(["vm", "show", MAIL])["state"], "disabled", "the VM's state has changed");
 
     pair_and_enable(&p, &r);
+    r1.cli(["settings", "set", "keep_days=0"]);
     let paired = p1.cli(["site", "protect", "--dry-run", "--recovery-points", "0"])["estimate"].clone();
     let there = &paired["hosts"][1];
     assert!(there["node"] == "r1" && there["free_bytes"].is_u64(), "{paired}");

@@ -36,6 +36,7 @@ mod internal_snapshots;
 mod interruptions;
 mod job;
 mod machine;
+mod many_points;
 mod migration;
 mod oracle;
 mod other_backup_tools;

@@ -26,6 +26,7 @@ fn recovery_point_before_a_mass_overwrite_outlives_retention_and_disabling_repli
         Cluster::of(LANDFALL, name, cap).spec(spec).start()
     });
     pair_and_enable(&p, &r);
+    r.first().cli(["settings", "set", "keep_days=0"]);
     let (r1, p1, show) = (r.first(), p.first(), format!("vm show {MAIL}"));
     let machine = Machine::running(&site, home, MAIL, &["vda"]);
     machine.write("vda", 1, "0 4M");

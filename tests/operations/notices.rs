@@ -29,7 +29,8 @@ fn unreachable_site_triggers_one_alert_mail_with_a_fix_and_another_mail_on_recov
     let mails =
         |words: &str| fs::read_to_string(r.folder().join("sendmail.box")).unwrap_or_default().matches(words).count();
     let trial = |hook| notify(r1, hook).arg("--test").status().unwrap().success();
-    assert_eq!([trial("/none"), trial("/bin/false"), trial("/bin/true")], [false, false, true]);
+    assert_eq!([trial("/none"), trial("/bin/false"), trial("/bin/true")], [true, false, true]);
+    assert_eq!(mails("To: root\n"), 1, "root gets only the alerts that have no other recipient");
     assert_eq!(r1.try_cli(["settings", "set", "notify_mail=-oQ/tmp"]).unwrap_err().exit, 2);
     r1.cli(["settings", "set", "notify_mail=a@example.com; b@example.com", "notify_after=2s", "--wait"]);
     assert!(
@@ -95,6 +96,28 @@ fn failing_notification_hook_is_reported_and_retried_without_resending_mail() {
     r1.cli(["settings", "set", "heartbeat=1m"]);
     eventually(LONG, "a heartbeat", || inbox("hook.box").contains("] heartbeat: "));
     assert!(!inbox("sendmail.box").contains("] heartbeat: "));
+}
+
+#[test]
+#[allow(clippy::zombie_processes, reason = "it ends with its host")]
+fn alerts_without_a_recipient_go_to_root_and_doctor_says_so() {
+    let (r, p, _) = replicated(&["r1"]);
+    let (r1, sendmail) = (r.first(), r.folder().join("sendmail"));
+    fs::write(&sendmail, "#!/bin/sh\n/bin/cat >>\"$0.box\"\n").unwrap();
+    fs::set_permissions(&sendmail, fs::Permissions::from_mode(0o755)).unwrap();
+    let advises = |words: &str| r1.call(["doctor", "-o", "json"]).stdout.contains(words);
+    assert!(advises("nobody receives this site's alerts"));
+    r1.cli(["settings", "set", "notify_after=2s"]);
+
+    let mut notify = Command::new(LANDFALL);
+    notify.args(["notify", "--hook", "/none", "--socket"]).arg(r1.socket()).stdout(Stdio::null());
+    drop(notify.env("PATH", r.folder()).envs([r1.family().variable()]).spawn().unwrap());
+    eventually(LONG, "the advice", || advises("only root receives this site's alerts"));
+    p.first().lose();
+    eventually(LONG, "the mail", || {
+        let inbox = fs::read_to_string(r.folder().join("sendmail.box")).unwrap_or_default();
+        inbox.starts_with("To: root\n") && inbox.contains("unreachable")
+    });
 }
 
 /// Answers one request like an ntfy server with default settings, and returns its body.

@@ -61,7 +61,7 @@ fn routine_output_fits_80_columns_and_initial_replication_shows_progress() {
     has(shows(p1, "vm list"), &["/s, about"]).unwrap();
     p1.cli(["vm", "set", WORK, "--limit", "unlimited"]);
     goes_on(r1);
-    assert!(shows(p1, &format!("vm set {WORK} --recovery-points 2")).lines().count() <= 2);
+    assert!(shows(p1, &format!("vm set {WORK} --recovery-points 2 --yes")).lines().count() <= 2);
     eventually(LONG, "a rate", || has(shows(p1, &format!("vm show {WORK}")), &["bit/s on average"]));
     let tested = shows(r1, &format!("failover test {WORK} --wait"));
     eventually(LONG, "the test VM", || has(shows(r1, "status"), &["1 received, 0 not replicated, 1 on test"]));
@@ -146,4 +146,28 @@ fn each_failback_step_prints_the_command_for_the_next_step() {
     shows(p1, &named(&left, "reverse"));
     is(p1, "primary");
     assert_eq!((guests(p1), guests(r1)), (1, 0));
+}
+
+#[test]
+fn lowering_a_retention_on_a_terminal_counts_the_points_and_needs_confirmation() {
+    let (r, p, _) = replicated(&["r1"]);
+    let (r1, p1) = (r.first(), p.first());
+    let points = || r1.cli(["point", "list", WORK]).as_array().unwrap().len();
+    // One kept point, four hourly ones and the newest.
+    eventually(LONG, "every point", || points() == 6);
+    r1.cli(["settings", "set", "rewind=1h"]);
+    goes_on(r1);
+    p1.cli(["vm", "pause", WORK, "--wait"]);
+    let settings = r1.cli(["settings", "show"]);
+    let declined = |node: &Node, line: &str, words: &str| {
+        has(run_with_input(node, line, "[y/N] ", "n\n"), &[words, "nothing was changed"]).unwrap();
+    };
+    declined(r1, "settings set keep_days=0", &format!("This deletes 1 recovery point of {WORK}."));
+    declined(r1, "settings set rewind=off", &format!("rewind points of {WORK}."));
+    declined(p1, &format!("vm set {WORK} --recovery-points 0"), "recovery points of");
+    assert_eq!((r1.cli(["settings", "show"]), &p1.cli(["vm", "show", WORK])["recovery_points"]), (settings, &4.into()));
+
+    has(shows(r1, "settings set keep_days=7 rewind=2h"), &["Saved"]).unwrap();
+    has(run_with_input(r1, "settings set keep_days=0", "[y/N] ", "y\n"), &["keep_days = 0"]).unwrap();
+    assert!(r1.cli(["settings", "set", "rewind=off"])["settings"]["rewind"].is_null(), "a script is not asked");
 }

@@ -40,7 +40,8 @@ fn protect<const N: usize>(p: &Cluster, r: &Cluster, vms: [&str; N]) -> [PathBuf
         let guest = VmFolder::new(vm).command(["/bin/sh", "-c", "exec sleep 3600 3<>\"$0\"", "vda.raw"]);
         let disk = guest.disk("vda", MIB, 1).create_in(&p.first().vm_path()).unwrap().join("vda.raw");
         File::options().write(true).open(&disk).unwrap().set_len(16 * MIB).unwrap();
-        let enable = ["vm", "enable", vm, "--to", r.cap(), "--frequency", "30", "--timeout", "120s"];
+        let enable =
+            ["vm", "enable", vm, "--to", r.cap(), "--frequency", "30", "--recovery-points", "0", "--timeout", "120s"];
         eventually(SOON, "the VM to be found and enabled", || p.first().try_cli(enable));
         wait_for_content(r.first(), vm, &fs::read(&disk).unwrap());
         disk
@@ -186,6 +187,7 @@ fn low_disk_space_does_not_prune_the_recovery_point_kept_from_before_a_mass_over
     let (r1, storage_path) = (r.first(), r.first().storage_path());
     let Some(storage) = small(&storage_path) else { return };
     protect(&p, &r, ["work"]);
+    r1.cli(["settings", "set", "keep_days=0"]);
     p.first().cli(["vm", "set", "work", "--recovery-points", "8"]);
     eventually(LONG, "the new retention", || r1.cli(["vm", "show", "work"])["recovery_points"] == 8);
     p.first().lose();
@@ -279,4 +281,70 @@ fn planned_failover_and_site_move_count_the_changes_that_are_not_sent_yet() {
     storage.enlarge();
     wait_for_content(r1, "work", &content);
     wait_for_plans(false);
+}
+
+#[test]
+fn default_kept_points_are_pruned_for_new_points_but_those_of_a_chosen_retention_are_not() {
+    let p = cluster("P", &["p1"]).create();
+    let r = cluster("R", &["r1", "r2"]).with_testing("day_ms = 8000").create();
+    let r1 = r.first();
+    // The pruning host is the replica host or has the second copy, as placement decides.
+    let storage_path = r1.storage_path();
+    let Some(storage) = small(&storage_path) else { return };
+    storage.enlarge();
+    let [disk] = protect(&p, &r, ["work"]);
+    // Otherwise the short days would teach it that this VM changes little.
+    r1.cli(["settings", "set", "keep_days=14", "unusual_change=off"]);
+    let kept = || {
+        let points = r1.cli(["point", "list", "work"]);
+        let kept = points.as_array().unwrap().iter().filter(|point| point["kept_at"].is_string());
+        kept.map(|point| point["point"].as_u64().unwrap()).collect::<Vec<_>>()
+    };
+    for seed in 2..5 {
+        wait_for_content(r1, "work", &write(&disk, seed));
+        let written = newest(r1);
+        eventually(LONG, "a kept point", || kept().last() >= Some(&written));
+    }
+    let has_copies = || r1.cli(["vm", "show", "work"])["in_sync"].as_array().map(Vec::len) == Some(2);
+    eventually(LONG, "a second copy", has_copies);
+    let before = kept();
+
+    storage.leave(MIB);
+    let content = write(&disk, 5);
+    eventually(LONG, "r1 to run out of space", || {
+        !has_copies() || !p.first().cli(["vm", "show", "work"])["fault"].is_null()
+    });
+    assert!(kept().starts_with(&before), "{before:?} became {:?}", kept());
+
+    r1.cli(["settings", "set", "keep_days="]);
+    wait_for_content(r1, "work", &content);
+    eventually(LONG, "the alert", || r1.call(["doctor"]).stdout.contains("kept_points_pruned"));
+    eventually(LONG, "the second copy again", has_copies);
+    assert!(!kept().contains(&before[0]), "{before:?} became {:?}", kept());
+}
+
+#[test]
+fn default_kept_points_from_before_a_failover_are_pruned_for_the_guest() {
+    let p = cluster("P", &["p1"]).create();
+    let r = cluster("R", &["r1"]).with_testing("interval_ms = 300\nday_ms = 8000").create();
+    let (r1, storage_path) = (r.first(), r.first().storage_path());
+    let Some(storage) = small(&storage_path) else { return };
+    let [disk] = protect(&p, &r, ["work"]);
+    r1.cli(["settings", "set", "unusual_change=off"]);
+    let points = || r1.cli(["point", "list", "work"]).as_array().unwrap().clone();
+    let last_kept =
+        || points().iter().rfind(|point| point["kept_at"].is_string()).and_then(|point| point["point"].as_u64());
+    for seed in 2..6 {
+        wait_for_content(r1, "work", &write(&disk, seed));
+        let written = newest(r1);
+        eventually(LONG, "a kept point", || last_kept() >= Some(written));
+    }
+    let (oldest, content) = (points()[0]["point"].clone(), fs::read(&disk).unwrap());
+    p.first().lose();
+    let image = fail_over(r1, "work");
+
+    storage.leave(2 * MIB);
+    eventually(LONG, "the alert", || r1.call(["doctor"]).stdout.contains("kept_points_pruned"));
+    eventually(LONG, "space for the guest", || room::available(&storage_path).unwrap() > 12 * MIB);
+    assert!(points()[0]["point"] != oldest && fs::read(image).unwrap() == content);
 }

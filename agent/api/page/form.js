@@ -18,7 +18,10 @@ export const options = choices => choices.map(([value, text]) => make("option", 
 export const field = (title, control, help) =>
   make("div", "field", make("label", { htmlFor: control.id }, title), control, help && make("small", "", help));
 
-/** @param {string} id @param {(changes: Record<string, string>) => Promise<unknown>} save receives the changed values by key */
+/**
+ * @param {string} id
+ * @param {(changes: Record<string, string>) => Promise<unknown>} save receives the changed values by key, and returns false if the user declines
+ */
 export function form(id, save) {
   /** @type {State} */
   const state = states.get(id) ?? { drafts: new Map() };
@@ -50,9 +53,9 @@ export function form(id, save) {
     redraw();
     if (sent.length === 0) return;
     try {
-      await save(Object.fromEntries(sent.map(([key, value]) => [key, value.trim()])));
-      for (const [key, value] of sent) if (drafts.get(key) === value) drafts.delete(key);
-      state.outcome = "saved";
+      const isSaved = (await save(Object.fromEntries(sent.map(([key, value]) => [key, value.trim()])))) !== false;
+      for (const [key, value] of sent) if (isSaved && drafts.get(key) === value) drafts.delete(key);
+      state.outcome = isSaved ? "saved" : undefined;
     } catch (refusal) {
       state.outcome = { refusal };
     }

@@ -4,6 +4,7 @@ import { ask } from "./agent.js";
 import { make } from "./dom.js";
 import { form } from "./form.js";
 import { clock, isolate } from "./format.js";
+import { confirmRetention } from "./retention.js";
 import { need, want } from "./store.js";
 import { advice, alert, card, pending } from "./widgets.js";
 
@@ -26,7 +27,7 @@ const GROUPS = {
     "Retention and ransomware",
     {
       rewind: ["Rewind", "How long to keep a point from every replication cycle.", "24h"],
-      keep_days: ["Protected retention", "How long to keep points that the other site cannot remove. 0 deletes these points."],
+      keep_days: ["Protected retention", "How long to keep points that the other site cannot remove. 0 deletes these points. Only the default is shortened when disk space is low."],
       point_interval: ["Recovery point interval", "The time between older recovery points."],
       application_points: [
         "Application-consistent points",
@@ -53,7 +54,7 @@ const GROUPS = {
       compression: ["Compression", "With auto, data is compressed when that reduces its size."],
       maximum_active_transfers: ["Concurrent transfers", "How many change sets a host sends at once."],
       maximum_initial_copies: ["Concurrent initial replications", "How many initial replications a host runs at once."],
-      auto_resync: ["Resync window", "When a full resync may start automatically: always, never, or a daily window."],
+      auto_resync: ["Resync window", "When a diverged replica may be resynced: always, never, or a daily window."],
     },
   ],
   receiving: [
@@ -150,8 +151,9 @@ export function settingsView({ cluster }, chosen) {
   const shown = Object.hasOwn(groups, chosen) ? chosen : "drills";
   const [title, group] = groups[shown];
   // Each group has its own form, so that Save never sends a draft that is out of sight.
-  const { control, element } = form(`settings-${shown}`, changes => {
+  const { control, element } = form(`settings-${shown}`, async changes => {
     const settings = Object.fromEntries(Object.entries(changes).map(([key, value]) => [key, value || null]));
+    if (!(await confirmRetention({ settings }))) return false;
     return ask("settings", "PATCH", { settings, expect: current.revision });
   });
   const rows = Object.entries(group).map(([key, about]) => {

@@ -5,6 +5,7 @@ import { make } from "./dom.js";
 import { field, form } from "./form.js";
 import { isReplica, siteName } from "./known.js";
 import { FREQUENCIES } from "./protect-dialogs.js";
+import { confirmRetention } from "./retention.js";
 import { want } from "./store.js";
 import { card, empty, faint, named, sentence } from "./widgets.js";
 
@@ -27,6 +28,7 @@ export function optionsCard(known, vm) {
       recovery_points: number(points),
       limit: limit === "" ? "unlimited" : limit,
     };
+    if (points !== undefined && !(await confirmRetention({ vm: vm.uuid, recovery_points: number(points) }))) return false;
     if ((frequency ?? points ?? limit) !== undefined) await ask(`vms/${vm.uuid}/replication`, "PATCH", replication);
     if ((order ?? port) !== undefined) await ask(`vms/${vm.uuid}/boot`, "PATCH", { order: number(order), port: number(port) });
   });

@@ -31,7 +31,7 @@ macro_rules! page_file {
 }
 
 /// The path, content type and content of each static file. The Cockpit package uses the same files.
-const STATIC_FILES: [(&str, &str, &str); 35] = [
+const STATIC_FILES: [(&str, &str, &str); 36] = [
     ("/", "text/html; charset=utf-8", include_str!("../page/index.html")),
     ("/base1/cockpit.js", JAVASCRIPT_TYPE, ""),
     page_file!("agent.js", JAVASCRIPT_TYPE),
@@ -49,6 +49,7 @@ const STATIC_FILES: [(&str, &str, &str); 35] = [
     page_file!("problems.js", JAVASCRIPT_TYPE),
     page_file!("protect-dialogs.js", JAVASCRIPT_TYPE),
     page_file!("resolve-dialog.js", JAVASCRIPT_TYPE),
+    page_file!("retention.js", JAVASCRIPT_TYPE),
     page_file!("run-dialogs.js", JAVASCRIPT_TYPE),
     page_file!("run-table.js", JAVASCRIPT_TYPE),
     page_file!("runs.js", JAVASCRIPT_TYPE),

@@ -9,7 +9,7 @@ landfall_proto::declare_codes! {
     GIVEN_TWICE = "given_twice", Stays, "An option or key was specified more than once.";
     NO_INPUT = "no_input", Stays, "Standard input cannot be read.";
     NO_OUTPUT = "no_output", Stays, "Standard output cannot be written.";
-    NOBODY_TO_NOTIFY = "nobody_to_notify", Stays, "No email address or hook program is configured for alerts.";
+    NOBODY_TO_NOTIFY = "nobody_to_notify", Stays, "No email address or hook program is configured for alerts, and the host cannot send mail to root.";
     NOT_DELIVERED = "not_delivered", Stays, "An alert could not be delivered.";
     SELFTEST_CHECK_FAILED = "selftest_check_failed", Stays, "A step of the self-test did not have the expected result.";
     SELFTEST_LOCKED = "selftest_locked", Stays, "Another self-test is running on this host.";

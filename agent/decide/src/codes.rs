@@ -85,7 +85,7 @@ landfall_proto::declare_codes! {
     NO_OWNER = "no_owner", Stays, "The site has no leader.";
     NO_POOL = "no_pool", Stays, "A new image cannot be created in libvirt's `default` pool.";
     NO_QUORUM_LEFT = "no_quorum_left", Stays, "Finishing the CA rotation now would leave the site without quorum.";
-    NO_RECIPIENT = "no_recipient", Stays, "Neither `notify_mail` nor a hook program receives the site's alerts.";
+    NO_RECIPIENT = "no_recipient", Stays, "Neither `notify_mail` nor a hook program receives the site's alerts. They go to root if the host can send mail.";
     NO_ROOM_FOR_OUTAGE = "no_room_for_outage", Stays, "A host of the other site would probably run out of disk space during a week-long failover.";
     NO_SENDER = "no_sender", Stays, "No host is currently replicating the VM.";
     NO_WAY_HOME = "no_way_home", Stays, "VMs could not fail back after a failover.";

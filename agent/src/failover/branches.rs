@@ -14,6 +14,7 @@ use landfall_replica::internal::VmFolder;
 
 use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
 use crate::failover::context::{file_uses, host_facts};
+use crate::failover::failed_over::image_cleanup::scan_storage;
 use crate::node::Node;
 use crate::node::replication::exports::{self, Export};
 use crate::node::workers::blocking::blocking;
@@ -114,6 +115,17 @@ impl Replicas {
         if let Some((replica, store)) = replica.zip(store) {
             self.refresh_stats(vm, replica.epoch, &store);
         }
+        self.refresh_branch_notes().await?;
         Ok(was_removed)
+    }
+
+    /// Updates the notes from which `doctor` lists this host's branches.
+    pub(super) async fn refresh_branch_notes(&self) -> Result<(), Refusal> {
+        let node = self.node.clone();
+        blocking(move || {
+            scan_storage(&node);
+            Ok(())
+        })
+        .await
     }
 }

@@ -39,8 +39,9 @@ pub async fn watch_peers(agent: Agent) {
         let Ok(AgentContext { node, monitor, .. }) = &agent.context() else { continue };
         let (state, probed_at) = (node.state(), node.outside.clock.wall());
         let in_use = |cap| {
-            state.replicas.values().any(|record| record.primary == cap && !is_selftest(record.vm.id))
-                || state.primaries.values().any(|record| record.to == cap && !is_selftest(record.vm.id))
+            state.replicas.values().any(|record| {
+                record.primary == cap && !is_selftest(record.vm.id) && !state.is_expiring(record.vm.id, probed_at)
+            }) || state.primaries.values().any(|record| record.to == cap && !is_selftest(record.vm.id))
         };
         let probes = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
             let rejection = match peers::probe(node, peer).await.err()? {
@@ -140,7 +141,7 @@ pub(super) fn delivery_status(context: &AgentContext) -> DeliveryStatus {
 pub(super) async fn record_deliveries(context: &AgentContext, report: DeliveryReport) -> Result<HeartbeatDue, Refusal> {
     let AgentContext { node, monitor, .. } = context;
     let now = node.outside.clock.wall();
-    let has_mail = node.state().resolved_settings().notify_mail.is_some();
+    let has_mail = node.state().resolved_settings().notify_mail.is_some() || monitor.lock().deliveries.mails_root(now);
     let interval = landfall_store::internal::heartbeat_interval(node.state().settings_values())
         .filter(|_| report.hook && node.owner.active_term().is_some());
     for attempt in &report.attempts {
@@ -178,11 +179,14 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
     let AgentContext { node, monitor, .. } = context;
     let (settings, cluster) = (node.state().resolved_settings(), clusters::status(node)?);
     let again_seconds = (settings.notify_after.as_secs() / 10).clamp(1, 30);
-    let mut due = NoticeDue { notice: None, mail: settings.notify_mail.clone(), again_seconds };
+    let mails_root = settings.notify_mail.is_none() && !request.hook && request.sendmail;
+    let mail = settings.notify_mail.clone().or_else(|| mails_root.then(|| "root".to_owned()));
+    let mut due = NoticeDue { notice: None, mail, again_seconds };
     let origin = notice_text::Origin { cluster: cluster.cluster.to_string(), node: node.name.to_string() };
     if request.test {
         return Ok(NoticeDue { notice: Some(notice_text::test_notice(&origin)), ..due });
     }
+    monitor.lock().deliveries.record_root_mail(mails_root, node.outside.clock.wall());
     if request.hook {
         monitor.lock().deliveries.record_hook(node.outside.clock.wall());
     }

@@ -75,13 +75,14 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         )
     );
     let low_space = low_space.unwrap_or_default();
-    facts.vm_service_findings =
-        [vm_notes.unwrap_or_default(), alerts, low_space.clone(), hooks.unwrap_or_default()].concat();
+    let (branches, vm_notes) = vm_notes.into_iter().flatten().partition(|note| note.code == codes::BRANCH_KEPT);
+    facts.vm_service_findings = [vm_notes, alerts, low_space.clone(), hooks.unwrap_or_default()].concat();
     facts.vm_service_findings.extend(run_space.unwrap_or_default());
     facts.vm_service_findings.extend(stale_tests::findings(&state, facts.now, node.config.testing.day_ms()));
     facts.vm_service_findings.extend(unusual_change::findings(&state, node.retention_clock.now()));
     let mut advice =
-        [add_site_findings(node, &state, site.as_ref().ok(), &mut facts), estimates.unwrap_or_default()].concat();
+        [add_site_findings(node, &state, site.as_ref().ok(), &mut facts), estimates.unwrap_or_default(), branches]
+            .concat();
     advice.extend(vms.iter_mut().flat_map(|vms| take_selftests(&state, vms)));
     match leftovers {
         Ok(Ok(leftovers)) => facts.leftovers = leftovers,

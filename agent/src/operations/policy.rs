@@ -42,7 +42,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns the effective settings as strings, the form that a VM service receives. Omits settings without a value.
 fn settings_view(state: &State) -> SettingsView {
-    let values = state.settings_values();
+    let values = &settings::at_level(state.settings_values(), state.level);
     let value =
         |declaration: &Declaration| Some((declaration.key.to_owned(), settings::effective(values, declaration.key)?));
     SettingsView { revision: state.revision(), settings: DECLARATIONS.iter().filter_map(value).collect() }
@@ -60,7 +60,8 @@ pub fn settings_show(node: &Node) -> Settings {
         };
         (key.to_owned(), value)
     };
-    let settings = settings::show(state.settings_values()).into_iter().map(value).collect();
+    let settings =
+        settings::show(&settings::at_level(state.settings_values(), state.level)).into_iter().map(value).collect();
     Settings { revision: state.revision(), settings }
 }
 

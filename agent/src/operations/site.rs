@@ -21,6 +21,7 @@ use landfall_api::shapes::rebuild::{StorageRebuild, StorageRebuilt};
 use landfall_api::shapes::recovery::{FailbackStart, RestoreStart, RunDetail};
 use landfall_api::shapes::resolution::{SiteResolve, SiteResolved};
 use landfall_api::shapes::restart::{LostHost, Restart, RestartedVm};
+use landfall_api::shapes::retention::{RetentionLoss, RetentionPreview};
 use landfall_api::shapes::rewind::{
     PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred,
 };
@@ -134,6 +135,10 @@ impl SiteOperations for Agent {
 
     async fn site_estimate(&self, request: EstimateRequest) -> Result<SiteEstimate, Refusal> {
         site::protection::estimate::estimate_site(&self.context()?, request).await
+    }
+
+    async fn retention_preview(&self, request: RetentionPreview) -> Result<RetentionLoss, Refusal> {
+        site::points::retention_loss::preview(&self.context()?, request).await
     }
 
     async fn vm_pause_with(&self, vm: VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {

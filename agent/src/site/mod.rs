@@ -57,6 +57,7 @@ pub async fn start_workers(context: AgentContext) {
     protection::peer_sync::start(&context);
     protection::rule::start(&context);
     points::retention::start_retention_worker(&context);
+    points::default_retention::start_worker(&context);
     points::retention::start_arrival_worker(&context);
     report::charts::start(&context);
 }

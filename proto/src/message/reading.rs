@@ -107,6 +107,7 @@ impl Note {
             codes::POINTS_STOPPED,
             codes::TRAIL_SHORT,
             codes::TRAIL_DAMAGED,
+            codes::KEPT_POINTS_PRUNED,
             codes::START_OVERDUE,
             codes::POINTS_OVERWRITTEN,
             codes::NOT_TRIED,

@@ -83,6 +83,8 @@ pub struct SiteRoom {
     pub copies: u32,
     /// The hosts that accept replicas.
     pub hosts: Vec<HostRoom>,
+    /// The site's `keep_days`.
+    pub keep_days: Since<10, Option<u64>>,
 }
 
 /// The disk space that one host has for replicas.

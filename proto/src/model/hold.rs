@@ -65,7 +65,7 @@ impl HoldReason {
         matches!(self, Self::Read | Self::Chosen | Self::Test | Self::Failover | Self::Run)
     }
 
-    /// Returns true if the point is from another timeline than the newest, so it displaces no recovery point.
+    /// Returns true if the point is from another timeline than the newest.
     pub fn is_apart(self) -> bool {
         matches!(self, Self::BeforeFailover | Self::Start | Self::Cancelled)
     }

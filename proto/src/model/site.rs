@@ -439,4 +439,6 @@ pub enum SiteChange {
     Extension(Form<9>, VmId, Box<crate::internal::ExtensionStep>),
     /// Sets or removes the third site of the protection rule.
     ExtendAll(Form<9>, Option<Fqdn>),
+    /// Removes a replica whose default retention has expired, unless its replication has been enabled again.
+    RetentionExpired(Form<10>, VmId),
 }

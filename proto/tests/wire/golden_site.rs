@@ -4,7 +4,7 @@ use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::internal::{
     Consent, Divergence, FailoverTime, RecoveryStep, RestoreRequest, SecondVersion, SharedFile, VersionActivity,
 };
-use landfall_proto::level::Form;
+use landfall_proto::level::{Form, Since};
 use landfall_proto::message::admission::{Admission, Demand, Freshness, Supply, Verdict};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::rewind::{
@@ -329,7 +329,10 @@ fn site_answers() -> Vec<SiteAnswer> {
         SiteAnswer::Rewind(Form, RewindAnswer::Making),
         SiteAnswer::Needs(Form, needs()),
         SiteAnswer::Admission(Form, admission()),
-        SiteAnswer::Room(Form, SiteRoom { copies: 2, hosts: vec![HostRoom { node: node("r1"), free_bytes: 9 }] }),
+        SiteAnswer::Room(
+            Form,
+            SiteRoom { copies: 2, hosts: vec![HostRoom { node: node("r1"), free_bytes: 9 }], keep_days: Since(None) },
+        ),
         SiteAnswer::Takeover(Form, Some(UnixMillis(5))),
         SiteAnswer::Readiness(Form, vec![refusal()]),
         SiteAnswer::SecondVersion(Form, Some(SecondVersion::RanLong)),

@@ -161,12 +161,13 @@ declare_settings! {
     level 1: Declaration {
         key: "auto_resync",
         kind: Kind::Daily,
-        default: Some("18:30-06:00"),
+        default: Some("always"),
         hyper_v: "AutoResynchronizeEnabled, AutoResynchronizeIntervalStart, AutoResynchronizeIntervalEnd",
-        prose: "The daily window, in the site's time_zone, in which a VM is resynced automatically if its index was \
-             lost or its replica has a different history. Until then, the VM's state is \
-             waiting_to_resynchronize. Run `landfall vm resync` to start immediately. Routine resyncs (after a \
-             migration, for a new replica host, or after a disk has grown) do not wait for the window.",
+        prose: "When a VM whose replica has a different history is resynced automatically: always, never, or in a \
+             daily window in the site's time_zone. Until then, the VM's state is waiting_to_resynchronize and it \
+             gets no recovery points. Run `landfall vm resync` to start immediately. Other resyncs, such as after a \
+             migration or the loss of an index, never wait. While a host of the site runs 0.7.0, the default is \
+             18:30-06:00.",
     },
     level 1: Declaration {
         key: "compression",
@@ -254,10 +255,12 @@ declare_settings! {
     level 4: Declaration {
         key: "keep_days",
         kind: Kind::Count { least: 0, most: 90 },
-        default: Some("0"),
+        default: Some("14"),
         hyper_v: "",
         prose: "The retention, in days, of recovery points that the primary site cannot delete. One point a day is \
-             kept for a week, then one a week. 0 deletes all of these points. Set it at the replica site.",
+             kept for a week, then one a week. 0 deletes all of these points. If no value is set, the oldest points \
+             are pruned when disk space is low; a value that you set, even 14, is kept regardless. While a host of \
+             the site runs 0.7.0, the default is 0. Set it at the replica site.",
     },
     level 5: Declaration {
         key: "rewind",
@@ -326,8 +329,8 @@ declare_settings! {
         default: None,
         hyper_v: "",
         prose: "Who gets an email when a problem needs attention, and when it is resolved. Set it at both sites, so \
-             that each can report that the other is unreachable. The hosts need a sendmail program. Run \
-             `landfall notify --test` to test delivery.",
+             that each can report that the other is unreachable. The hosts need a sendmail program. Without a \
+             value or a hook program, alerts go to root. Run `landfall notify --test` to test delivery.",
     },
     level 3: Declaration {
         key: "notify_after",

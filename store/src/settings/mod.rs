@@ -1,7 +1,7 @@
 //! Cluster-wide settings. Validation, help text and documentation all derive from [`declaration`].
 //!
-//! The committed state stores only non-default values, as canonical text. [`Settings`] is the typed form, which is
-//! always valid.
+//! The committed state stores values as canonical text, and omits those that equal their default, except for
+//! `keep_days`. [`Settings`] is the typed form, which is always valid.
 
 pub mod declaration;
 mod page;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use landfall_proto::level::Level;
 use landfall_proto::model::Command;
-use landfall_proto::{Class, Refusal, refusal::quoted};
+use landfall_proto::{Class, Refusal, feature, refusal::quoted};
 use serde::Serialize;
 
 use crate::codes;
@@ -28,6 +28,18 @@ pub use zone::{Zone, Zoned};
 
 /// Committed values by key: canonical text, absent where the default applies.
 pub type Values = BTreeMap<String, String>;
+
+/// The setting whose default differs from an equal value that was set: only the default yields to low disk space.
+pub const KEEP_DAYS: &str = "keep_days";
+
+/// The defaults below [`feature::SAFE_DEFAULTS`]. Older hosts assume them, and old log entries were applied with them.
+pub(crate) const FORMER_DEFAULTS: [(&str, &str); 2] = [("auto_resync", "18:30-06:00"), (KEEP_DAYS, "0")];
+
+/// Returns `values` plus the defaults that a site at `level` has in place of the declared ones.
+pub fn at_level(values: &Values, level: Level) -> Values {
+    let former = FORMER_DEFAULTS.into_iter().filter(|_| level < feature::SAFE_DEFAULTS);
+    former.map(|(key, value)| (key.to_owned(), value.to_owned())).chain(values.clone()).collect()
+}
 
 /// A setting's value in JSON output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -107,16 +119,17 @@ pub fn help() -> String {
     format!("Settings:\n{}", DECLARATIONS.iter().map(line).collect::<String>())
 }
 
-/// Returns `values` with `changes` applied. Fails if any change is invalid or the result is inconsistent.
-pub fn change(values: &Values, changes: &BTreeMap<String, Option<String>>) -> Result<Values, Refusal> {
+/// Returns `values` with `changes` applied at `level`. Fails if any change is invalid or the result is inconsistent.
+pub fn change(values: &Values, changes: &BTreeMap<String, Option<String>>, level: Level) -> Result<Values, Refusal> {
     if changes.is_empty() || changes.len() > limits::SETTINGS_CHANGES {
         return Err(Refusal::invalid("key", &changes.len().to_string(), "give one or more KEY=VALUE"));
     }
-    let mut new_values = values.clone();
+    let (mut new_values, defaults) = (values.clone(), at_level(&Values::new(), level));
     for (key, text) in changes {
-        let declaration = declaration_of(key)?;
+        declaration_of(key)?;
+        let omitted = effective(&defaults, key).filter(|_| key != KEEP_DAYS || level < feature::SAFE_DEFAULTS);
         let canonical = text.as_deref().map(|text| validate(key, text)).transpose()?;
-        match canonical.filter(|text| Some(text.as_str()) != declaration.default) {
+        match canonical.filter(|text| Some(text) != omitted.as_ref()) {
             Some(text) => drop(new_values.insert(key.clone(), text)),
             None => drop(new_values.remove(key)),
         }
@@ -156,7 +169,7 @@ mod tests {
 
     fn set(pairs: &[(&str, &str)]) -> Result<Values, Refusal> {
         let changes = pairs.iter().map(|(key, value)| ((*key).to_owned(), Some((*value).to_owned()))).collect();
-        change(&Values::new(), &changes)
+        change(&Values::new(), &changes, Level::OWN)
     }
 
     #[test]
@@ -214,7 +227,7 @@ mod tests {
         let both = [("allowed_from_any_server", "true"), ("default_storage_location", "default")];
         let values = set(&both).unwrap();
         let unset = BTreeMap::from([("default_storage_location".to_owned(), None)]);
-        assert_eq!(change(&values, &unset).unwrap_err().code, "incomplete");
+        assert_eq!(change(&values, &unset, Level::OWN).unwrap_err().code, "incomplete");
     }
 
     #[test]

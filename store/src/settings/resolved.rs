@@ -142,7 +142,7 @@ mod tests {
         assert!(!settings.replication_enabled);
         assert_eq!(settings.monitoring_interval, Duration::from_secs(12 * 3600));
         assert_eq!(settings.monitoring_start_time, TimeOfDay { hour: 9, minute: 0 });
-        assert_eq!(settings.auto_resync.to_string(), "18:30-06:00 (UTC)");
+        assert_eq!((settings.auto_resync.windows, settings.keep_days), (AutoResync::Always, 14));
         assert_eq!((settings.maximum_active_transfers, settings.apply_disk_limit), (3, 4));
         assert!(settings.bandwidth_limit.is_unlimited() && settings.maximum_initial_copies == 2);
         assert_eq!((settings.apply_vm_limit, settings.compression), (None, Compression::Auto));

@@ -7,7 +7,7 @@ use landfall_proto::level::Level;
 use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{Answer, CaLine, CapAddress, Found, Outcome};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 
 use super::{Claim, Entry, State};
 use crate::codes;
@@ -83,6 +83,11 @@ impl State {
     /// Raises the cluster's format level, which peers receive with the member list.
     pub(super) fn raise_level(&mut self, entry: Entry, level: Level) -> Answer {
         if level > self.level {
+            // A new site rises from the first level, and has never used the former defaults.
+            let is_upgrade = self.level > Level::FIRST;
+            if is_upgrade && self.level < feature::SAFE_DEFAULTS && level >= feature::SAFE_DEFAULTS {
+                self.adopt_safe_defaults(entry);
+            }
             self.level = level;
             self.members_changed = entry.position;
         }

@@ -71,7 +71,7 @@ impl State {
         let mut dates = self.site.dates_of(*vm).unwrap_or_default().to_vec();
         dates.retain(|(point, _)| !drop.contains(&point.sequence) || self.site.is_lost_label(*vm, point));
         for (point, at) in add {
-            if dates.len() < limits::DATES && dates.iter().all(|(dated_point, _)| dated_point != point) {
+            if dates.len() < limits::dates(self.level) && dates.iter().all(|(dated_point, _)| dated_point != point) {
                 dates.push((*point, *at));
             }
         }

@@ -125,7 +125,7 @@ pub use suspect::ONLY_FROM_AWAY;
 pub use table::Table;
 pub use volume_bars::VolumeBar;
 
-use crate::settings::{Settings, Values};
+use crate::settings::Values;
 use crate::{codes, limits};
 
 /// A leader's claim to the CAP (the site's client access point).
@@ -384,11 +384,6 @@ impl State {
     /// Returns the current revision of the settings.
     pub fn revision(&self) -> Revision {
         self.settings.revision
-    }
-
-    /// Returns the typed settings, with defaults filled in.
-    pub fn resolved_settings(&self) -> Arc<Settings> {
-        Arc::clone(&self.settings.resolved)
     }
 
     /// The committed values of the settings.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::feature;
-use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
+use landfall_proto::id::{Epoch, Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{Answer, Frequency, Outcome, PromotionId, Replica, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
@@ -282,14 +282,9 @@ impl State {
             self.refuse_marked(vm)?;
         }
         // A primary may not delete kept or held points, labels or the rewind journal. A later `Place` reuses the replica.
-        let has_journal = self.rewind_span().is_some() && self.replicas.get(&vm).is_some_and(|row| row.acknowledged);
-        let has_label = self.site.labels_of(vm, entry.at).next().is_some();
-        let has_kept = self.site.kept_of(vm).next().is_some() || self.has_imported_history(vm, entry.at);
-        // From level 10, the holds on replaced points outlast the replica instead.
-        let has_replaced = self.level < feature::DESCENT && !self.replaced_holds(vm, entry.at).is_empty();
-        let has_hold = !change_holds(self, vm, entry.at).is_empty() || (has_replaced && extension(self, vm).is_some());
+        let is_retained = self.site.kept_of(vm).next().is_some() || self.has_other_retention(vm, entry.at);
         self.leave_chain(entry, vm);
-        if primary.is_some() && (has_journal || has_label || has_kept || has_hold) {
+        if primary.is_some() && is_retained {
             self.site.ended.put(vm, entry.wall);
             return Ok(Outcome::Done);
         }
@@ -301,5 +296,22 @@ impl State {
         self.clean_up_unreplicated(entry, vm);
         self.forget_lineage(vm);
         Ok(Outcome::Done)
+    }
+
+    /// Returns true if anything but `keep_days` retains points of `vm` beyond the end of its replication.
+    fn has_other_retention(&self, vm: VmId, now: UnixMillis) -> bool {
+        let has_journal = self.rewind_span().is_some() && self.replicas.get(&vm).is_some_and(|row| row.acknowledged);
+        let has_label = self.site.labels_of(vm, now).next().is_some();
+        // From level 10, the holds on replaced points outlast the replica instead.
+        let has_replaced = self.level < feature::DESCENT && !self.replaced_holds(vm, now).is_empty();
+        let has_hold = !change_holds(self, vm, now).is_empty() || (has_replaced && extension(self, vm).is_some());
+        has_journal || has_label || has_hold || self.has_imported_history(vm, now)
+    }
+
+    /// Returns true if the replication of `vm` was disabled, and its replica only waits for the default retention to
+    /// expire. That needs nobody's attention.
+    pub fn is_expiring(&self, vm: VmId, now: UnixMillis) -> bool {
+        let is_at_rest = self.site.ended.contains(&vm) && !self.vm(vm).is_pinned();
+        is_at_rest && self.has_default_retention() && !self.has_other_retention(vm, now)
     }
 }

@@ -1,6 +1,8 @@
 //! How settings change.
 
+use landfall_proto::feature;
 use landfall_proto::id::Revision;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, Outcome};
 
 use super::fixture::Bench;
@@ -35,4 +37,47 @@ fn settings_history_is_bounded_and_tracks_last_pruned_revision() {
     let settings = &bench.state.settings;
     assert_eq!(settings.history.len(), limits::SETTINGS_HISTORY);
     assert!(settings.floor > Revision::default() && settings.floor < settings.history[0].revision);
+}
+
+fn raise(bench: &mut Bench, level: Level) {
+    bench.ok(Command::Raise(Form, level));
+}
+
+fn defaults(bench: &Bench) -> (u64, String, bool) {
+    let settings = bench.state.resolved_settings();
+    (settings.keep_days, settings.auto_resync.windows.to_string(), bench.state.has_default_retention())
+}
+
+#[test]
+fn new_defaults_start_at_their_level_and_earlier_entries_apply_as_they_did() {
+    let mut bench = Bench::founded();
+    raise(&mut bench, Level(9));
+    assert_eq!(defaults(&bench), (0, "18:30-06:00".into(), false));
+    let before = bench.state.settings.clone();
+    bench.set(&[("keep_days", "0"), ("auto_resync", "18:30-06:00")]);
+    assert_eq!(bench.state.settings, before, "0.7.0 stores neither value, and makes no revision");
+
+    raise(&mut bench, feature::SAFE_DEFAULTS);
+    assert_eq!(defaults(&bench), (14, "always".into(), true));
+    let announced = bench.state.settings.history.back().unwrap();
+    assert_eq!(announced.changes["keep_days"], (Some("0".into()), Some("14".into())));
+
+    bench.set(&[("keep_days", "14")]);
+    assert_eq!(defaults(&bench), (14, "always".into(), false));
+    bench.set(&[("keep_days", "0"), ("auto_resync", "18:30-06:00")]);
+    assert_eq!(defaults(&bench), (0, "18:30-06:00".into(), false));
+    bench.ok(Command::Set { changes: [("keep_days".to_owned(), None)].into(), expect: None, by: "root".into() });
+    assert_eq!(defaults(&bench), (14, "18:30-06:00".into(), true));
+}
+
+#[test]
+fn values_that_were_set_before_the_upgrade_remain_even_if_they_equal_a_default() {
+    for (days, window) in [(14, "always"), (0, "18:30-06:00")] {
+        let mut bench = Bench::founded();
+        raise(&mut bench, Level(9));
+        bench.set(&[("keep_days", "35"), ("auto_resync", "never")]);
+        bench.set(&[("keep_days", &days.to_string()), ("auto_resync", window)]);
+        raise(&mut bench, feature::SAFE_DEFAULTS);
+        assert_eq!(defaults(&bench), (days, window.into(), false));
+    }
 }

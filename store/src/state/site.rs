@@ -233,6 +233,7 @@ impl SiteState {
 }
 
 impl State {
+    #[allow(clippy::too_many_lines, reason = "one match, with an arm for each change")]
     pub(super) fn apply_site_change(&mut self, entry: Entry, change: &SiteChange) -> Answer {
         match change {
             SiteChange::Protect(rule) => self.set_protection(rule.as_ref())?,
@@ -297,6 +298,10 @@ impl State {
             SiteChange::Changes(_, vm, step) => self.apply_change_step(entry, *vm, step)?,
             SiteChange::Extension(_, vm, step) => self.apply_extension_step(entry, *vm, step)?,
             SiteChange::ExtendAll(_, far) => self.set_rule_extension(far.as_ref())?,
+            SiteChange::RetentionExpired(_, vm) if self.site.ended.contains(vm) => {
+                return self.remove_replica(entry, *vm, None);
+            }
+            SiteChange::RetentionExpired(..) => {}
             SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
             SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
             SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),

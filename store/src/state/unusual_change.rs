@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::internal::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
-use landfall_proto::level::Since;
+use landfall_proto::level::{Level, Since};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,11 @@ const HELD_POINTS_MAX: usize = 2;
 
 /// The same limit for a hold after the loss of a disk. It is higher, so that earlier warnings leave a slot for it.
 const HELD_POINTS_AFTER_LOSS_MAX: usize = 4;
+
+/// Returns the most points that the warnings about one VM can hold at `level`.
+pub(super) fn held_points_max(level: Level) -> usize {
+    if level >= feature::DESCENT { HELD_POINTS_AFTER_LOSS_MAX } else { HELD_POINTS_MAX }
+}
 
 /// What this site knows about the changes of one VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,17 +93,12 @@ impl ChangeHistory {
 }
 
 impl State {
-    /// Returns the most points that the warnings about one VM can hold.
-    pub(super) fn held_points_max(&self) -> usize {
-        if self.level >= feature::DESCENT { HELD_POINTS_AFTER_LOSS_MAX } else { HELD_POINTS_MAX }
-    }
-
     /// Adds the holds of an imported folder to those that `vm` still has here. The folder does not say how much the VM
     /// usually changes, so the VM learns that again.
     pub(super) fn import_holds(&mut self, entry: Entry, vm: VmId, holds: impl Iterator<Item = ChangeHold>) {
         let loss = change_history(self, vm).map(|history| history.loss.clone()).unwrap_or_default();
         let mut history = ChangeHistory { held: change_holds(self, vm, entry.at), loss, ..ChangeHistory::default() };
-        holds.for_each(|hold| history.hold(hold, self.held_points_max(), entry.at));
+        holds.for_each(|hold| history.hold(hold, held_points_max(self.level), entry.at));
         if !history.held.is_empty() {
             self.site.changes.put(vm, history);
         }
@@ -154,7 +154,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::Root;
-    use landfall_proto::level::{Form, Level};
+    use landfall_proto::level::Form;
     use landfall_proto::model::{Command, PointName, SiteChange};
 
     use super::super::fixture::{Bench, vm};

@@ -218,7 +218,7 @@ fn costs_of(data: u64, flows: impl FnOnce(&mut Scenario<'_>)) -> Option<Vec<Cost
     let p = one_host(&site, home, P_CAP, [STATE_BYTES + (ROOM << 20), ROOM << 20]);
     pair(&p, &r);
     allow_return(&p);
-    r.first().cli(["settings", "set", "replication_enabled=true"]);
+    r.first().cli(["settings", "set", "replication_enabled=true", "keep_days=0"]);
     p.first().cli(["settings", "set", "bandwidth_limit=200"]);
     let guests = VMS.map(|vm| Guest::start(Machine::at(&site, home, vm), data, (vm == "volume").then_some(&volume)));
     let home = Metered { host: home, node: p.first() };

@@ -98,6 +98,18 @@ async function settingsAreJudgedAndSaved(page) {
   assert.equal(await page.getByLabel("Recovery target").inputValue(), "20m");
 }
 
+async function aLowerRetentionNeedsConfirmation(page) {
+  await go(page, "Settings");
+  await follow(page, "Retention and ransomware");
+  await page.getByLabel("Protected retention").fill("0");
+  await click(page, "Save settings");
+  await sees(page, /This deletes \d+ recovery points? of/);
+  await click(page, "Close");
+  await sees(page, "Unsaved changes");
+  await page.reload();
+  assert.equal(await page.getByLabel("Protected retention").inputValue(), "14");
+}
+
 async function aHostIsDrainedAndRestored(page) {
   await go(page, "Storage and hosts");
   await click(page, "Drain r2", "Drain");
@@ -155,6 +167,7 @@ module.exports = async (home, away) => {
   await aVmIsDisabledAndProtectedAgain(home);
   await optionsAndPowerAreChanged(home, away);
   await settingsAreJudgedAndSaved(away);
+  await aLowerRetentionNeedsConfirmation(away);
   await aHostIsDrainedAndRestored(away);
   await anyPointCanBeTestedAndRead(away);
   await aDrillOfASelectionHasAReport(away);

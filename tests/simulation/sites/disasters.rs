@@ -136,7 +136,7 @@ impl History {
     }
 
     async fn restore_with_write_backlog(&mut self, variant: u64) {
-        self.expect(AWAY, "settings set rewind=off", 0).await;
+        self.expect(AWAY, "settings set rewind=off keep_days=0", 0).await;
         self.expect(HOME, "vm set db --recovery-points 0", 0).await;
         self.expect(HOME, "vm pause web", 0).await;
         self.world.limit_bandwidth(5000);

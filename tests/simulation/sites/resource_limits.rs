@@ -29,7 +29,7 @@ impl History {
 
     /// Keeps only the newest point. Change sets then overwrite it in place, which a batch must never do.
     async fn keep_only_the_newest_point(&mut self) {
-        self.run_until_success(self.world.hosts_of(1)[0], "settings set rewind=off").await;
+        self.run_until_success(self.world.hosts_of(1)[0], "settings set rewind=off keep_days=0").await;
         for vm in VMS {
             self.run_until_success(0, &format!("vm set {vm} --recovery-points 0")).await;
         }

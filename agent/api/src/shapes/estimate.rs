@@ -39,10 +39,24 @@ pub struct SiteEstimate {
     pub first_copy_bytes: u64,
     /// The duration of the initial replication. Null if the bandwidth is unknown or used up by the daily writes.
     pub first_copy_seconds: Option<u64>,
+    /// The other site's `keep_days`, or the default if that site does not report it.
+    #[serde(default)]
+    pub keep_days: u64,
+    /// The space that the daily and weekly points of all VMs reach, per copy.
+    #[serde(default)]
+    pub kept_bytes: u64,
     /// The disk space estimates for this site's hosts, followed by those of the other site.
     pub hosts: Vec<HostEstimate>,
     /// Human-readable remarks on the estimate.
     pub notes: Vec<String>,
+}
+
+/// Returns the space for `keep_days` of a VM's points: one a day for a week, then one a week. No point is larger than
+/// the VM's disks.
+pub fn kept_bytes(keep_days: u64, daily_bytes: u64, disk_bytes: u64) -> u64 {
+    let point = |days: u64| daily_bytes.saturating_mul(days).min(disk_bytes);
+    let (daily, older) = (keep_days.min(7), keep_days.saturating_sub(7));
+    point(1).saturating_mul(daily).saturating_add(point(7).saturating_mul(older / 7)).saturating_add(point(older % 7))
 }
 
 /// The estimate for one VM.

@@ -197,6 +197,7 @@ answers! { fake, asked;
     RestartedVm => Self { uuid: samples::vm(), name: "web".to_owned(), node: samples::node_status().node };
     Vec<RestartedVm> => Vec::new();
     SiteEstimate => Self::default();
+    RetentionLoss => Self::default();
     StorageImported => Self::default();
     SiteAdopted => Self { from: samples::run_status().from, vms: Vec::new() };
     SiteResolved => Self::new(samples::run_status().from);

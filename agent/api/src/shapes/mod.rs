@@ -46,6 +46,7 @@ pub mod recovery;
 pub mod recovery_points;
 pub mod resolution;
 pub mod restart;
+pub mod retention;
 pub mod rewind;
 pub mod run;
 pub mod seed;

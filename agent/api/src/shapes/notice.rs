@@ -9,8 +9,11 @@ use crate::shapes::doctor::{Finding, Level};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct NoticePoll {
-    /// Whether the caller has a hook program. Without a hook or `notify_mail`, the agent runs no checks.
+    /// Whether the caller has a hook program. Without any recipient, the agent runs no checks.
     pub hook: bool,
+    /// Whether the caller can send mail. Without a hook or `notify_mail`, alerts then go to root.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sendmail: bool,
     /// Whether the alert in the previous response was delivered. If not, the agent repeats it.
     pub delivered: bool,
     /// Requests a test alert, without changing any state.
@@ -23,7 +26,7 @@ pub struct NoticePoll {
 pub struct NoticeDue {
     /// The alert to deliver, if any.
     pub notice: Option<Notice>,
-    /// The value of the `notify_mail` setting.
+    /// The recipients of mail: the value of the `notify_mail` setting, or root if alerts would reach nobody else.
     pub mail: Option<String>,
     /// How long to wait before polling again.
     pub again_seconds: u64,

@@ -13,6 +13,9 @@ impl RecoveryPoints {
     /// The maximum. A longer chain of overlays is three times slower to read than its base image.
     pub const MAX: u8 = 24;
 
+    /// The number that `vm enable` and `site protect` keep unless they are given another.
+    pub const STANDARD: Self = Self(12);
+
     /// Returns the number of points.
     pub const fn get(self) -> u8 {
         self.0

@@ -27,6 +27,7 @@ use super::rebuild::{StorageRebuild, StorageRebuilt};
 use super::recovery::{FailbackStart, RestoreStart, RunDetail};
 use super::resolution::{SiteResolve, SiteResolved};
 use super::restart::{LostHost, Restart, RestartedVm};
+use super::retention::{RetentionLoss, RetentionPreview};
 use super::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred};
 use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus, RunSummary};
 use super::seed::VmExports;

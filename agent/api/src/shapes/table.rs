@@ -272,6 +272,9 @@ macro_rules! site_operations {
         /// Estimates the bandwidth and disk space needed to protect the site. Changes nothing and needs no peer.
         POST "/v1/site/estimate" => "site protect --dry-run"
         read site_estimate(body request: EstimateRequest) -> Result<SiteEstimate, Refusal> { Err(not_supported()) }
+        /// Counts the points that new settings, or a VM's new number of recovery points, would delete. Changes nothing.
+        POST "/v1/site/retention-preview"
+        read retention_preview(body request: RetentionPreview) -> Result<RetentionLoss, Refusal> { Err(not_supported()) }
         /// Removes the protection rule. VMs that are already replicated remain so.
         DELETE "/v1/site/protection" => "site protect --off"
         call site_unprotect() -> Result<SiteStatus, Refusal>;

@@ -378,9 +378,10 @@ pub struct VmEnable {
     /// The replication interval: 5, 15, 30, 300 or 900. Defaults to 300, as in Hyper-V.
     #[serde(default = "five_minutes")]
     pub frequency_seconds: Frequency,
-    /// The number of older recovery points to keep. With 0, an existing replica keeps its current number.
-    #[serde(default)]
-    pub recovery_points: RecoveryPoints,
+    /// The number of older recovery points to keep. Defaults to 12. If omitted or 0, an existing replica keeps its
+    /// current number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_points: Option<RecoveryPoints>,
     /// When the initial replication starts, at most seven days from now. Defaults to immediately.
     #[serde(default)]
     pub start_at: Option<Utc>,

@@ -107,7 +107,7 @@ pub(crate) enum Verb {
         dry_run: bool,
     },
     /// Cancel a failover and resume replication. At the replica site, this stops the VM and saves its changes as a
-    /// branch for one week.
+    /// branch until you discard it.
     Cancel {
         /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,

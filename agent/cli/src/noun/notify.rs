@@ -106,7 +106,12 @@ pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), 
     let mut attempts = Vec::new();
     loop {
         let hook = std::path::absolute(&args.hook).ok().filter(|hook| hook.exists());
-        let poll = NoticePoll { hook: hook.is_some(), delivered, test: args.test };
+        let poll = NoticePoll {
+            hook: hook.is_some(),
+            sendmail: hook.is_none() && sendmail().is_some(),
+            delivered,
+            test: args.test,
+        };
         let answer = session.client().send(Method::POST, "/v1/notices", Some(&poll), Patience::Quick).await;
         let NoticeDue { notice, mail, again_seconds } = match answer.and_then(|answer| answer.shape()) {
             Ok(due) => due,

@@ -14,6 +14,7 @@ use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Table, ToText, or_dash};
+use landfall_api::shapes::retention::{RetentionLoss, RetentionPreview};
 use landfall_api::shapes::settings::{Settings, SettingsRevision, SettingsSet};
 
 #[derive(Debug, Subcommand)]
@@ -25,6 +26,9 @@ pub(crate) enum Verb {
         /// Fail if the settings have changed since this revision. Default: no check. Example: --expect 12
         #[arg(long, value_name = "REV")]
         expect: Option<u64>,
+        /// Do not ask before a lower keep_days or rewind deletes points. Default: ask on a terminal.
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         waiting: WaitArgs<MINUTE>,
         /// Settings to change; KEY= resets a setting to its default. Example: replication_enabled=true
@@ -56,13 +60,17 @@ fn parse_assignment(text: &str) -> Result<(String, Option<String>), Refusal> {
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
         Verb::Show => session.fetch_and_print::<Settings>("/v1/settings").await,
-        Verb::Set { expect, waiting, settings } => {
+        Verb::Set { expect, yes, waiting, settings } => {
             let mut changes = BTreeMap::new();
             for (key, value) in settings {
                 if changes.insert(key.clone(), value).is_some() {
                     let message = format!("{key} is given twice; specify each setting only once");
                     return Err(Refusal::new(Class::Usage, codes::GIVEN_TWICE, message).field(&key).into());
                 }
+            }
+            if !yes {
+                confirm_retention(&RetentionPreview { settings: changes.clone(), ..Default::default() }, session)
+                    .await?;
             }
             let wait = waiting.limit();
             let expect = expect.map(Revision::from_number);
@@ -79,6 +87,17 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::History => session.fetch_and_print::<Vec<SettingsRevision>>("/v1/settings/history").await,
         Verb::Watch { from } => watch(from, session).await,
     }
+}
+
+/// On a terminal, asks for confirmation if `change` deletes points.
+pub(super) async fn confirm_retention(change: &RetentionPreview, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    if !session.console().can_prompt() {
+        return Ok(());
+    }
+    let path = "/v1/site/retention-preview";
+    let answer = session.request_long(Method::POST, path, Some(change), None, "counting recovery points").await?;
+    let Some(warning) = answer.shape::<RetentionLoss>()?.warning else { return Ok(()) };
+    Ok(session.console().confirm(&format!("{warning} Continue?"))?)
 }
 
 async fn watch(from: Option<u64>, session: &mut Session<'_>) -> Result<(), EarlyExit> {

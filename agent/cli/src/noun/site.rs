@@ -107,8 +107,8 @@ pub(crate) enum Verb {
         run: Option<RunSelector>,
     },
     /// Cancel a run (a failover, failback, drill or restore). Cancelling a failover stops the VMs that it started, in
-    /// reverse boot order, and saves their changes as branches for one week. A failback can be cancelled until the
-    /// first VM is handed over.
+    /// reverse boot order, and saves their changes as branches until you discard them. A failback can be cancelled
+    /// until the first VM is handed over.
     Cancel {
         /// Run number. Default: the run in progress, otherwise the last run that was not a drill.
         #[arg(value_name = "ID", default_value = "last", hide_default_value = true)]

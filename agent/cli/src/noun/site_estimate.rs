@@ -200,6 +200,11 @@ fn link_facts(estimate: &SiteEstimate) -> Facts {
             format!("{}, which needs {} on average", bytes(estimate.daily_bytes), speed(estimate.needed_kbit)),
         )
         .each(
+            "daily points",
+            (estimate.kept_bytes > 0)
+                .then(|| format!("up to {} per copy for keep_days={}", bytes(estimate.kept_bytes), estimate.keep_days)),
+        )
+        .each(
             "first copy",
             (estimate.first_copy_bytes > 0).then(|| format!("{}; {first_copy}", bytes(estimate.first_copy_bytes))),
         )

@@ -6,6 +6,7 @@ use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::disks::DiskSelection;
 use landfall_api::shapes::next::Phase;
+use landfall_api::shapes::retention::RetentionPreview;
 use landfall_api::shapes::site::{BootSet, VmBoot};
 use landfall_api::shapes::third_site::{VmExtend, VmExtended};
 use landfall_api::shapes::vm::{
@@ -111,6 +112,9 @@ pub(crate) enum Verb {
         /// Example: --extend-to Far
         #[arg(long, value_name = "SITE")]
         extend_to: Option<String>,
+        /// Do not ask before a lower --recovery-points deletes points. Default: ask on a terminal.
+        #[arg(long)]
+        yes: bool,
     },
     /// Stop replicating a VM. No files are deleted. At the primary site, this disables replication at both sites; an
     /// unreachable replica site follows when it reconnects. At the replica site, it affects only that site, and a
@@ -163,7 +167,7 @@ pub(crate) struct EnableArgs {
     #[arg(default_value_if("untracked", "true", "900"))]
     frequency: Frequency,
     /// Number of recovery points to keep in addition to the latest (0 to 24). Default: the previous value if the VM
-    /// was replicated before, otherwise 0. Example: --recovery-points 4
+    /// was replicated before, otherwise 12. Example: --recovery-points 4
     #[arg(long, value_name = "COUNT", value_parser = parse_point_count)]
     recovery_points: Option<RecoveryPoints>,
     /// When to start initial replication, up to seven days ahead. Accepts a time of day, a date and time, or
@@ -228,7 +232,11 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Stop { vm: None, .. } => change_power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,
         Verb::Locate { vm } => session.fetch_and_print::<VmLocation>(&vm_route(&vm, &["location"])).await,
         Verb::Enable(args) => enable(args, session).await,
-        Verb::Set { vm, limit, frequency, recovery_points, order, port, exclude, include, extend_to } => {
+        Verb::Set { vm, limit, frequency, recovery_points, order, port, exclude, include, extend_to, yes } => {
+            if recovery_points.is_some() && !yes {
+                let change = RetentionPreview { vm: Some(vm.to_string()), recovery_points, ..Default::default() };
+                super::settings::confirm_retention(&change, session).await?;
+            }
             let mut disks = DiskSelection::default();
             (disks.exclude, disks.include) = (exclude, include);
             let options = VmSet { frequency_seconds: frequency, recovery_points, limit };
@@ -261,7 +269,7 @@ async fn enable(args: EnableArgs, session: &mut Session<'_>) -> Result<(), Early
     let request = VmEnable {
         to: args.to.paired_cap("to", session).await?,
         frequency_seconds: args.frequency,
-        recovery_points: points.unwrap_or_default(),
+        recovery_points: points,
         start_at: args.start,
         limit: args.limit,
         exclude: args.exclude,

@@ -137,9 +137,11 @@ fn cluster_changes() -> Vec<CommandCase> {
 }
 
 fn vm_changes() -> Vec<CommandCase> {
-    let enable = |frequency, points, start: Option<&str>, wait: Option<u64>| {
+    let enable = |frequency, points: Option<u8>, start: Option<&str>, wait: Option<u64>| {
         let mut request = json!({"to": "r-broker-cap.contoso.com", "frequency_seconds": frequency});
-        request["recovery_points"] = json!(points);
+        if let Some(points) = points {
+            request["recovery_points"] = json!(points);
+        }
         request["start_at"] = json!(start);
         request["limit"] = json!(null);
         request["exclude"] = json!([]);
@@ -153,17 +155,17 @@ fn vm_changes() -> Vec<CommandCase> {
     let verify = |point: Option<u64>, wait: Option<u64>| json!(["web", {"point": point, "wait_seconds": wait}]);
     let (vm, at, exported) = (shape(samples::vm_detail()), shape(samples::location()), shape(samples::exported()));
     vec![
-        ("vm enable web --to r-broker-cap.contoso.com", "vm_enable", enable(300, 0, None, None), vm.clone()),
+        ("vm enable web --to r-broker-cap.contoso.com", "vm_enable", enable(300, None, None, None), vm.clone()),
         (
             "vm enable web --to r-broker-cap.contoso.com --frequency 30 --recovery-points 24 --timeout 2h",
             "vm_enable",
-            enable(30, 24, None, Some(7200)),
+            enable(30, Some(24), None, Some(7200)),
             vm.clone(),
         ),
         (
             "vm enable web --to r-broker-cap.contoso.com --start 2026-11-22T18:30:00Z",
             "vm_enable",
-            enable(300, 0, Some("2026-11-22T18:30:00.000Z"), None),
+            enable(300, None, Some("2026-11-22T18:30:00.000Z"), None),
             vm.clone(),
         ),
         (

@@ -12,7 +12,7 @@ use landfall_proto::id::UnixMillis;
 use super::notice_text::shorten;
 use crate::codes;
 
-/// How long a hook counts as present after a poll. Older notifiers pause for five minutes after a failure.
+/// How long a hook or a mail program counts as present after a poll. Older notifiers pause for five minutes after a failure.
 const HOOK_SEEN_MS: u64 = 10 * 60_000;
 /// The maximum length of a reported error, in bytes, because it becomes part of an alert.
 const ERROR_MAX: usize = 300;
@@ -29,6 +29,7 @@ struct Failure {
 pub struct Deliveries {
     failures: BTreeMap<Channel, Failure>,
     hook_seen_at: Option<UnixMillis>,
+    root_mail_seen_at: Option<UnixMillis>,
     heartbeat_at: Option<UnixMillis>,
 }
 
@@ -55,6 +56,16 @@ impl Deliveries {
     /// Records that a notifier with a hook program has polled.
     pub fn record_hook(&mut self, now: UnixMillis) {
         self.hook_seen_at = Some(now);
+    }
+
+    /// Records whether the notifier that has polled delivers alerts to root.
+    pub fn record_root_mail(&mut self, is_used: bool, now: UnixMillis) {
+        self.root_mail_seen_at = is_used.then_some(now);
+    }
+
+    /// Returns true if a running notifier delivers alerts to root.
+    pub fn mails_root(&self, now: UnixMillis) -> bool {
+        self.root_mail_seen_at.is_some_and(|seen| now.0.abs_diff(seen.0) < HOOK_SEEN_MS)
     }
 
     /// Returns the channels whose last delivery failed.
@@ -84,14 +95,16 @@ impl Deliveries {
         self.failures.iter().map(finding).collect()
     }
 
-    /// Returns advice if the alerts of `host` have no recipient.
+    /// Returns advice if the alerts of `host` have no recipient but root, whose mail is often not read.
     pub fn recipient_advice(&self, host: &str, has_mail: bool, now: UnixMillis) -> Option<Finding> {
         let has_hook = self.hook_seen_at.is_some_and(|seen| now.0.abs_diff(seen.0) < HOOK_SEEN_MS);
+        let who =
+            if self.mails_root(now) && !self.failures.contains_key(&Channel::Mail) { "only root" } else { "nobody" };
         (!has_mail && !has_hook).then(|| Finding {
             level: Level::Warning,
             code: codes::NO_RECIPIENT.to_owned(),
             about: host.to_owned(),
-            message: format!("nobody receives this site's alerts: notify_mail is not set, and {host} runs no hook"),
+            message: format!("{who} receives this site's alerts: notify_mail is not set, and {host} runs no hook"),
             remedy: "run `landfall settings set notify_mail=ADDRESS`, or install a hook program at \
                      /etc/landfall/notify on every host"
                 .to_owned(),

@@ -7,7 +7,8 @@ use landfall_store::State;
 use landfall_store::internal::{change_holds, imported_until, restore_pins};
 use landfall_store::state::replaced_points::REPLACED_POINT_MS;
 
-/// Number of days for which the branch and recovery points of a canceled failover are retained.
+/// Number of days for which the recovery points of a canceled failover, and a branch that a recovery point duplicates,
+/// are retained.
 pub const BRANCH_RETENTION_DAYS: u64 = 7;
 
 /// Returns the points from which `vm` runs or is about to start, and the point that its failback reads.

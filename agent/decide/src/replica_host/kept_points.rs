@@ -60,6 +60,16 @@ impl RetentionPolicy {
         is_due(site.arrivals_of(vm).last(), pause).then_some(RetentionChange { keep: false, drop: Vec::new() })
     }
 
+    /// Returns the kept points of `vm` that this policy does not retain.
+    pub fn unretained(self, site: &SiteState, vm: VmId, now: UnixMillis) -> Vec<u64> {
+        let mut kept: Vec<(u64, UnixMillis)> = site.kept_of(vm).map(|(sequence, point)| (sequence, point.at)).collect();
+        kept.sort_by_key(|(_, at)| *at);
+        match self.days {
+            0 => kept.iter().map(|(sequence, _)| *sequence).collect(),
+            _ => self.expired_points(&kept, now).collect(),
+        }
+    }
+
     /// Returns the points of `kept` (sorted oldest first) that are too old or too close to an older point.
     fn expired_points(self, kept: &[(u64, UnixMillis)], now: UnixMillis) -> impl Iterator<Item = u64> {
         let mut previous_kept_at: Option<u64> = None;

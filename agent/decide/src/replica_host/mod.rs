@@ -2,6 +2,7 @@
 
 pub mod arrival_times;
 pub mod copies;
+pub mod default_retention;
 pub mod disk_identity;
 pub mod folder_import;
 pub mod folder_origin;
@@ -16,5 +17,6 @@ pub mod rebuild;
 pub mod replaced_points;
 pub mod reported_restores;
 pub mod reserve;
+pub mod retention_loss;
 pub mod take_over;
 pub mod unusual_change;

@@ -1,8 +1,7 @@
 //! Decides why a VM needs a resync, and whether the resync waits for the configured window.
 //!
-//! A resync reads both sides once and sends the differences. It removes no recovery point. Ordinary causes (a
-//! migration, a new replica host, a grown disk, an operator's request) never wait. Unexpected ones (a lost index, a
-//! diverged replica) wait for `auto_resync`, as in Hyper-V, so that an operator can investigate first.
+//! A resync reads both sides once and sends the differences. It removes no recovery point. Only a replica that
+//! has diverged waits for `auto_resync`, with which an operator can ask for time to investigate, as in Hyper-V.
 
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::data::Tip;
@@ -84,7 +83,7 @@ impl ResyncReason {
 
     /// Returns true if the resync must wait for the `auto_resync` window.
     pub fn waits_for_window(self) -> bool {
-        matches!(self, Self::IndexLost | Self::Diverged)
+        self == Self::Diverged
     }
 }
 
@@ -150,14 +149,14 @@ mod tests {
     }
 
     #[test]
-    fn only_unexpected_resyncs_wait_for_the_resync_window() {
+    fn only_a_diverged_replica_waits_for_the_resync_window() {
         let whole = IndexState::Whole;
         let cases = [
             (true, tip(3, 3), tip(3, 3), whole, Some(ResyncReason::Asked), false),
             (false, None, tip(3, 3), whole, Some(ResyncReason::NewSender), false),
             (false, tip(2, 2), tip(3, 3), whole, Some(ResyncReason::SentElsewhere), false),
             (false, tip(3, 3), tip(3, 3), IndexState::Reshaped, Some(ResyncReason::Reshaped), false),
-            (false, tip(3, 3), tip(3, 3), IndexState::Lost, Some(ResyncReason::IndexLost), true),
+            (false, tip(3, 3), tip(3, 3), IndexState::Lost, Some(ResyncReason::IndexLost), false),
             (false, tip(3, 3), tip(3, 9), whole, Some(ResyncReason::Diverged), true),
             (false, tip(4, 4), tip(3, 3), whole, Some(ResyncReason::Diverged), true),
         ];

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::Finding;
-use landfall_api::shapes::estimate::{HostEstimate, SiteEstimate, VmEstimate};
+use landfall_api::shapes::estimate::{HostEstimate, SiteEstimate, VmEstimate, kept_bytes};
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::room::{SiteRoom, VmUsage};
+use landfall_store::settings::Settings;
 
 use super::warning;
 use crate::codes;
@@ -45,14 +46,18 @@ impl CountedVm {
         scale(self.daily_bytes().unwrap_or(0), hours, 24).min(self.usage.disk_bytes)
     }
 
+    fn kept_bytes(&self, keep_days: u64) -> u64 {
+        kept_bytes(keep_days, self.daily_bytes().unwrap_or(0), self.usage.disk_bytes)
+    }
+
     fn uncopied_bytes(&self) -> u64 {
         if self.is_replicated { 0 } else { self.usage.data_bytes }
     }
 
-    /// Returns the space that a new replica needs: the data, 9 MiB of hashes per GiB, and the hourly points.
-    fn replica_bytes(&self) -> u64 {
-        let points =
-            if self.is_replicated { 0 } else { self.bytes_changed_in(1).saturating_mul(self.recovery_points.into()) };
+    /// Returns the space that a new replica needs: the data, 9 MiB of hashes per GiB, and the hourly and kept points.
+    fn replica_bytes(&self, keep_days: u64) -> u64 {
+        let hourly = self.bytes_changed_in(1).saturating_mul(self.recovery_points.into());
+        let points = if self.is_replicated { 0 } else { hourly.saturating_add(self.kept_bytes(keep_days)) };
         scale(self.uncopied_bytes(), 1024 + 9, 1024).saturating_add(points)
     }
 
@@ -82,7 +87,11 @@ pub fn estimate(vms: &[CountedVm], line_kbit: Option<u64>, remote: Option<&SiteR
     let needed_kbit = daily_bytes.div_ceil(125 * DAY_SECONDS);
     let first_copy_bytes = sum(vms, CountedVm::uncopied_bytes);
     let spare_kbit = line_kbit.map(|line| line.saturating_sub(needed_kbit));
+    // A site that does not report its retention gets the default with its upgrade.
+    let keep_days = remote.and_then(|remote| remote.keep_days.0).unwrap_or(Settings::default().keep_days);
     let mut estimate = SiteEstimate {
+        keep_days,
+        kept_bytes: sum(vms, |vm| vm.kept_bytes(keep_days)),
         vms: vms.iter().map(CountedVm::to_estimate).collect(),
         data_bytes: sum(vms, |vm| vm.usage.data_bytes),
         daily_bytes,
@@ -90,7 +99,7 @@ pub fn estimate(vms: &[CountedVm], line_kbit: Option<u64>, remote: Option<&SiteR
         line_kbit,
         first_copy_bytes,
         first_copy_seconds: spare_kbit.and_then(|spare| first_copy_bytes.checked_div(spare.saturating_mul(125))),
-        hosts: [local_hosts(vms), remote_hosts(vms, remote)].concat(),
+        hosts: [local_hosts(vms), remote_hosts(vms, remote, keep_days)].concat(),
         notes: Vec::new(),
     };
     estimate.notes = notes(&estimate);
@@ -127,14 +136,14 @@ fn local_hosts(vms: &[CountedVm]) -> Vec<HostEstimate> {
 }
 
 /// Estimates the needs of the other site's hosts. Replicas are placed at random, so each host gets an equal share.
-fn remote_hosts(vms: &[CountedVm], remote: Option<&SiteRoom>) -> Vec<HostEstimate> {
+fn remote_hosts(vms: &[CountedVm], remote: Option<&SiteRoom>, keep_days: u64) -> Vec<HostEstimate> {
     let remote = remote.filter(|remote| !remote.hosts.is_empty());
     let hosts = remote.map_or(1, |remote| remote.hosts.len() as u64);
     let copies = remote.map_or(1, |remote| u64::from(remote.copies)).clamp(1, hosts);
     let per_host = HostEstimate {
         is_here: false,
         node: None,
-        needed_bytes: scale(sum(vms, CountedVm::replica_bytes), copies, hosts),
+        needed_bytes: scale(sum(vms, |vm| vm.replica_bytes(keep_days)), copies, hosts),
         // Old change sets are pruned in batches of a quarter of the period.
         rewind_day_bytes: scale(sum(vms, |vm| vm.daily_bytes().unwrap_or(0)), 5 * copies, 4 * hosts),
         // A VM's writes are stored in its overlay and in the recovery points of each copy.
@@ -208,6 +217,7 @@ pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use landfall_proto::level::Since;
     use landfall_proto::message::room::{HostRoom, RoomNeed, Writes};
 
     use super::*;
@@ -233,6 +243,7 @@ mod tests {
 
     fn site_space(free_bytes: u64) -> SiteRoom {
         SiteRoom {
+            keep_days: Since(Some(0)),
             copies: 2,
             hosts: ["r1", "r2"].map(|node| HostRoom { node: node.parse().unwrap(), free_bytes }).into(),
         }
@@ -252,7 +263,10 @@ mod tests {
             "{:?}",
             sums.notes
         );
-        assert_eq!(estimate(&vms(), None, None).hosts[1].needed_bytes / GIB, 6247, "a host that keeps all");
+        let unpaired = estimate(&vms(), None, None);
+        assert_eq!((unpaired.keep_days, unpaired.kept_bytes / GIB), (14, 1400), "the default retention");
+        assert_eq!(unpaired.hosts[1].needed_bytes / GIB, 6247 + 1400, "a host that keeps all");
+        assert_eq!(kept_bytes(17, 4, 10), 7 * 4 + 10 + 10, "a point is no larger than the disks");
     }
 
     #[test]

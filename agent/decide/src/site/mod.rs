@@ -278,7 +278,7 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
         let remedy = format!("{first_remedy}; if the VM needs no protection, run `landfall vm disable {}`", vm.uuid);
         findings.push(warning(codes::VM_UNPROTECTED, &vm.name, format!("the VM has no replica{why}"), remedy));
     }
-    for (vm, at) in state.site.ended.iter() {
+    for (vm, at) in state.site.ended.iter().filter(|(vm, _)| !state.is_expiring(**vm, now)) {
         let Some(Replica { vm: spec, primary, .. }) = state.replicas.get(vm) else { continue };
         let message = format!(
             "{primary} disabled the VM's replication at {}; the replica remains because of retention \

@@ -371,6 +371,11 @@ fn check_received_point(
     }
 }
 
+/// Returns the health of a replica that only waits for its default retention to expire. Nobody expects new points.
+pub fn expiring_health(vm: VmId) -> Verdict {
+    Reasons::new(vm).into_verdict(ReplicationState::Disabled)
+}
+
 /// Returns the health of a VM at its replica site.
 pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) -> Verdict {
     let holder = reports.holder.as_ref();

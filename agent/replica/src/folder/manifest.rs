@@ -20,8 +20,12 @@ use crate::image::tree::{self, MAX_DISKS, content_root};
 
 /// Maximum number of older points kept in addition to the newest. Hyper-V has the same limit.
 pub const RECOVERY_POINTS_MAX: u8 = 24;
-/// Maximum number of listed points, including those that are held beyond retention.
-pub const POINTS_MAX: usize = 60;
+/// Maximum number of listed points. Every kind of hold at its limit takes about 70, and an outage adds its own.
+pub const POINTS_MAX: usize = 96;
+/// The limit [`POINTS_MAX`] of older programs, which reject a manifest with more points.
+pub(super) const FORMER_POINTS_MAX: usize = 60;
+/// The length of a backing chain at which it takes no further overlay.
+pub(super) const LAYERS_MAX: usize = 60;
 const HEADER_PREFIX: &str = "landfall-replica 1 ";
 
 /// The recovery points and replication state of a replica folder.

@@ -17,6 +17,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rustix::fs::{FlockOperation, flock};
 
 use super::layout::{LOCK, Layout, Pulse};
+use super::manifest::{FORMER_POINTS_MAX, POINTS_MAX};
 use crate::codes;
 use crate::image::durable::fault;
 
@@ -235,6 +236,11 @@ impl Shared {
     /// Returns true if a branch is based on the point.
     pub(super) fn is_branch_base(&self, sequence: u64) -> bool {
         self.lock_state().bases.contains_key(&sequence)
+    }
+
+    /// Returns how many listed points every possible reader accepts.
+    pub(super) fn points_max(&self) -> usize {
+        if self.policy.level() >= feature::SAFE_DEFAULTS { POINTS_MAX } else { FORMER_POINTS_MAX }
     }
 
     /// Returns true if every possible reader supports sparse leaf hash files and in-place rewrites of bases.

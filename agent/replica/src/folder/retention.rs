@@ -18,7 +18,7 @@ use super::layout::{
     LOCK, MANIFEST, filling_name, hash_log_name, index_name, is_ours, leaves_name, parse_leaves_name,
     rebuilt_leaves_name, spare_leaves_name,
 };
-use super::manifest::{PointEntry, RECOVERY_POINTS_MAX};
+use super::manifest::PointEntry;
 use super::open_check::list_folder;
 use super::store::ReplicaStore;
 use super::trail::REPLAY_INFIX;
@@ -120,19 +120,10 @@ fn unlist_expired_points(core: &mut Core) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Returns how many older points retention may keep. Held points reduce this number, to bound the chain depth.
+/// Returns how many older points retention may keep in addition to the held points.
 fn retention_limit(core: &Core) -> usize {
-    let retained =
-        main_chain_points(core).map(|(_, point)| point.sequence).filter(|point| core.shared.is_retained(*point));
-    // A VM that restarts every day must not lose its hourly points to the holds of its resyncs.
-    let is_extra = |point: &u64| {
-        core.shared.is_held_for(*point, HoldReason::is_apart)
-            || !core.shared.is_held_for(*point, |reason| reason != HoldReason::Replaced && !reason.is_use())
-    };
-    let (extra_points, others): (Vec<u64>, Vec<u64>) = retained.partition(is_extra);
-    usize::from(RECOVERY_POINTS_MAX)
-        .min(OLDER_POINTS_MAX.saturating_sub(extra_points.len()))
-        .saturating_sub(others.len())
+    let held = main_chain_points(core).filter(|(_, point)| core.shared.is_retained(point.sequence));
+    OLDER_POINTS_MAX.saturating_sub(held.count())
 }
 
 /// Returns the index of the oldest point of a cancelled failover, if there are too many points to add new ones.

@@ -4,7 +4,7 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::message::data::Tip;
 use landfall_proto::{Class, Refusal};
 
-use super::manifest::{POINTS_MAX, PointEntry};
+use super::manifest::PointEntry;
 use super::store::ReplicaStore;
 use super::trail::replay::{Replay, Replayed, replayed_points};
 use crate::codes;
@@ -48,7 +48,7 @@ impl ReplicaStore {
             self.apply_retention()?;
         }
         // Leave a slot for the next change set's point.
-        if self.core.manifest.points.len() + 2 >= POINTS_MAX {
+        if self.core.manifest.points.len() + 2 >= self.core.shared.points_max() {
             let message = "too many recovery points are in use to prepare a rewind point";
             return Err(Refusal::new(Class::Failed, codes::TOO_MANY_POINTS, message)
                 .remedy("stop the exports, copies and test failovers that are using old recovery points"));

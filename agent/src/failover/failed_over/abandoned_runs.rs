@@ -159,7 +159,7 @@ impl FailedOverVms {
         let is_in_points = was_handed_over
             && state.site.excluded(vm).is_empty()
             && landfall_store::internal::last_images(state, vm).is_none();
-        let end = if is_in_points { End::Cancelled(branch_expiry(&self.node)) } else { End::GaveWay };
+        let end = if is_in_points { End::HandedOver(branch_expiry(&self.node)) } else { End::GaveWay };
         if has_files {
             self.close_failovers(
                 &self.replicas.find_replica(vm).await?,

@@ -12,14 +12,13 @@ use landfall_replica::folder::closing::End;
 
 use super::last_images::forget_resumed_images;
 use crate::decide::failover::last_images::resumed_images;
-use crate::failover::branches::branch_expiry;
 use crate::failover::failed_over::FailedOverVms;
 use crate::failover::hosts::runs::DesiredRun;
 use crate::node::vm_service::vm_locations;
 
 impl FailedOverVms {
     /// Stops a failed-over VM, registers it as a replica again, saves its writes as a branch, and commits its end.
-    /// The branch expires unless `keep_branch` is set.
+    /// Without `keep_branch`, a VM that has written nothing leaves no branch.
     pub(in crate::failover) async fn cancel_failover(
         &self,
         run: &DesiredRun,
@@ -35,9 +34,9 @@ impl FailedOverVms {
         }
         self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
         let returned = if keep_branch { None } else { self.return_last_images(run, has_files).await? };
-        // Last images hold writes from before this failover, so they must not expire with it.
+        // Last images hold writes from before this failover, so they are kept even if the VM has added none.
         let has_last_images = resumed_images(&self.node.state(), vm, id).is_some();
-        let end = if keep_branch || has_last_images { End::GaveWay } else { End::Cancelled(branch_expiry(&self.node)) };
+        let end = if keep_branch || has_last_images { End::GaveWay } else { End::Cancelled };
         let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.retention_clock.now()) } else { end };
         if has_files {
             self.close_run(&run.replica, id, end).await?;
@@ -47,6 +46,7 @@ impl FailedOverVms {
         }
         let branch = self.replicas.find_branch(vm, id).await?.or(returned);
         self.senders.remove_failed_over_files(vm).await;
+        self.replicas.refresh_branch_notes().await?;
         self.tasks.commit_step(vm, FailoverStep::Withdrawn { id: run.failover }).await?;
         let branch_note = match branch.map(|branch| (branch.id, branch.expires_at)) {
             None => String::new(),

@@ -2,7 +2,6 @@
 //! service and the files themselves show that it is safe (rule R15 in ARCHITECTURE.md).
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
@@ -15,13 +14,17 @@ use landfall_replica::folder::closing::End;
 use landfall_replica::folder::overwritten::marked_in;
 use landfall_replica::folder::run::has_failovers;
 use landfall_store::State;
+use landfall_vm::instant::Note;
 use landfall_vm::service::VmRole;
 
+use crate::codes;
+use crate::decide::replica_host::quota::format_size;
 use crate::failover::context::{file_uses, host_facts};
 use crate::failover::failed_over::FailedOverVms;
+use crate::node::Node;
 use crate::node::workers::Wake;
 use crate::node::workers::blocking::blocking;
-use crate::replica_host::replicas::stored::is_foreign_folder;
+use crate::replica_host::replicas::stored::{is_foreign_folder, size_of};
 
 impl FailedOverVms {
     /// Closes the failover or test run `id`. Returns the reason if its images are kept as a branch.
@@ -65,7 +68,7 @@ impl FailedOverVms {
              list them",
             why.message
         );
-        self.node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&self.node.name));
+        self.node.events.record(Happening::warning(codes::BRANCH_KEPT, message).vm(vm).node(&self.node.name));
     }
 
     /// Starts the worker that deletes expired branches and cleans up leftover failover images.
@@ -75,10 +78,8 @@ impl FailedOverVms {
     }
 
     async fn sweep_folders(&self) -> Result<(), Refusal> {
-        let locations: Vec<PathBuf> = self.node.config.storage.iter().map(|location| location.path.clone()).collect();
-        let state = self.node.state();
-        let StorageScan { branches, with_runs, overwritten } =
-            blocking(move || Ok(scan_storage(&state, &locations))).await?;
+        let node = self.node.clone();
+        let StorageScan { branches, with_runs, overwritten } = blocking(move || Ok(scan_storage(&node))).await?;
         self.sweep_guards(&with_runs, &overwritten).await;
         let (state, now) = (self.node.state(), self.node.retention_clock.now());
         // A failback in progress relies on the branch that holds the old copy.
@@ -143,7 +144,7 @@ impl FailedOverVms {
 
 /// The result of scanning this host's storage locations.
 #[derive(Default)]
-struct StorageScan {
+pub(in crate::failover) struct StorageScan {
     branches: Vec<(VmId, Branch)>,
     /// The VMs that have failover images.
     with_runs: BTreeSet<VmId>,
@@ -151,10 +152,13 @@ struct StorageScan {
     overwritten: BTreeSet<VmId>,
 }
 
-/// Scans `locations` for branches, failover images and overwritten recovery points. Performs blocking I/O.
-fn scan_storage(state: &State, locations: &[PathBuf]) -> StorageScan {
-    let mut scan = StorageScan::default();
-    for folder in locations.iter().filter_map(|location| std::fs::read_dir(location).ok()).flatten().flatten() {
+/// Scans this host's storage for branches, failover images and overwritten recovery points, and updates the notes about
+/// branches. Performs blocking I/O.
+pub(in crate::failover) fn scan_storage(node: &Node) -> StorageScan {
+    let (state, mut scan) = (&node.state(), StorageScan::default());
+    for folder in
+        node.config.storage.iter().filter_map(|location| std::fs::read_dir(&location.path).ok()).flatten().flatten()
+    {
         let name = folder.file_name().to_string_lossy().into_owned();
         let Some(vm) = name.split('.').next().and_then(|vm| vm.parse::<VmId>().ok()) else { continue };
         if is_foreign_folder(state, &folder.path(), vm) {
@@ -166,5 +170,17 @@ fn scan_storage(state: &State, locations: &[PathBuf]) -> StorageScan {
             scan.overwritten.extend((!marked_in(&folder.path()).is_empty()).then_some(vm));
         }
     }
+    let permanent = scan.branches.iter().filter(|(_, branch)| branch.expires_at.is_none());
+    *node.vms.branch_notes.lock() = permanent.map(|(vm, branch)| branch_note(*vm, branch)).collect();
     scan
+}
+
+fn branch_note(vm: VmId, Branch { id, folder, .. }: &Branch) -> Note {
+    let size = format_size(size_of(folder));
+    Note {
+        vm,
+        code: codes::BRANCH_KEPT.to_owned(),
+        message: format!("branch {id} ({size}) may be the only copy of what the VM wrote, and does not expire"),
+        remedy: format!("once you no longer need it, run `landfall failover discard {vm} --branch {id}`"),
+    }
 }

@@ -108,6 +108,10 @@ pub struct VmSide {
     pub own_point_notes: Arc<Mutex<Vec<Note>>>,
     /// Findings about this host's trails (rewind journals).
     pub trail_notes: Arc<Mutex<Vec<Note>>>,
+    /// Notes about the branches on this host that do not expire.
+    pub branch_notes: Arc<Mutex<Vec<Note>>>,
+    /// Notes about kept points that were recently pruned for lack of disk space.
+    pub pruning_notes: Arc<Mutex<Vec<Note>>>,
     /// Notes on how each replica's VM would be altered if it started on this host.
     pub forecast_notes: Arc<Mutex<Vec<Note>>>,
     /// The VMs that have passed a drill without the CPU features that this host lacks.
@@ -131,6 +135,8 @@ impl VmSide {
             stray_notes: Arc::default(),
             own_point_notes: Arc::default(),
             trail_notes: Arc::default(),
+            branch_notes: Arc::default(),
+            pruning_notes: Arc::default(),
             forecast_notes: Arc::default(),
             cpu_proven: Arc::default(),
             hooks_dir: None,
@@ -177,7 +183,7 @@ impl VmSide {
         let agent_notes =
             [self.stray_notes.lock().clone(), self.bar_notes.lock().clone(), self.own_point_notes.lock().clone()]
                 .concat();
-        let trails = self.trail_notes.lock().clone();
+        let trails = [self.trail_notes.lock().clone(), self.pruning_notes.lock().clone()].concat();
         let notes = agent_notes.into_iter().chain(service.notes().await.unwrap_or_default()).chain(trails);
         let mut forecasts = self.forecast_notes.lock().clone();
         if vm.is_none() {
@@ -185,8 +191,12 @@ impl VmSide {
             forecasts.retain(|note| note.code != codes::CPU_FEATURES || !proven.contains(&note.vm));
             forecasts = merge_cpu_notes(forecasts);
         }
-        let notes = notes.chain(forecasts);
-        let is_finding = |note: &Note| note.is_finding() || is_loss(note) || note.code == codes::REPLICA_NOT_STARTABLE;
+        let notes = notes.chain(forecasts).chain(self.branch_notes.lock().clone());
+        let is_finding = |note: &Note| {
+            note.is_finding()
+                || is_loss(note)
+                || [codes::REPLICA_NOT_STARTABLE, codes::BRANCH_KEPT].contains(&note.code.as_str())
+        };
         let mut bytes = 0;
         let fits = |note: &Note| {
             bytes += size_of::<Note>() + note.code.len() + note.message.len() + note.remedy.len();

@@ -132,7 +132,7 @@ pub(in crate::site) async fn remove_local(
     let node = &context.node;
     let (freed, newest) = context.replicas.points.remove_points(vm, points.clone()).await?;
     let numbers: Vec<u64> = points.iter().map(|point| point.sequence).collect();
-    let message = format!("an operator removed the recovery points {numbers:?} of {vm}");
+    let message = format!("the recovery points {numbers:?} of {vm} were removed");
     node.events.record(Happening::info("points_removed", message).vm(vm).node(&node.name));
     let state = node.state();
     if state.site.labels_of(vm, node.retention_clock.now()).any(|label| points.contains(&label.point)) {

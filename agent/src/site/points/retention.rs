@@ -6,11 +6,13 @@ use std::time::Duration;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
 use landfall_proto::{Refusal, feature};
+use landfall_store::State;
 use landfall_store::internal::imported_until;
 use landfall_store::limits::CLOCK_STEP_MAX;
 
 use crate::decide::replica_host::arrival_times;
-use crate::decide::replica_host::kept_points::RetentionPolicy;
+use crate::decide::replica_host::kept_points::{RetentionChange, RetentionPolicy};
+use crate::node::Node;
 use crate::node::network::answers::count_fitting;
 use crate::node::workers::Wake;
 use crate::vms::context::AgentContext;
@@ -54,16 +56,23 @@ pub(in crate::site) fn start_retention_worker(context: &AgentContext) {
     });
 }
 
+/// Returns the site's policy for kept points.
+pub(super) fn policy(node: &Node, state: &State) -> RetentionPolicy {
+    RetentionPolicy { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() }
+}
+
 async fn apply_retention(context: &AgentContext) {
     Box::pin(context.replicas.retention.changes.commit_change_steps()).await;
     let node = &context.node;
     let state = node.state();
-    let policy = RetentionPolicy { days: state.resolved_settings().keep_days, day_ms: node.config.testing.day_ms() };
+    let policy = policy(node, &state);
     for replica in state.replicas.values().filter(|replica| replica.holder == node.me && replica.acknowledged) {
         let vm = replica.vm.id;
         let has_retention = policy.days > 0 || state.site.kept_of(vm).next().is_some();
         let is_receiving = state.makes_own_points(vm) || !(state.vm(vm).is_pinned() || state.must_fork_back(vm));
-        if has_retention && is_receiving && replica.seeding.is_none() {
+        let is_running_out =
+            state.has_default_retention() && state.site.ended.contains(&vm) && !state.makes_own_points(vm);
+        if has_retention && is_receiving && !is_running_out && replica.seeding.is_none() {
             drop(apply_to_replica(context, replica, policy).await);
         }
     }
@@ -77,7 +86,14 @@ async fn apply_to_replica(context: &AgentContext, replica: &Replica, policy: Ret
     let (state, now) = (node.state(), node.retention_clock.now());
     // Until the site has a retention time, the leader dates kept points by its wall clock.
     let date = if state.site.retention_time.is_some() { now } else { node.outside.clock.wall() };
-    let Some(mut change) = policy.next_change(&state.site, vm, &newest, date) else { return Ok(()) };
+    let change =
+        if state.has_default_retention() && state.makes_own_points(vm) && context.replicas.space.lacks_space(vm) {
+            // The newest point cannot be removed, and as a kept point it would pin space that the guest needs.
+            state.site.kept(vm, newest.sequence).map(|_| RetentionChange { keep: false, drop: vec![newest.sequence] })
+        } else {
+            policy.next_change(&state.site, vm, &newest, date)
+        };
+    let Some(mut change) = change else { return Ok(()) };
     if policy.days > 0 && u128::from(date.0.saturating_sub(now.0)) > CLOCK_STEP_MAX.as_millis() {
         change.drop.clear();
     }

@@ -134,7 +134,7 @@ pub(in crate::site) fn enable_request(
     Ok(VmEnable {
         to: to.clone(),
         frequency_seconds: frequency,
-        recovery_points: u64::from(points).try_into()?,
+        recovery_points: Some(u64::from(points).try_into()?),
         start_at: None,
         limit: None,
         exclude: Vec::new(),

@@ -8,7 +8,7 @@ use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
 use landfall_proto::id::{Fqdn, NodeName, UnixMillis, VmId};
 use landfall_proto::internal::is_selftest;
-use landfall_proto::level::Form;
+use landfall_proto::level::{Form, Since};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::message::room::{HostRoom, SiteRoom, VmUsage, Writes};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
@@ -143,7 +143,11 @@ pub(in crate::site) fn available_space(node: &Node, primary: &Fqdn) -> Result<Si
         let location = candidate.locations.iter().find(|location| location.name == storage)?;
         Some(HostRoom { node: candidate.node, free_bytes: location.free_bytes.min(quota) })
     });
-    Ok(SiteRoom { copies: state.resolved_settings().copies as u32, hosts: hosts.collect() })
+    Ok(SiteRoom {
+        copies: state.resolved_settings().copies as u32,
+        hosts: hosts.collect(),
+        keep_days: Since(Some(state.resolved_settings().keep_days)),
+    })
 }
 
 /// Returns the disk sizes and write statistics of a VM on this host.

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteRule, UnprotectedVm};
+use landfall_api::shapes::vm::RecoveryPoints;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::internal::is_selftest;
 use landfall_proto::message::control::LocalVm;
@@ -32,8 +33,6 @@ use crate::vms::actions::{initial_placement, port_check, relationships};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{VmInventory, collect_full_inventory, collect_inventory, not_on_any_host_error};
 
-/// Default number of hourly recovery points.
-const DEFAULT_POINTS: u8 = 12;
 /// Delay before a new VM is protected, by which time it is usually installed or deleted again.
 const NEW_VM_DELAY_MINUTES: u64 = 10;
 /// How long `site protect` waits for hosts to register as senders of the VMs before it returns anyway.
@@ -72,7 +71,7 @@ fn filter_unprotected(inventory: &VmInventory, state: &State) -> Vec<Unprotected
 
 /// Returns the number of recovery points in the current protection rule, or the default.
 pub(in crate::site) fn effective_points(state: &State) -> u8 {
-    state.site.protection.as_ref().map_or(DEFAULT_POINTS, |rule| rule.recovery_points)
+    state.site.protection.as_ref().map_or(RecoveryPoints::STANDARD.get(), |rule| rule.recovery_points)
 }
 
 /// Returns a protection rule for the site `to`, with the current rule's settings or the defaults.
@@ -303,7 +302,10 @@ async fn enable(
     known_vm: Option<&(NodeName, LocalVm)>,
 ) -> Result<(), Refusal> {
     let former = context.node.state().former_options(vm).cloned();
-    let points = initial_placement::existing_retention(context, vm, &rule.to).await?.get().max(rule.recovery_points);
+    let points = initial_placement::existing_retention(context, vm, &rule.to, RecoveryPoints::default())
+        .await?
+        .get()
+        .max(rule.recovery_points);
     let mut request = destination::enable_request(&rule.to, rule.frequency, points)?;
     let (host, local) = match known_vm.filter(|(_, local)| local.fault.is_none()) {
         Some(known_vm) => known_vm.clone(),

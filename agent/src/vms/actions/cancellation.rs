@@ -45,10 +45,8 @@ pub(crate) async fn prepare(
     let is_reachable = is_host_reachable(context, promotion.holder, vm).await;
     plan.node = Some(node.clone());
     if !force {
-        plan.steps.push(
-            "stop the VM, save what it wrote since the failover as a branch for a week, and resume replication"
-                .to_owned(),
-        );
+        plan.steps
+            .push("stop the VM, save what it wrote since the failover as a branch, and resume replication".to_owned());
         if !is_reachable {
             let remedy = lost_host_remedy(state, vm);
             plan.warnings.push(format!(

@@ -50,12 +50,24 @@ fn allocated_bytes(vm: &VmSpec, images: &[LocalImage]) -> Option<u64> {
     (used < capacity).then_some(used)
 }
 
-/// Returns the retention count that preserves all recovery points that the site `to` has from an earlier replication.
-pub(crate) async fn existing_retention(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<RecoveryPoints, Refusal> {
-    let (node, state) = (&context.node, context.node.state());
-    if let Some(former) = state.former_options(vm) {
-        return RecoveryPoints::try_from(u64::from(former.recovery_points));
+/// Returns the retention count that `vm` has or had. If this site knows none, returns at least `least`, and enough to
+/// preserve all recovery points that the site `to` has from an earlier replication.
+pub(crate) async fn existing_retention(
+    context: &AgentContext,
+    vm: VmId,
+    to: &Fqdn,
+    least: RecoveryPoints,
+) -> Result<RecoveryPoints, Refusal> {
+    let state = context.node.state();
+    let current = state.primaries.get(&vm).map(|primary| primary.recovery_points);
+    match current.or_else(|| Some(state.former_options(vm)?.recovery_points)) {
+        Some(points) => RecoveryPoints::try_from(u64::from(points)),
+        None => Ok(count_existing_points(context, vm, to).await?.max(least)),
     }
+}
+
+async fn count_existing_points(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<RecoveryPoints, Refusal> {
+    let (node, state) = (&context.node, context.node.state());
     // This site may have been recreated while the other site still has the replica.
     let Some(peer) = state.peers.get(to).filter(|peer| peer.list.level.0 >= feature::STAYS) else {
         return Ok(RecoveryPoints::default());
@@ -131,7 +143,7 @@ async fn request_placement(
     images: &[LocalImage],
 ) -> Result<Location, Refusal> {
     let VmEnable { to, frequency_seconds: frequency, recovery_points, take_over, .. } = request;
-    let recovery_points = recovery_points.get();
+    let recovery_points = recovery_points.unwrap_or_default().get();
     let state = context.node.state();
     // The replica at the other replica site of a failed-over or adopted VM still belongs to the VM's former home.
     let is_in_chain = |chain: &Chain| chain.has_replica_site(to) && state.cap() != Some(&chain.home);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::disabled::VmDisabled;
-use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmSelector};
+use landfall_api::shapes::vm::{RecoveryPoints, VmDetail, VmEnable, VmLocation, VmMove, VmSelector};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
 use landfall_proto::internal::is_selftest;
@@ -104,8 +104,9 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     // `Command::Enable` checks this too, but by then the other site would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
     let started_at = Instant::now();
-    if request.recovery_points.get() == 0 {
-        request.recovery_points = initial_placement::existing_retention(context, id, &request.to).await?;
+    if request.recovery_points.is_none_or(|points| points.get() == 0) {
+        let least = request.recovery_points.unwrap_or(RecoveryPoints::STANDARD);
+        request.recovery_points = Some(initial_placement::existing_retention(context, id, &request.to, least).await?);
     }
     let location = start_replication(context, &host, &local, &request).await?;
     // Wait briefly for the VM's host to claim it, so that the response can name the source host.
@@ -142,7 +143,7 @@ pub(crate) async fn start_replication(
         vm: Box::new(replicated),
         to: request.to.clone(),
         frequency: request.frequency_seconds,
-        recovery_points: request.recovery_points.get(),
+        recovery_points: request.recovery_points.unwrap_or_default().get(),
         starts_at: request.start_at.map(|start| start.0),
         limit: request.limit.clone(),
         excluded: request.exclude.clone(),
@@ -157,7 +158,7 @@ pub(crate) async fn start_replication(
 /// Returns a note about options that the VM's earlier replication had and `request` omits. Boot order, port and
 /// bandwidth limit are restored automatically.
 fn omitted_options_note(former: &FormerOptions, request: &VmEnable) -> Option<String> {
-    let points = (former.recovery_points > request.recovery_points.get())
+    let points = (former.recovery_points > request.recovery_points.unwrap_or_default().get())
         .then(|| format!("--recovery-points {}", former.recovery_points));
     let disks = former.excluded.iter().filter(|disk| !request.exclude.contains(disk));
     let options: Vec<String> = points.into_iter().chain(disks.map(|disk| format!("--exclude {disk}"))).collect();

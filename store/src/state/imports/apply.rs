@@ -8,6 +8,7 @@ use landfall_proto::internal::{
     ChangeHold, FailoverRecord, FolderImport, ForkRecord, LastImagesRecord, LineageRecord, PointsRecord, ReplicaRecord,
     Resumption, StartRecord, StayRecord,
 };
+use landfall_proto::level::Level;
 use landfall_proto::model::{DiskId, KeptPoint, Label, Promotion, Provenance, VmPlan, VmSpec};
 
 use super::{Imported, is_live};
@@ -15,6 +16,7 @@ use crate::state::forks::CancelledPoints;
 use crate::state::last_images::LastImages;
 use crate::state::replica::new_replica;
 use crate::state::reversal::vm_error;
+use crate::state::unusual_change::held_points_max;
 use crate::state::vm::{check_points, check_vm};
 use crate::state::{Entry, Fork, Permit, Running, State, Stay};
 use crate::{codes, limits};
@@ -32,17 +34,17 @@ fn check_spec(vm: VmId, spec: &VmSpec) -> Result<(), Refusal> {
 }
 
 /// Fails if a list of `record` exceeds the limit of its table, or has an invalid entry.
-fn check_record(vm: VmId, record: &ReplicaRecord, held_points_max: usize) -> Result<(), Refusal> {
+fn check_record(vm: VmId, record: &ReplicaRecord, level: Level) -> Result<(), Refusal> {
     let ReplicaRecord { start, points, lineage, failover, .. } = record;
     let later_specs = points.kept.iter().map(|kept| &kept.vm).chain(failover.as_ref().map(|failover| &failover.vm));
     later_specs.flatten().chain([&record.vm]).try_for_each(|spec| check_spec(vm, spec))?;
     check_points(record.recovery_points)?;
     let counts = [
-        ("expiry", points.expiry.len(), limits::DATES),
+        ("expiry", points.expiry.len(), limits::dates(level)),
         ("kept", points.kept.len(), limits::RECOVERY_POINTS.into()),
         ("labels", points.labels.len(), LABELS_MAX),
-        ("held", points.held.len(), held_points_max),
-        ("dates", points.dates.len(), limits::DATES),
+        ("held", points.held.len(), held_points_max(level)),
+        ("dates", points.dates.len(), limits::dates(level)),
         ("stays", points.stays.len(), limits::STAYS),
         ("cancelled", points.cancelled.len(), limits::CANCELLED_FAILOVERS),
         ("disks", points.disks.len(), limits::DISK_CHANGES + 1),
@@ -68,7 +70,7 @@ fn check_record(vm: VmId, record: &ReplicaRecord, held_points_max: usize) -> Res
 impl State {
     pub(super) fn import_folder(&mut self, entry: Entry, vm: VmId, import: &FolderImport) -> Result<(), Refusal> {
         let FolderImport { host, record, .. } = import;
-        check_record(vm, record, self.held_points_max())?;
+        check_record(vm, record, self.level)?;
         self.require_host(*host)?;
         self.make_room_for_import(entry, vm, record)?;
         let trust_group = self.present_entry(&record.home.as_str().parse()?)?.trust_group;

@@ -66,7 +66,7 @@ impl History {
 
     pub(super) async fn enter(&mut self, situation: &Situation) {
         // Without a rewind journal, points are retained only if the VM's options say so.
-        self.run_until_success(1, "settings set rewind=off").await;
+        self.run_until_success(1, "settings set rewind=off keep_days=0").await;
         self.run_until_success(0, "vm disable web").await;
         self.run_until_success(0, &format!("vm seed export db {}", self.folder("CARRIED").display())).await;
         for step in situation.steps {

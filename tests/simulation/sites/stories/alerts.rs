@@ -23,7 +23,7 @@ type Inboxes = Vec<Vec<Notice>>;
 
 /// Polls as `landfall notify` does with a hook that works. An agent that is still starting returns an error.
 async fn poll(client: Client) -> Option<Notice> {
-    let request = NoticePoll { hook: true, delivered: true, test: false };
+    let request = NoticePoll { hook: true, delivered: true, ..NoticePoll::default() };
     let answer = client.send(Method::POST, "/v1/notices", Some(&request), Patience::Quick).await.ok()?;
     let due: NoticeDue = answer.shape().ok()?;
     assert_eq!(due.again_seconds, POLL_INTERVAL.as_secs());

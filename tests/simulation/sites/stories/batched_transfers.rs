@@ -91,7 +91,7 @@ fn planned_failover_does_not_stop_vm_during_batched_transfer() {
 /// `after_a_part`. Returns true if the replica has moved by the time it has a point.
 async fn has_moved_in_initial_replication(history: &mut History, after_a_part: bool) -> bool {
     let replica = |history: &History| history.world.state(1).unwrap().replicas.get(&history.id(DB)).unwrap().clone();
-    history.expect(1, "settings set rewind=off", 0).await;
+    history.expect(1, "settings set rewind=off keep_days=0", 0).await;
     history.expect(0, "vm pause web", 0).await;
     history.expect(0, "vm disable db", 0).await;
     history.pass(A_WHILE).await;

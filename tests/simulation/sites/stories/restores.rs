@@ -84,7 +84,7 @@ fn restore_by_time_never_selects_recovery_points_discarded_by_failover_to_an_ear
 fn restore_by_time_refuses_a_recovery_point_that_an_earlier_restore_replaced() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
-            history.expect(1, "settings set rewind=off", 0).await;
+            history.expect(1, "settings set rewind=off keep_days=0", 0).await;
             history.expect(0, "vm set db --recovery-points 0", 0).await;
             history.expect(0, "point create db", 0).await;
             let clean = history.time_between_points().await;

@@ -31,6 +31,7 @@ pub(crate) use crate::shapes::rebuild::*;
 pub(crate) use crate::shapes::recovery::*;
 pub(crate) use crate::shapes::resolution::*;
 pub(crate) use crate::shapes::restart::*;
+pub(crate) use crate::shapes::retention::*;
 pub(crate) use crate::shapes::rewind::*;
 pub(crate) use crate::shapes::run::*;
 pub(crate) use crate::shapes::seed::*;

@@ -182,7 +182,7 @@ impl<'a> Tester<'a> {
         let request = VmEnable {
             to: self.plan.peer.clone(),
             frequency_seconds: Frequency::HalfMinute,
-            recovery_points: RecoveryPoints::default(),
+            recovery_points: Some(RecoveryPoints::default()),
             start_at: None,
             limit: None,
             exclude: Vec::new(),

@@ -2,7 +2,7 @@
 //!
 //! The agent's estimate for a site omits the VMs that replicate to another one. They are added here, by the same rules.
 
-use landfall_api::shapes::estimate::{HostEstimate, SiteEstimate, VmEstimate};
+use landfall_api::shapes::estimate::{HostEstimate, SiteEstimate, VmEstimate, kept_bytes};
 use landfall_api::shapes::hops::HopState;
 use landfall_api::shapes::third_site::ReplicaSitesSet;
 use landfall_api::shapes::vm_summary::VmSummary;
@@ -61,13 +61,18 @@ impl SentVm<'_> {
         scale(self.daily_bytes(), hours, 24).min(self.disk_bytes)
     }
 
+    fn kept_bytes(&self, keep_days: u64) -> u64 {
+        kept_bytes(keep_days, self.daily_bytes(), self.disk_bytes)
+    }
+
     fn uncopied_bytes(&self) -> u64 {
         if self.has_replica { 0 } else { self.figures.data_bytes }
     }
 
-    /// Returns the space that a new replica needs: the data, 9 MiB of hashes per GiB, and the hourly `points`.
-    fn replica_bytes(&self, points: u8) -> u64 {
-        let points = if self.has_replica { 0 } else { self.bytes_changed_in(1).saturating_mul(points.into()) };
+    /// Returns the space that a new replica needs: the data, 9 MiB of hashes per GiB, hourly `points` and kept points.
+    fn replica_bytes(&self, points: u8, keep_days: u64) -> u64 {
+        let hourly = self.bytes_changed_in(1).saturating_mul(points.into());
+        let points = if self.has_replica { 0 } else { hourly.saturating_add(self.kept_bytes(keep_days)) };
         scale(self.uncopied_bytes(), 1024 + 9, 1024).saturating_add(points)
     }
 }
@@ -134,6 +139,7 @@ impl Inventory {
         let mut estimate = SiteEstimate {
             // This site's bandwidth limit does not apply to the second link.
             line_kbit: line_kbit.map(u64::from),
+            keep_days: at_third_site.keep_days,
             hosts: at_third_site.hosts.iter().filter(|host| !host.is_here).map(unused).collect(),
             ..SiteEstimate::default()
         };
@@ -159,6 +165,8 @@ fn add_vms(estimate: &mut SiteEstimate, vms: &[SentVm<'_>], points: u8) {
     estimate.vms.sort_by(|a, b| a.name.cmp(&b.name));
     add(&mut estimate.data_bytes, sum(vms, |vm| vm.figures.data_bytes));
     add(&mut estimate.daily_bytes, daily_bytes);
+    let keep_days = estimate.keep_days;
+    add(&mut estimate.kept_bytes, sum(vms, |vm| vm.kept_bytes(keep_days)));
     add(&mut estimate.first_copy_bytes, sum(vms, |vm| vm.uncopied_bytes()));
     estimate.needed_kbit = estimate.daily_bytes.div_ceil(125 * DAY_SECONDS);
     let spare_kbit = estimate.line_kbit.map(|line| line.saturating_sub(estimate.needed_kbit));
@@ -167,7 +175,7 @@ fn add_vms(estimate: &mut SiteEstimate, vms: &[SentVm<'_>], points: u8) {
     let hosts = estimate.hosts.iter().filter(|host| !host.is_here).count() as u64;
     let copies = ASSUMED_COPIES.min(hosts);
     for host in estimate.hosts.iter_mut().filter(|host| !host.is_here) {
-        add(&mut host.needed_bytes, scale(sum(vms, |vm| vm.replica_bytes(points)), copies, hosts));
+        add(&mut host.needed_bytes, scale(sum(vms, |vm| vm.replica_bytes(points, keep_days)), copies, hosts));
         add(&mut host.rewind_day_bytes, scale(daily_bytes, 5 * copies, 4 * hosts));
         add(&mut host.outage_week_bytes, scale(sum(vms, |vm| vm.bytes_changed_in(7 * 24)), 1 + copies, hosts));
     }

@@ -34,8 +34,10 @@ pub enum End {
     Unmade,
     /// The run was a test, which ended at this time.
     Test(UnixMillis),
-    /// The failover was cancelled. The VM's writes are kept until this time.
-    Cancelled(UnixMillis),
+    /// The failover was cancelled. Images to which the VM has written are kept as a branch that does not expire.
+    Cancelled,
+    /// The VM has moved to another host, and a recovery point has its writes. The images are kept until this time.
+    HandedOver(UnixMillis),
     /// Another version of the VM takes over. The run's images are kept as a branch that does not expire.
     GaveWay,
     /// The VM has moved away. A recovery point has the content of the images with these stamps.
@@ -57,7 +59,7 @@ impl End {
             Self::Test(_) => Data::OfTest,
             Self::Unmade | Self::GaveWay => Data::Unique,
             _ if links::is_empty(file) => Data::Unwritten,
-            Self::Cancelled(_) => Data::Unique,
+            Self::Cancelled | Self::HandedOver(_) => Data::Unique,
             Self::Left(stamps) => {
                 let current = FileStamp::of(file).ok().flatten().filter(|_| !links::has_snapshots(file));
                 // Ignore `ctime`: libvirt changes it when it sets an image's owner and label.
@@ -103,7 +105,7 @@ impl Branches {
             Err(why) => why,
         };
         // Set no expiry if another VM uses an image: nobody was warned that this VM's writes would be deleted.
-        if let (End::Test(at) | End::Cancelled(at), false) = (end, why.code == IN_USE)
+        if let (End::Test(at) | End::HandedOver(at), false) = (end, why.code == IN_USE)
             && let Err(refusal) = set_expiry(&folder, Some(*at))
         {
             // Full storage must not prevent the run from ending, because only a branch can be discarded.

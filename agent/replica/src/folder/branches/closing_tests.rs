@@ -65,15 +65,23 @@ fn write_later(path: &Path) {
 }
 
 #[test]
-fn writes_of_cancelled_failover_are_kept_until_expiry_or_longer_if_modified() {
+fn writes_of_cancelled_failover_never_expire() {
+    assert_eq!(Site::new(false, false).close(&End::Cancelled, unused()), None, "a run without writes leaves no branch");
+    let mut site = Site::new(false, true);
+    let branch = site.close(&End::Cancelled, unused()).unwrap();
+    assert!(branch.expires_at.is_none() && branch.expired(UnixMillis(u64::MAX), &unused()).is_err());
+}
+
+#[test]
+fn images_of_a_handed_over_vm_are_kept_until_expiry_or_longer_if_modified() {
     assert_eq!(
-        Site::new(false, false).close(&End::Cancelled(WEEK), unused()),
+        Site::new(false, false).close(&End::HandedOver(WEEK), unused()),
         None,
         "a run without writes must leave no branch"
     );
 
     let mut site = Site::new(false, true);
-    let branch = site.close(&End::Cancelled(WEEK), unused()).unwrap();
+    let branch = site.close(&End::HandedOver(WEEK), unused()).unwrap();
     assert_eq!((branch.expires_at, branch.files.len()), (Some(WEEK), 2));
     assert!(branch.expired(UnixMillis(999), &unused()).is_err());
     assert!(branch.expired(WEEK, &unused()).is_ok());
@@ -110,7 +118,7 @@ fn failback_deletes_failover_images_only_if_a_recovery_point_has_their_content()
 
 #[test]
 fn image_used_by_another_vm_keeps_its_path_however_the_failover_ends() {
-    for end in [End::Test(WEEK), End::Cancelled(WEEK), End::GaveWay, End::Left(Vec::new())] {
+    for end in [End::Test(WEEK), End::Cancelled, End::HandedOver(WEEK), End::GaveWay, End::Left(Vec::new())] {
         let mut site = Site::new(matches!(end, End::Test(_)), false);
         let branch = site.close(&end, site.used()).unwrap();
         assert!(branch.files.contains(&site.image) && branch.expires_at.is_none(), "{end:?}: {branch:?}");
@@ -150,7 +158,7 @@ fn failover_from_preserved_vm_version_copies_its_overlay_and_fails_if_that_versi
     if !write.args(["-c", "write -P 7 4k 4k"]).arg(&site.image).output().is_ok_and(|done| done.status.success()) {
         return landfall_kit::say_skipped("a run from a branch", "it needs qemu-io");
     }
-    let branch = site.close(&End::Cancelled(WEEK), unused()).unwrap();
+    let branch = site.close(&End::HandedOver(WEEK), unused()).unwrap();
     let exported = fs::read(&branch.export(&["machine"], &site._folder.path().join("out")).unwrap()[0]).unwrap();
     assert!(exported[4096..8192] == [7; 4096]);
     assert_eq!(branch.disks(&[]).unwrap_err().code, "branch_unusable", "a file that may be a snapshot");

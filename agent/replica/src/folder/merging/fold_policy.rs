@@ -5,8 +5,6 @@
 
 use std::ops::Range;
 
-use crate::folder::manifest::POINTS_MAX;
-
 /// Minimum number of overlays per fold. Smaller folds would rewrite the same data too often.
 const FOLD_LAYERS_MIN: usize = 4;
 /// Maximum number of overlays between two points. Above this, the newest are folded regardless of size.
@@ -17,8 +15,6 @@ const FORCED_FOLD_LAYERS: usize = 8;
 const LARGE_OVERLAY_BYTES: u64 = 64 << 20;
 /// Minimum ratio of a fold's input to a large overlay in it. A thousand equal overlays are then written three times.
 const LARGE_FOLD_RATIO: u64 = 6;
-/// Above this chain length, replication is about to stop, so any fold is better than none.
-const URGENT_CHAIN_LENGTH: usize = POINTS_MAX - 8;
 
 /// One overlay of a chain.
 #[derive(Clone, Copy, Debug, Default)]
@@ -106,18 +102,18 @@ impl OverlayStack {
         count_to_fold(&self.layers[top..].iter().take_while(is_small).map(|layer| layer.bytes).collect::<Vec<_>>())
     }
 
-    /// Returns the cheapest fold for a chain that is too long. `files` is the length of the chain.
+    /// Returns the cheapest fold for a chain that is too long.
     ///
     /// Unless the fold is urgent, no file may be over 60% of its input: such a file would be rewritten for each new
     /// overlay.
-    pub(super) fn shortening_fold(&self, files: usize) -> Option<Range<usize>> {
+    pub(super) fn shortening_fold(&self, is_urgent: bool) -> Option<Range<usize>> {
         let is_balanced = |window: &Range<usize>| 5 * self.largest_bytes(window) <= 3 * self.total_bytes(window);
         // A fold across needed files counts double, because their space is not freed afterwards.
         let price = |window: &Range<usize>| self.cost(window) * if self.crosses_needed(window) { 2 } else { 1 };
         let balanced =
             self.foldable_windows().filter(|window| is_balanced(window) && self.cost(window) <= self.spare_space);
         let best = balanced.min_by_key(|window| (window.len() < FOLD_LAYERS_MIN, price(window)));
-        best.or_else(|| self.foldable_windows().filter(|_| files > URGENT_CHAIN_LENGTH).min_by_key(price))
+        best.or_else(|| self.foldable_windows().filter(|_| is_urgent).min_by_key(price))
     }
 }
 
@@ -193,7 +189,7 @@ mod tests {
         for number in 0..count {
             stack.layers.insert(1, Layer { bytes: size(number), ..Layer::default() });
             let shortening =
-                |stack: &OverlayStack| stack.shortening_fold(0).filter(|_| stack.layers.len() >= files_most);
+                |stack: &OverlayStack| stack.shortening_fold(false).filter(|_| stack.layers.len() >= files_most);
             while let Some(window) = stack.due_fold().or_else(|| shortening(&stack)) {
                 let bytes = stack.cost(&window);
                 written += bytes;
@@ -225,10 +221,13 @@ mod tests {
         assert_eq!(stack.due_fold(), Some(0..6));
         stack.free_space = 3 << 30;
         stack.spare_space = stack.free_space / 2;
-        assert_eq!([stack.due_fold(), stack.shortening_fold(30), stack.shortening_fold(55)], [None, None, Some(0..2)]);
+        assert_eq!(
+            [stack.due_fold(), stack.shortening_fold(false), stack.shortening_fold(true)],
+            [None, None, Some(0..2)]
+        );
         stack.free_space = 1 << 30;
         stack.spare_space = stack.free_space / 2;
-        assert_eq!(stack.shortening_fold(55), None);
+        assert_eq!(stack.shortening_fold(true), None);
     }
 
     proptest! {

@@ -13,7 +13,7 @@ use super::fold_policy::{Layer, OverlayStack};
 use crate::folder::chains::chain;
 use crate::folder::chains::job::Job;
 use crate::folder::core::Core;
-use crate::folder::manifest::PointEntry;
+use crate::folder::manifest::{LAYERS_MAX, PointEntry};
 use crate::image::durable::fault;
 use crate::image::room;
 
@@ -27,6 +27,8 @@ pub(in crate::folder) const BACKING_FILES_MAX: usize = 22;
 const POINT_FILES_MAX: usize = BACKING_FILES_MAX - 2;
 /// Target maximum chain length of an unfinished transfer in batches (parts), from which no VM can start.
 const UNLISTED_FILES_MAX: usize = 48;
+/// Above this chain length, replication is about to stop, so any fold is better than none.
+const URGENT_CHAIN_LENGTH: usize = LAYERS_MAX - 8;
 /// A point's overlays are folded into one if they total at most twice the point's changes, clamped to this range.
 const FOLD_ALLOWANCE_BYTES: Range<u64> = 4 << 20..16 << 30;
 
@@ -179,9 +181,19 @@ impl MergeQueue {
             let folds = self.jobs.iter().filter(|job| chain.names.contains(&job.layers[0]));
             let pending_removals: usize = folds.map(|job| job.layers.len() - 1).sum();
             let files = chain.names.len();
-            let stack = stack(chain);
+            let mut stack = stack(chain);
+            // No VM could start from this point, so the fold may use the failover reserve. Left to the failover, the
+            // work would grow with each point until it no longer fits. A running VM needs the reserve itself.
+            let blocks_start = chain.files_max == POINT_FILES_MAX
+                && files > BACKING_FILES_MAX + pending_removals
+                && core.shared.may_skip_points()
+                && stack.layers.iter().all(|layer| !layer.is_fixed);
+            if blocks_start {
+                stack.spare_space = (balance.available() / 2).min(bytes_max);
+                stack.permanent_space = stack.spare_space;
+            }
             if (files > chain.files_max + pending_removals || files > UNLISTED_FILES_MAX)
-                && let Some(window) = stack.shortening_fold(files)
+                && let Some(window) = stack.shortening_fold(blocks_start || files > URGENT_CHAIN_LENGTH)
             {
                 return start_fold(chain, &stack, window).map(Some);
             }

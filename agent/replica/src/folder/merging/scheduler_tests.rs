@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use landfall_kit::content::{random_bytes, with_qemu_img};
 use landfall_kit::{rounds, seed};
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::model::{Hold, HoldReason, PointName, PromotionId};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -180,6 +180,38 @@ fn backing_chain_stays_within_libvirt_limit_while_replica_is_being_copied() {
     assert_eq!(listed(&holder.store).len(), 25);
     let files = open_check::list_folder(holder.store.layout()).unwrap();
     assert!(files.iter().filter(|name| name.ends_with(".qcow2")).count() < 40, "{files:?}");
+    holder.check();
+    holder.check_copy();
+}
+
+/// Holds every point, on storage that has no space outside the failover reserve.
+#[derive(Debug)]
+struct FullAndHeld;
+
+impl Wants for FullAndHeld {
+    fn holds(&self, _: u64) -> Vec<Hold> {
+        vec![HoldReason::Kept.undated()]
+    }
+
+    fn failover_reserve(&self, total: u64) -> u64 {
+        total
+    }
+}
+
+#[test]
+fn every_point_is_within_libvirt_limit_with_every_hold_taken_on_full_storage() {
+    // Kept, labelled, replaced, after an unusual change, before an untracked change, journal bases, rewound, newest.
+    let points = 24 + 8 + 4 + 2 + 12 + 12 + 4 + 1;
+    let mut holder = Holder::new(&[300_032], 24, None, 1);
+    holder.store = ReplicaStore::open(&holder.root.path().join("none"), VM).unwrap();
+    holder.store = ReplicaStore::open_wanted(&holder.root.path().join("r"), VM, Arc::new(FullAndHeld)).unwrap();
+    for _ in 1..points {
+        holder.vm.write();
+        holder.cycle(4096);
+    }
+    assert_eq!(listed(&holder.store).len(), points);
+    let deepest = listed(&holder.store).into_iter().map(|point| holder.chain(point).len()).max().unwrap();
+    assert!(deepest <= BACKING_FILES_MAX, "{deepest} files");
     holder.check();
     holder.check_copy();
 }

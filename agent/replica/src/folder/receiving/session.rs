@@ -10,7 +10,7 @@ use crate::codes;
 use crate::folder::chains::chain;
 use crate::folder::intake::Staging;
 use crate::folder::layout::APPLYING;
-use crate::folder::manifest::{self, POINTS_MAX, PointEntry, SenderSeen};
+use crate::folder::manifest::{self, LAYERS_MAX, PointEntry, SenderSeen};
 use crate::folder::store::{Epochs, ReplicaState, ReplicaStore};
 use crate::image::tree;
 
@@ -110,11 +110,12 @@ impl ReplicaStore {
             // A disk error may have interrupted this when the change set was dropped.
             self.intake.direct.undo(self.core.layout())?;
         }
-        if self.core.manifest.points.len() >= POINTS_MAX {
+        let points_max = self.core.shared.points_max();
+        if self.core.manifest.points.len() >= points_max {
             return Err(Refusal::new(
                 Class::Failed,
                 codes::TOO_MANY_POINTS,
-                format!("the replica has reached the limit of {POINTS_MAX} recovery points, and none can be pruned"),
+                format!("the replica has reached the limit of {points_max} recovery points, and none can be pruned"),
             )
             .remedy("stop the exports, copies and test failovers that are using old recovery points"));
         }
@@ -126,7 +127,7 @@ impl ReplicaStore {
     fn check_chain_depth(&self) -> Result<(), Refusal> {
         for disk in self.core.top_entry().iter().flat_map(|point| &point.disks) {
             let depth = chain::chain(self.layout(), &disk.file)?.len();
-            if depth >= POINTS_MAX {
+            if depth >= LAYERS_MAX {
                 let message = format!(
                     "the replica of disk {} has reached the backing chain limit, with {depth} overlays",
                     disk.target

@@ -21,7 +21,7 @@ use crate::replica_host::replicas::retention::merge_queue::MergeQueue;
 /// How long a merge keeps starting new slices before it unlocks the store.
 const TURN_DURATION: Duration = Duration::from_millis(250);
 /// How long to wait for a locked store before moving on to the next replica.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a blocked merge is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// The delay before a failed merge is retried. Long, because the merge restarts from the beginning.

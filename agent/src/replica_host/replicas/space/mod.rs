@@ -1,6 +1,7 @@
 //! Disk space for replicas: reservations for incoming data, quotas, the failover reserve, merges and write errors.
 
 pub(super) mod journals;
+mod kept_points;
 pub(super) mod merge;
 pub(crate) mod meter;
 mod prune;

@@ -250,10 +250,8 @@ impl Space {
     /// Returns the space available after leaving enough for the next change sets of other primaries at the same storage
     /// location, or `None` if this limit does not apply.
     fn remaining_fair_share(&self, state: &State, replica: &Replica, needed: Option<u64>) -> Option<SpaceAllowance> {
-        let colocated = || {
-            state.replicas.values().filter(|other| other.storage == replica.storage && other.is_kept_at(self.node.me))
-        };
-        let other_replica_count = colocated().filter(|other| other.primary != replica.primary).count();
+        let other_replica_count =
+            self.colocated(state, replica).filter(|other| other.primary != replica.primary).count();
         if other_replica_count == 0 {
             return None;
         }
@@ -264,21 +262,27 @@ impl Space {
         if bytes >= needed.unwrap_or(STEP_BYTES_MAX * STEP_DIVISOR) {
             return None;
         }
-        let mut usage_by_primary: BTreeMap<&Fqdn, u64> = BTreeMap::new();
-        for other in colocated() {
-            *usage_by_primary.entry(&other.primary).or_default() += self.used_bytes(other);
-        }
-        let own_usage = usage_by_primary.remove(&replica.primary).unwrap_or_default();
-        let limit_applies = quota::must_leave_reserve(
-            own_usage.saturating_add(needed.unwrap_or_default()),
-            &Vec::from_iter(usage_by_primary.into_values()),
-        );
+        let (own_usage, others) = self.usage_by_primary(state, replica);
+        let limit_applies = quota::must_leave_reserve(own_usage.saturating_add(needed.unwrap_or_default()), &others);
         limit_applies.then(|| SpaceAllowance {
             bytes,
             node: self.node.name.clone(),
             used_bytes: own_usage,
             limit: Limit::Kept(keep_free),
         })
+    }
+
+    fn colocated<'a>(&'a self, state: &'a State, replica: &'a Replica) -> impl Iterator<Item = &'a Replica> {
+        state.replicas.values().filter(|other| other.storage == replica.storage && other.is_kept_at(self.node.me))
+    }
+
+    /// Returns the bytes that the primary of `replica` uses at its storage location, and those of each other primary.
+    pub(super) fn usage_by_primary(&self, state: &State, replica: &Replica) -> (u64, Vec<u64>) {
+        let mut usage: BTreeMap<&Fqdn, u64> = BTreeMap::new();
+        for other in self.colocated(state, replica) {
+            *usage.entry(&other.primary).or_default() += self.used_bytes(other);
+        }
+        (usage.remove(&replica.primary).unwrap_or_default(), usage.into_values().collect())
     }
 
     /// Returns the bytes that a replica uses or has reserved. For a replica on another node, returns its last committed
@@ -291,7 +295,7 @@ impl Space {
         }
     }
 
-    fn shortages(&self) -> MutexGuard<'_, BTreeMap<VmId, Shortage>> {
+    pub(super) fn shortages(&self) -> MutexGuard<'_, BTreeMap<VmId, Shortage>> {
         self.stores.statistics.shortages.lock()
     }
 }

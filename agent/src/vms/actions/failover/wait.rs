@@ -125,7 +125,7 @@ fn already_taken_over_error() -> Refusal {
     let message = "the other site has already taken the VM over";
     Refusal::new(Class::Refused, codes::DEPARTED, message)
         .field("vm")
-        .remedy("run `landfall failover cancel VM` at the other site, which saves the VM's changes for a week")
+        .remedy("run `landfall failover cancel VM` at the other site, which saves the VM's changes as a branch")
 }
 
 fn test_not_started_error(vm: VmId, error: &ErrorBody) -> Refusal {
