@@ -40,7 +40,9 @@ pub async fn watch_peers(agent: Agent) {
         let (state, probed_at) = (node.state(), node.outside.clock.wall());
         let in_use = |cap| {
             state.replicas.values().any(|record| {
-                record.primary == cap && !is_selftest(record.vm.id) && !state.is_expiring(record.vm.id, probed_at)
+                record.primary == cap
+                    && !is_selftest(record.vm.id)
+                    && !state.is_expiring(record.vm.id, node.retention_clock.now())
             }) || state.primaries.values().any(|record| record.to == cap && !is_selftest(record.vm.id))
         };
         let probes = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {

@@ -59,7 +59,9 @@ async fn loss_by_settings(context: &AgentContext, state: &State, changed: &State
     if released.is_empty() && !shortens_journal {
         return Ok((0, 0));
     }
-    let to = changed.rewind_span().map_or(u64::MAX, |span| now.0.saturating_sub(span.as_millis() as u64));
+    let to = changed
+        .rewind_span()
+        .map_or(u64::MAX, |span| node.outside.clock.wall().0.saturating_sub(span.as_millis() as u64));
     let window = Window { from: UnixMillis(0), to: UnixMillis(to), rows: 1 };
     let RewindAnswer::Listing(listing) =
         send_to_member(context, replica.holder, vm, RewindRequest::List(window)).await?

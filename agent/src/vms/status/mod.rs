@@ -209,7 +209,11 @@ async fn replica_status(
         Some(at) => with_verification_warning(vm.id, at, now, settings.scrub_interval, verdict),
         None => verdict,
     };
-    let verdict = if state.is_expiring(vm.id, now) { health::expiring_health(vm.id) } else { verdict };
+    let verdict = if state.is_expiring(vm.id, context.node.retention_clock.now()) {
+        health::expiring_health(vm.id)
+    } else {
+        verdict
+    };
     let points = holder.as_ref().map_or(&[][..], |holder| &holder.points);
     let verdict = doubts::with_behind_report(state, replica, points, verdict);
     let (rpo, has_usable_point) = (recoverable_rpo(points, now), newest_recoverable(points).is_some());

@@ -201,7 +201,7 @@ impl Wants for FullAndHeld {
 #[test]
 fn every_point_is_within_libvirt_limit_with_every_hold_taken_on_full_storage() {
     // Kept, labelled, replaced, after an unusual change, before an untracked change, journal bases, rewound, newest.
-    let points = 24 + 8 + 4 + 2 + 12 + 12 + 4 + 1;
+    let points = 24 + 8 + 4 + 4 + 12 + 12 + 4 + 1;
     let mut holder = Holder::new(&[300_032], 24, None, 1);
     holder.store = ReplicaStore::open(&holder.root.path().join("none"), VM).unwrap();
     holder.store = ReplicaStore::open_wanted(&holder.root.path().join("r"), VM, Arc::new(FullAndHeld)).unwrap();
