@@ -81,7 +81,8 @@ fn disks() -> Vec<DiskSpec> {
 
 fn changes() -> Vec<SiteChange> {
     let imports = golden_import::steps().map(|step| SiteChange::Import(Form, vm(), step));
-    other_changes().into_iter().chain(imports).chain(unusual_changes()).chain(golden_extension::changes()).collect()
+    let later = golden_extension::changes().into_iter().chain([SiteChange::RetentionExpired(Form, vm())]);
+    other_changes().into_iter().chain(imports).chain(unusual_changes()).chain(later).collect()
 }
 
 #[test]
