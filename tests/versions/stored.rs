@@ -4,7 +4,7 @@
 //! with its points. For a new format, the program that writes it makes the next one:
 //!
 //! ```sh
-//! LIBFAKETIME=LIBRARY LANDFALL_RELEASED=PROGRAM LANDFALL_STORED=tests/versions/stored-9.tar.gz \
+//! LIBFAKETIME=LIBRARY LANDFALL_RELEASED=PROGRAM LANDFALL_STORED=tests/versions/stored-10.tar.gz \
 //!     cargo test --test versions store_a_folder -- --ignored
 //! ```
 
@@ -62,6 +62,11 @@ fn data_stored_in_format_7_opens_intact() {
 #[test]
 fn data_stored_in_format_8_opens_intact() {
     assert_opens_intact(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-8.tar.gz"));
+}
+
+#[test]
+fn data_stored_in_format_9_opens_intact() {
+    assert_opens_intact(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/versions/stored-9.tar.gz"));
 }
 
 fn assert_opens_intact(stored: &Path) {
