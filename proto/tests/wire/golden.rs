@@ -63,7 +63,7 @@ fn file<T: Serialize>(samples: &[T]) -> Vec<u8> {
     samples.iter().flat_map(|sample| landfall_proto::frame::encode(sample, 1 << 20).unwrap()).collect()
 }
 
-fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, samples: &[T]) {
+pub fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, samples: &[T]) {
     let path = folder().join(format!("{name}.bin"));
     let now = file(samples);
     if std::env::var_os("LANDFALL_WRITE_GOLDEN").is_some() {

@@ -99,6 +99,12 @@ fn replacement_of_a_recovery_point_matches_golden_bytes() {
     check_all("change_step", &Vec::from_iter(earlier.chain([ChangeStep::Replace(Form, replacement)])));
 }
 
+#[test]
+fn retention_time_matches_golden_bytes() {
+    let mark = Command::Mark(Default::default(), Since(Some(UnixMillis(35))));
+    crate::golden::check("retention_time", &[mark]);
+}
+
 fn unusual_changes() -> [SiteChange; 4] {
     use landfall_proto::internal::{ChangeStep, UnusualChange};
     let (since, point) = (UnixMillis(33), Some((point_name(), UnixMillis(32))));

@@ -148,10 +148,9 @@ impl History {
             }
             5 => {
                 let (host, sign) = (self.random.below(self.world.nodes.len()), self.random.one_of([1, 1, -1]).unwrap());
-                self.record(&format!("the clock of {} jumps by {sign} year", self.world.nodes[host].name));
-                self.world.nodes[host].clock.set_wall_offset(sign * YEAR_MS);
+                self.set_clock_error(host, sign * YEAR_MS);
                 self.pause(&[30]).await;
-                self.world.nodes[host].clock.set_wall_offset(0);
+                self.set_clock_error(host, 0);
             }
             6..=8 => return self.command(VERBS).await,
             _ => return self.random_fault().await,

@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(raised_level(OLD, [Some(NEW), None]), None, "one is not connected");
         assert_eq!(raised_level(NEW, [Some(NEW)]), None);
         assert_eq!(raised_level(NEW, [Some(OLD)]), None, "it never goes back");
-        assert_eq!(raised_level(OLD, [Some(Level(9))]), Some(NEW), "this program speaks no more");
+        assert_eq!(raised_level(OLD, [Some(Level(NEW.0 + 1))]), Some(NEW), "this program speaks no more");
     }
 
     #[test]
