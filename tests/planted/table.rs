@@ -87,6 +87,7 @@ fn of_the_cluster() -> Vec<Found> {
         line(SuccessorUnsigned, "R12", Store, "state::ca_tests::successor_ca_not_signed_by_current_ca_is_rejected", "called `Result::unwrap_err()` on an `Ok` value"),
         line(RetiredCaCounts, "R11", Store, "state::ca_tests::ca_rotation_completes_once_all_members_and_peers_use_new_ca", "assertion `left == right` failed"),
         line(WildClockBelieved, "R9", Decide, "cluster::renewal::tests::time_from_raft_log_corrects_1970_clock_but_cannot_expire_certificates", "assertion failed: !is_expired(wild, expiry_if_issued_days_ago(1))"),
+        seeded("1", line(ClockJumpFollowed, "R15", Simulation, "sites::stories::clocks::clock_that_is_a_year_ahead_for_30_seconds_deletes_nothing_and_raises_an_alert", "has expired early")),
         line(CopyIsLeftOver, "R13", Decide, "replica_host::leftover::tests::leftover_replica_files_are_kept_unless_superseded_on_another_host", "right: Some(InSync)"),
         line(PlacedOnDeadNode, "R9", Decide, "replica_host::placement::tests::replica_placement_never_chooses_an_ineligible_host_and_reports_why", "is suitable, but was not chosen"),
         line(SuccessorBehind, "R9", Decide, "cluster::leader_transfer::tests::leadership_transfer_to_ineligible_node_is_refused_with_reason", "called `Result::unwrap_err()` on an `Ok` value"),
@@ -187,10 +188,7 @@ fn of_reading_and_outages() -> Vec<Found> {
         seeded("1..2", line(RestartedFromOldPoint, "R15", Simulation, "sites::stories::outages::failed_over_vm_restarts_from_newest_recovery_point_after_host_loss_and_fails_back", "which a reachable host has in a point")),
         seeded("1", line(CancelledPointTaken, "R16", Simulation, "sites::stories::outages::new_failover_ignores_recovery_points_of_a_cancelled_failover_by_default", "a cancelled point is taken")),
         seeded("1", line(EarlierPointsDisplaced, "R15", Simulation, "sites::stories::outages::recovery_points_from_before_a_failover_are_retained_until_the_failover_is_completed", "an earlier point has gone")),
-        seeded("1", line(ClockJumpFollowed, "R15", Simulation, "sites::stories::clocks::clock_that_is_a_year_ahead_for_30_seconds_deletes_nothing_and_raises_an_alert", "has expired early")),
         seeded("1", line(OlderDisksReplicated, "R23", Simulation, "sites::restored_hosts::host_restored_from_backup_suspends_replication_until_vms_get_newer_data", "replaces the newer data")),
-        seeded("1", line(UntrackedChangeNotHeld, "R26", Simulation, "sites::untracked_changes::newer_data_outlasts_an_image_from_a_backup_without_an_alert", "are lost")),
-        seeded("1", line(OlderPointForwarded, "R25", Simulation, "sites::stories::third_site_guards::old_disk_at_near_does_not_set_far_back_until_an_operator_or_a_new_point_says_so", "Near has set Far back")),
     ]
 }
 
@@ -210,6 +208,8 @@ fn of_failbacks() -> Vec<Found> {
         line(TrimsCounted, "R17", Replica, "folder::receiving::parts_tests::changed_byte_count_of_received_change_set_excludes_trims_and_new_disks", "a trim counts"),
         line(BatchesNotCounted, "R17", Decide, "replica_host::unusual_change::tests::disk_rewritten_over_saturated_link_raises_one_change_rate_warning_despite_earlier_backlog", "raised no warning"),
         line(HoldDisplaced, "R17", Store, "state::unusual_change::tests::later_unusual_write_warning_does_not_evict_a_recovery_point_kept_by_an_earlier_one", "a hold was displaced"),
+        seeded("1", line(UntrackedChangeNotHeld, "R26", Simulation, "sites::untracked_changes::newer_data_outlasts_an_image_from_a_backup_without_an_alert", "are lost")),
+        seeded("1", line(OlderPointForwarded, "R25", Simulation, "sites::stories::third_site_guards::old_disk_at_near_does_not_set_far_back_until_an_operator_or_a_new_point_says_so", "Near has set Far back")),
         line(TextNotCleaned, "R14", Hostile, "text::peer_text_is_sanitized_in_command_output_and_the_notify_hook", "control characters in"),
         seeded("1", line(SelftestBlocksRun, "R22", Simulation, "sites::stories::selftests::selftest_failback_does_not_delay_real_failover", "the self-test blocks the failover")),
         seeded("1", line(SelftestRunsHooks, "R16", Simulation, "sites::stories::selftests::hook_scripts_and_automatic_vm_protection_ignore_the_selftest_vm", "a hook script runs for the self-test")),
