@@ -145,7 +145,7 @@ fn changed_in_place(p1: &Node, r1: &Node) {
     let there = shown(r1, "slow").unwrap();
     assert_eq!((number(&there["frequency_seconds"]), number(&there["recovery_points"])), (900, 2), "{there}");
     r1.wait_for(LONG, "two older points beside the newest", ["point", "list", "slow"], |points| {
-        points.as_array().map(Vec::len) == Some(3)
+        points.as_array().unwrap().iter().filter(|point| point["kept_at"].is_null()).count() == 3
     });
     wait_for_new_points(r1, "slow");
 }

@@ -144,7 +144,7 @@ fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync
     lose_indexes(p1);
     p1.wait_for(LONG, "the automatic resync", ["vm", "show", WORK], |shown| shown["compared"]["code"] == "index_lost");
     wait_for_new_points(r1, WORK);
-    set_replica_back(r1);
+    set_replica_back(r1, p1);
     let shown = wait_for_state(p1, "waiting_to_resynchronize", "critical");
     let reason = &shown["health_details"][0];
     assert_eq!(reason["code"], "resync_required", "{shown}");
@@ -155,7 +155,7 @@ fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync
     assert_eq!(p1.cli(["vm", "show", WORK])["compared"]["code"], "asked");
 
     p1.cli(["settings", "set", "auto_resync="]);
-    set_replica_back(r1);
+    set_replica_back(r1, p1);
     p1.wait_for(LONG, "the automatic resync", ["vm", "show", WORK], |shown| shown["compared"]["code"] == "diverged");
     wait_for_new_points(r1, WORK);
     let folder = r.folder().join("after-lost-indexes");
@@ -164,13 +164,17 @@ fn initial_replication_waits_for_its_start_time_and_resync_obeys_the_auto_resync
 }
 
 /// Replaces the replica on `node` with an older copy of itself, as a restore of its storage would.
-fn set_replica_back(node: &Node) {
+fn set_replica_back(node: &Node, primary: &Node) {
     let (folder, backup) =
         (node.storage_path().join(text(&node.cli(["vm", "show", WORK])["uuid"])), node.folder().join("backup"));
     node.kill_agent();
     assert!(std::process::Command::new("cp").arg("-a").args([&folder, &backup]).status().unwrap().success());
     node.start_and_wait();
-    wait_for_new_points(node, WORK);
+    let newer = wait_for_new_points(node, WORK);
+    // The primary misses only the points that were acknowledged to it.
+    primary.wait_for(LONG, "the acknowledgement", ["vm", "show", WORK], |shown| {
+        shown["durable_point"]["point"].as_u64() >= Some(newer)
+    });
     node.kill_agent();
     fs::remove_dir_all(&folder).unwrap();
     fs::rename(&backup, &folder).unwrap();

@@ -239,6 +239,10 @@ fn disabling_replication_of_a_failed_over_vm_lets_the_original_vm_start_again() 
     home.cli(["site", "failover", "Home", "--yes"]);
     away.cli(["vm", "disable", "db", "--wait"]);
     away.cli(["vm", "stop", "db"]);
+    // The other site cannot delete a daily point, so the replica remains if it has one already.
+    if home.try_cli(["vm", "show", "db"]).is_ok_and(|shown| shown["role"] == "replica") {
+        home.cli(["vm", "disable", "db"]);
+    }
     eventually(LONG, "the lock to end", || home.events().iter().any(|event| event["kind"] == "lock_ended"));
     fs::write(folder.join("vm.toml"), description).unwrap();
     eventually(LONG, "the old copy to start", || home.try_cli(["vm", "start", "db"]));

@@ -48,7 +48,7 @@ impl Trailing {
         loop {
             let last = newest(&store);
             match last % TICKS {
-                0 => store.trail().unwrap().legs.iter().try_for_each(|leg| leg.give_way(UnixMillis(1)))?,
+                0 => store.trail()?.legs.iter().try_for_each(|leg| leg.give_way(UnixMillis(1)))?,
                 3 | 6 => make(&mut store, last - 1)?,
                 _ => {}
             }

@@ -283,44 +283,53 @@ fn planned_failover_and_site_move_count_the_changes_that_are_not_sent_yet() {
     wait_for_plans(false);
 }
 
+/// Returns the numbers of the kept points of the VM `work`.
+fn kept_points(node: &Node) -> Vec<u64> {
+    let points = node.cli(["point", "list", "work"]);
+    let kept = points.as_array().unwrap().iter().filter(|point| point["kept_at"].is_string());
+    kept.map(|point| point["point"].as_u64().unwrap()).collect()
+}
+
+/// Overwrites 12 MiB on each of four days, and returns the kept points from the first of them on.
+fn keep_four_days(node: &Node, disk: &Path) -> Vec<u64> {
+    // Otherwise the short days would teach it that this VM changes little.
+    node.cli(["settings", "set", "unusual_change=off"]);
+    let days = (2..6).map(|seed| {
+        wait_for_content(node, "work", &write(disk, seed));
+        let written = newest(node);
+        eventually(LONG, "a kept point", || kept_points(node).last() >= Some(&written));
+        written
+    });
+    let first = days.collect::<Vec<_>>()[0];
+    // A merge into the empty disk would need more space than a storage this small reserves.
+    for point in node.cli(["point", "list", "work"]).as_array().unwrap() {
+        if point["point"].as_u64() < Some(first) {
+            node.cli(["point", "remove", "work", "--point", &point["point"].to_string(), "--yes"]);
+        }
+    }
+    kept_points(node)
+}
+
 #[test]
 fn default_kept_points_are_pruned_for_new_points_but_those_of_a_chosen_retention_are_not() {
     let p = cluster("P", &["p1"]).create();
-    let r = cluster("R", &["r1", "r2"]).with_testing("day_ms = 8000").create();
-    let r1 = r.first();
-    // The pruning host is the replica host or has the second copy, as placement decides.
-    let storage_path = r1.storage_path();
+    let r = cluster("R", &["r1"]).with_testing("day_ms = 8000").create();
+    let (r1, storage_path) = (r.first(), r.first().storage_path());
     let Some(storage) = small(&storage_path) else { return };
-    storage.enlarge();
     let [disk] = protect(&p, &r, ["work"]);
-    // Otherwise the short days would teach it that this VM changes little.
-    r1.cli(["settings", "set", "keep_days=14", "unusual_change=off"]);
-    let kept = || {
-        let points = r1.cli(["point", "list", "work"]);
-        let kept = points.as_array().unwrap().iter().filter(|point| point["kept_at"].is_string());
-        kept.map(|point| point["point"].as_u64().unwrap()).collect::<Vec<_>>()
-    };
-    for seed in 2..5 {
-        wait_for_content(r1, "work", &write(&disk, seed));
-        let written = newest(r1);
-        eventually(LONG, "a kept point", || kept().last() >= Some(&written));
-    }
-    let has_copies = || r1.cli(["vm", "show", "work"])["in_sync"].as_array().map(Vec::len) == Some(2);
-    eventually(LONG, "a second copy", has_copies);
-    let before = kept();
+    r1.cli(["settings", "set", "keep_days=14"]);
+    let before = keep_four_days(r1, &disk);
 
     storage.leave(MIB);
-    let content = write(&disk, 5);
-    eventually(LONG, "r1 to run out of space", || {
-        !has_copies() || !p.first().cli(["vm", "show", "work"])["fault"].is_null()
-    });
-    assert!(kept().starts_with(&before), "{before:?} became {:?}", kept());
+    let content = write(&disk, 6);
+    let is_full = || p.first().cli(["vm", "show", "work"])["fault"]["field"] == "failover_reserve";
+    eventually(LONG, "r1 to run out of space", is_full);
+    assert!(kept_points(r1).starts_with(&before), "{before:?} became {:?}", kept_points(r1));
 
     r1.cli(["settings", "set", "keep_days="]);
     wait_for_content(r1, "work", &content);
     eventually(LONG, "the alert", || r1.call(["doctor"]).stdout.contains("kept_points_pruned"));
-    eventually(LONG, "the second copy again", has_copies);
-    assert!(!kept().contains(&before[0]), "{before:?} became {:?}", kept());
+    assert!(!kept_points(r1).contains(&before[0]), "{before:?} became {:?}", kept_points(r1));
 }
 
 #[test]
@@ -330,21 +339,12 @@ fn default_kept_points_from_before_a_failover_are_pruned_for_the_guest() {
     let (r1, storage_path) = (r.first(), r.first().storage_path());
     let Some(storage) = small(&storage_path) else { return };
     let [disk] = protect(&p, &r, ["work"]);
-    r1.cli(["settings", "set", "unusual_change=off"]);
-    let points = || r1.cli(["point", "list", "work"]).as_array().unwrap().clone();
-    let last_kept =
-        || points().iter().rfind(|point| point["kept_at"].is_string()).and_then(|point| point["point"].as_u64());
-    for seed in 2..6 {
-        wait_for_content(r1, "work", &write(&disk, seed));
-        let written = newest(r1);
-        eventually(LONG, "a kept point", || last_kept() >= Some(written));
-    }
-    let (oldest, content) = (points()[0]["point"].clone(), fs::read(&disk).unwrap());
+    let (oldest, content) = (keep_four_days(r1, &disk)[0], fs::read(&disk).unwrap());
     p.first().lose();
     let image = fail_over(r1, "work");
 
     storage.leave(2 * MIB);
     eventually(LONG, "the alert", || r1.call(["doctor"]).stdout.contains("kept_points_pruned"));
     eventually(LONG, "space for the guest", || room::available(&storage_path).unwrap() > 12 * MIB);
-    assert!(points()[0]["point"] != oldest && fs::read(image).unwrap() == content);
+    assert!(!kept_points(r1).contains(&oldest) && fs::read(image).unwrap() == content);
 }

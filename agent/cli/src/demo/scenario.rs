@@ -24,6 +24,8 @@ use landfall_vm::guest::Region;
 pub const HOME_CAP: &str = "home.example.com";
 /// The client access point of the replica's site.
 pub const AWAY_CAP: &str = "away.example.com";
+/// The number of recent points of the demo's VM: the newest, plus the four of `--recovery-points`.
+pub const RECENT_POINTS: usize = 5;
 
 /// The state that the steps share.
 #[derive(Debug)]
@@ -106,6 +108,13 @@ impl Scenario {
     pub async fn list_points(&self, node: &str) -> Result<Vec<PointStatus>, Refusal> {
         let points = self.points(node).await?;
         Ok(points.into_iter().filter(|point| point.state == PointState::Listed).collect())
+    }
+
+    /// Returns the listed points that the VM's `--recovery-points` retains. Daily and held points are older, and stay
+    /// longer than the demo runs.
+    pub async fn recent_points(&self, node: &str) -> Result<Vec<PointStatus>, Refusal> {
+        let mut points = self.list_points(node).await?;
+        Ok(points.split_off(points.len().saturating_sub(RECENT_POINTS)))
     }
 
     /// Returns the status of all hosts as reported by `node`.

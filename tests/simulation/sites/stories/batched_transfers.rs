@@ -93,6 +93,8 @@ async fn has_moved_in_initial_replication(history: &mut History, after_a_part: b
     let replica = |history: &History| history.world.state(1).unwrap().replicas.get(&history.id(DB)).unwrap().clone();
     history.expect(1, "settings set rewind=off keep_days=0", 0).await;
     history.expect(0, "vm pause web", 0).await;
+    // Until its daily point is dropped, the replica would outlast `vm disable`.
+    history.pass(A_WHILE).await;
     history.expect(0, "vm disable db", 0).await;
     history.pass(A_WHILE).await;
     history.world.limit_bandwidth(3000);

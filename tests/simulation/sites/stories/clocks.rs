@@ -203,6 +203,8 @@ fn site_that_was_off_for_a_month_catches_up_gradually() {
             history.expect(HOME, "vm set db --recovery-points 0", 0).await;
             history.expect(AWAY, "settings set keep_days=0 rewind=off", 0).await;
             let (short, long) = (history.label_for("1d").await, history.label_for("3d").await);
+            // The resync after the power cut holds the newest point, which must be another one.
+            history.pass(A_WHILE).await;
             history.world.power_off(&[HOME, REPLICA_HOST]).await;
             history.skip(30 * REAL_DAY);
             for host in [HOME, REPLICA_HOST] {

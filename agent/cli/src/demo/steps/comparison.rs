@@ -68,14 +68,14 @@ async fn vm_report(scenario: &Scenario) -> Result<VmReport, Refusal> {
     report.ok_or_else(|| step_failed(format!("{HOST} does not list {WORKLOAD}")))
 }
 
-/// Keeps the VM suspended until all recovery points have the same content, and returns the newest. From then on, the
+/// Keeps the VM suspended until the recent recovery points have the same content, and returns the newest. From then on, the
 /// replica's files no longer change.
 async fn wait_until_settled(scenario: &Scenario, node: &str, guest: &SuspendedGuest) -> Result<PointStatus, Refusal> {
     until("recovery points of the stopped VM", SETTLE_TIMEOUT, async || {
         let running_pids: Vec<i32> = guest.0.iter().copied().filter(|pid| !is_stopped(*pid)).collect();
         // The thaw after an earlier freeze may have resumed the VM.
         running_pids.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
-        let points = scenario.list_points(node).await?;
+        let points = scenario.recent_points(node).await?;
         let newest = points.last().cloned().ok_or("none is listed")?;
         let identical_count = points.iter().filter(|point| point.root == newest.root).count();
         if running_pids.is_empty() && points.len() > 1 && identical_count == points.len() {

@@ -73,13 +73,13 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     restart_failed_host(scenario, &failed_host, survivor).await
 }
 
-/// Waits until all existing points have been replaced by newer ones. The sender can only tell a new replica host about
+/// Waits until the recent points have been replaced by newer ones. The sender can only tell a new replica host about
 /// points that it sent itself.
 async fn wait_for_fresh_points(scenario: &Scenario, node: &str) -> Result<Vec<PointStatus>, Refusal> {
     let newest = |points: &[PointStatus]| points.last().map_or(0, |point| point.point);
     let initial = newest(&scenario.list_points(node).await?);
     until("five more points", POINT_TIMEOUT, async || {
-        let current_points = scenario.list_points(node).await?;
+        let current_points = scenario.recent_points(node).await?;
         match current_points.first() {
             Some(oldest) if oldest.point > initial => Ok(current_points),
             _ => Err(format!("the newest point was {initial}, and is {} now", newest(&current_points)).into()),

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use landfall_proto::{Class, Refusal};
 
 use crate::demo::output::bytes;
-use crate::demo::scenario::Scenario;
+use crate::demo::scenario::{RECENT_POINTS, Scenario};
 use crate::demo::until::{io_error, step_failed, until};
 use crate::demo::vms::{GUEST_DISKS, WORKLOAD};
 use landfall_api::shapes::point::{PointExported, PointStatus};
@@ -18,8 +18,6 @@ use landfall_vm::guest;
 /// The timeouts for the initial replication and for the recovery points after it.
 const INITIAL_COPY_TIMEOUT: Duration = Duration::from_secs(120);
 const POINTS_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of points to expect: the newest, plus the four of `--recovery-points`.
-const EXPECTED_POINTS: usize = 5;
 /// The maximum number of attempts. Retention may delete a point between listing and export.
 const MAX_ATTEMPTS: usize = 5;
 
@@ -35,9 +33,9 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         bytes(first.status.sent_bytes),
         bytes(total)
     ));
-    until(&format!("{EXPECTED_POINTS} recovery points"), POINTS_TIMEOUT, async || {
+    until(&format!("{RECENT_POINTS} recovery points"), POINTS_TIMEOUT, async || {
         let count = scenario.list_points("r1").await?.len();
-        if count >= EXPECTED_POINTS { Ok(()) } else { Err(format!("{count} are listed").into()) }
+        if count >= RECENT_POINTS { Ok(()) } else { Err(format!("{count} are listed").into()) }
     })
     .await?;
     let vm = scenario.show("p1").await?;
@@ -81,7 +79,7 @@ pub async fn check_every_point(scenario: &Scenario, node: &str) -> Result<Vec<(u
                 Err(refusal) => return Err(refusal),
             }
         }
-        if verified_points.len() >= points.len().min(EXPECTED_POINTS) {
+        if verified_points.len() >= points.len().min(RECENT_POINTS) {
             return Ok(verified_points.into_iter().collect());
         }
     }
