@@ -184,6 +184,21 @@ mod tests {
     }
 
     #[test]
+    fn repeated_losses_of_a_scratch_disk_leave_a_hold_for_the_loss_of_another_disk() {
+        for (acknowledges, expected) in [(true, [1, 2, 6, 9]), (false, [1, 2, 3, 9])] {
+            let mut bench = with_replica();
+            for point in 1..=6 {
+                replace(&mut bench, point, &["vdb"]);
+                if acknowledges {
+                    commit(&mut bench, SiteChange::Changes(Form, vm(1).id, ChangeStep::Acknowledge));
+                }
+            }
+            replace(&mut bench, 9, &["vda"]);
+            assert_eq!(held_for_losses(&bench), expected);
+        }
+    }
+
+    #[test]
     fn emptied_disk_is_another_disk_even_with_the_same_image_but_swapped_disks_are_not() {
         let mut bench = with_replica();
         let ids = |bench: &Bench, point| {

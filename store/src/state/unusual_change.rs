@@ -78,6 +78,19 @@ impl ChangeHistory {
         }
     }
 
+    /// Like [`Self::hold`], but takes the slot of an acknowledged loss if none is free. The first slots may belong to
+    /// warnings about the amount of change, whose holds a primary site must not be able to end.
+    fn hold_for_loss(&mut self, new: ChangeHold, limit: usize, now: UnixMillis) {
+        self.hold(new, limit, now);
+        if self.held.iter().all(|hold| hold.point != new.point)
+            && let Some(acknowledged) =
+                (HELD_POINTS_MAX..self.held.len()).find(|slot| self.held[*slot].until != ChangeHold::UNTIL_ACKNOWLEDGED)
+        {
+            self.held.remove(acknowledged);
+            self.held.push(new);
+        }
+    }
+
     /// Adds `new`, unless `limit` other points are held.
     fn hold(&mut self, new: ChangeHold, limit: usize, now: UnixMillis) {
         self.held.retain(|hold| now < hold.until);
@@ -107,7 +120,10 @@ impl State {
     /// Raises the warning about `loss`, or adds its disks to the present one, which names the earlier point.
     pub(super) fn warn_of_loss(&mut self, entry: Entry, vm: VmId, mut loss: DataLoss, hold: ChangeHold) {
         let mut history = change_history(self, vm).cloned().unwrap_or_default();
-        history.hold(hold, HELD_POINTS_AFTER_LOSS_MAX, entry.at);
+        let is_repeated =
+            history.loss.0.as_ref().is_some_and(|earlier| loss.disks.iter().all(|disk| earlier.disks.contains(disk)));
+        // A scratch disk that is emptied again and again leaves a slot for the loss of another disk.
+        history.hold_for_loss(hold, HELD_POINTS_AFTER_LOSS_MAX - usize::from(is_repeated), entry.at);
         if let Some(earlier) = history.loss.0.take() {
             loss.disks.retain(|disk| !earlier.disks.contains(disk));
             loss = DataLoss { disks: [earlier.disks, loss.disks].concat(), ..earlier };
