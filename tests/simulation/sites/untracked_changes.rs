@@ -283,14 +283,15 @@ fn emptied_disk_raises_a_warning_and_is_overwritten_only_if_empty_or_named() {
             let plan = history.expect(AWAY, &format!("site failover {} --dry-run --force", cap(HOME)), 0).await;
             assert!(plan.contains("disk vdb was replaced, or lost almost all its data"), "{plan}");
 
-            let plan = history.expect(HOME, &format!("{restore} --dry-run"), 0).await;
+            let unnamed = restore.strip_suffix(" --overwrite vdb").expect(remedy);
+            let plan = history.expect(HOME, &format!("{unnamed} --dry-run"), 0).await;
             assert_eq!(plan.contains("add --overwrite vdb"), is_used, "{plan}");
             // The ledger allows a restore to write only the disk that the point has.
             history.hypervisors().destroy(0, history.id(DB));
             history.pass(2 * INTERVAL).await;
-            let flag = if is_used { " --overwrite vdb" } else { "" };
-            let answer = history.world.call(0, &format!("{restore} --yes{flag}")).await;
+            let answer = history.world.call(0, &format!("{} --yes", if is_used { &restore } else { unnamed })).await;
             assert_eq!(answer.code, Some(0), "{answer:?}");
+            assert_eq!(answer.stdout.contains("--overwrite vdb`"), is_used, "the undo must name it too: {answer:?}");
             assert_eq!(images::name(&history.second_disk(), "vdb").unwrap(), name);
             let disks = history.hypervisors().hosts[0].domains[&history.id(DB)].definition.read().unwrap();
             let now = history.now();

@@ -69,7 +69,8 @@ pub fn space_limit_error(replica: &Replica, site: &str, needed: u64, allowance: 
         format_size(allowance.bytes)
     );
     let SpaceAllowance { node, used_bytes, .. } = allowance;
-    let fewer_points_remedy = "keep fewer recovery points (`landfall vm set VM --recovery-points N`)";
+    let fewer_points_remedy = "keep fewer recovery points (`landfall vm set VM --recovery-points N`), or delete held \
+         ones there (`landfall point remove VM --point N`)";
     let (code, why, remedy) = match allowance.limit {
         Limit::Quota(quota) => (
             codes::OVER_QUOTA,

@@ -7,7 +7,7 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::unusual_change::UnusualChangeStatus;
 use landfall_proto::feature;
-use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
 use landfall_proto::internal::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
 use landfall_proto::model::PointName;
 use landfall_proto::planted::{self, Bug};
@@ -203,23 +203,40 @@ pub fn loss_note(state: &State, vm: VmId, point: PointName) -> Option<String> {
     ))
 }
 
+/// Returns the options with which `vm restore` overwrites `disks`, each after a space.
+pub fn overwrite_options(disks: &[DiskTarget]) -> String {
+    disks.iter().flat_map(|disk| [" --overwrite ", disk.as_str()]).collect()
+}
+
 fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
     let (loss, record) = (data_loss(state, vm)?, state.vm(vm));
-    let (name, point) = (record.spec()?.name.to_string(), loss.point.sequence);
-    let mut parts = vec![describe_loss(loss)];
-    parts.extend(change_holds(state, vm, now).iter().map(describe_hold));
+    let (spec, holds) = (record.spec()?, change_holds(state, vm, now));
+    let parts = Vec::from_iter([describe_loss(loss)].into_iter().chain(holds.iter().map(describe_hold)));
     let place = record.replica.filter(|_| !record.is_failed_over()).map(|replica| format!(" at {}", replica.primary));
-    let (place, disk) = (place.unwrap_or_default(), loss.disks.first()?);
+    let place = place.unwrap_or_default();
+    let unacknowledged = holds.iter().filter(|hold| hold.until == ChangeHold::UNTIL_ACKNOWLEDGED);
+    let points = Vec::from_iter(unacknowledged.map(|hold| hold.point.sequence));
+    let mut steps = vec![match points.first() {
+        Some(point) => format!(
+            "to get the data back, run `landfall vm restore {vm} --point {point}{}`{place}, which sets all of the VM's \
+             disks back",
+            overwrite_options(&loss.disks)
+        ),
+        None => format!("no point is held for this loss; run `landfall point list {vm}` to find an earlier one"),
+    }];
+    if let [_, .., latest] = points[..] {
+        steps.push(format!("data was lost more than once, so use point {latest} if the first loss was repaired"));
+    }
+    if let Some(disk) = loss.disks.first().filter(|_| spec.disks.len() > 1) {
+        steps.push(format!("if {disk} is a scratch disk, run `landfall vm set {vm} --exclude {disk}`{place}"));
+    }
+    steps.push(format!("to end this warning, run `landfall vm acknowledge {vm}` at {}", state.cap()?));
     Some(Finding {
         level: Level::Warning,
         code: codes::UNUSUAL_CHANGE.to_owned(),
-        about: name,
+        about: spec.name.to_string(),
         message: parts.join("; "),
-        remedy: format!(
-            "to get the data back, run `landfall vm restore {vm} --point {point}`{place}; if it is a scratch disk, run \
-             `landfall vm set {vm} --exclude {disk}`{place}; to end this warning, run `landfall vm acknowledge {vm}` at {}",
-            state.cap()?
-        ),
+        remedy: steps.join("; "),
     })
 }
 

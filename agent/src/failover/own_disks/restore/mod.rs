@@ -37,6 +37,7 @@ use landfall_vm::service::{VmReport, VmState};
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::replica_host::arrival_times::point_name;
+use crate::decide::replica_host::unusual_change::overwrite_options;
 use crate::decide::site::run::restore::RestoreStep;
 use crate::decide::site::run::terminal_step;
 use crate::failover::context::{FailoverContext, VmTasks};
@@ -76,7 +77,9 @@ impl Restore {
     }
 
     fn undo_note(&self, point: u64) -> String {
-        format!("to undo the restore, run `landfall vm restore {} --point {point}`", self.vm())
+        // To the undo point, an overwritten disk is another disk too.
+        let overwrite = overwrite_options(&self.choices.overwrite.0);
+        format!("to undo the restore, run `landfall vm restore {} --point {point}{overwrite}`", self.vm())
     }
 
     fn is_current(&self, state: &State) -> bool {
