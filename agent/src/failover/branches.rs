@@ -1,5 +1,6 @@
-//! Extends `Replicas` to delete, export and start from *branches*: saved versions of a VM's disks on this host.
+//! Extends `Replicas` to find, delete, export and start from *branches*: saved versions of a VM's disks on this host.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -8,17 +9,22 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{PromotionId, Replica};
 use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
-use landfall_replica::folder::branch::{Branch, described, remove_from};
+use landfall_replica::folder::branch::{Branch, described, described_in, remove_from};
 use landfall_replica::folder::closing::Host;
+use landfall_replica::folder::overwritten::marked_in;
+use landfall_replica::folder::run::has_failovers;
 use landfall_replica::internal::VmFolder;
+use landfall_vm::instant::Note;
 
+use crate::codes;
 use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
+use crate::decide::replica_host::quota::format_size;
 use crate::failover::context::{file_uses, host_facts};
-use crate::failover::failed_over::image_cleanup::scan_storage;
 use crate::node::Node;
 use crate::node::replication::exports::{self, Export};
 use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::Replicas;
+use crate::replica_host::replicas::stored::{is_foreign_folder, size_of};
 
 /// Returns the expiry time for a temporary branch that is created now.
 pub(super) fn branch_expiry(node: &Node) -> UnixMillis {
@@ -127,5 +133,48 @@ impl Replicas {
             Ok(())
         })
         .await
+    }
+}
+
+/// The result of scanning this host's storage locations.
+#[derive(Default)]
+pub(super) struct StorageScan {
+    pub(super) branches: Vec<(VmId, Branch)>,
+    /// The VMs that have failover images.
+    pub(super) with_runs: BTreeSet<VmId>,
+    /// The VMs whose recovery points have been overwritten by a guest.
+    pub(super) overwritten: BTreeSet<VmId>,
+}
+
+/// Scans this host's storage for branches, failover images and overwritten recovery points, and updates the notes about
+/// branches. Performs blocking I/O.
+pub(super) fn scan_storage(node: &Node) -> StorageScan {
+    let (state, mut scan) = (&node.state(), StorageScan::default());
+    for folder in
+        node.config.storage.iter().filter_map(|location| std::fs::read_dir(&location.path).ok()).flatten().flatten()
+    {
+        let name = folder.file_name().to_string_lossy().into_owned();
+        let Some(vm) = name.split('.').next().and_then(|vm| vm.parse::<VmId>().ok()) else { continue };
+        if is_foreign_folder(state, &folder.path(), vm) {
+            continue;
+        }
+        scan.branches.extend(described_in(&folder.path()).into_iter().map(|branch| (vm, branch)));
+        if name == vm.to_string() {
+            scan.with_runs.extend(has_failovers(&folder.path()).then_some(vm));
+            scan.overwritten.extend((!marked_in(&folder.path()).is_empty()).then_some(vm));
+        }
+    }
+    let permanent = scan.branches.iter().filter(|(_, branch)| branch.expires_at.is_none());
+    *node.vms.branch_notes.lock() = permanent.map(|(vm, branch)| branch_note(*vm, branch)).collect();
+    scan
+}
+
+fn branch_note(vm: VmId, Branch { id, folder, .. }: &Branch) -> Note {
+    let size = format_size(size_of(folder));
+    Note {
+        vm,
+        code: codes::BRANCH_KEPT.to_owned(),
+        message: format!("branch {id} ({size}) may be the only copy of what the VM wrote, and does not expire"),
+        remedy: format!("once you no longer need it, run `landfall failover discard {vm} --branch {id}`"),
     }
 }

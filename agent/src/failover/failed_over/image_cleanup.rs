@@ -1,7 +1,6 @@
 //! Cleans up the images of finished failovers and expired branches on this host. Files are deleted only if the VM
 //! service and the files themselves show that it is safe (rule R15 in ARCHITECTURE.md).
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
@@ -9,22 +8,17 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Command, PromotionId, Replica};
 use landfall_replica::evidence::{USE_UNKNOWN, Uses};
-use landfall_replica::folder::branch::{Branch, described_in, set_expiry};
+use landfall_replica::folder::branch::{Branch, set_expiry};
 use landfall_replica::folder::closing::End;
-use landfall_replica::folder::overwritten::marked_in;
-use landfall_replica::folder::run::has_failovers;
 use landfall_store::State;
-use landfall_vm::instant::Note;
 use landfall_vm::service::VmRole;
 
 use crate::codes;
-use crate::decide::replica_host::quota::format_size;
+use crate::failover::branches::{StorageScan, scan_storage};
 use crate::failover::context::{file_uses, host_facts};
 use crate::failover::failed_over::FailedOverVms;
-use crate::node::Node;
 use crate::node::workers::Wake;
 use crate::node::workers::blocking::blocking;
-use crate::replica_host::replicas::stored::{is_foreign_folder, size_of};
 
 impl FailedOverVms {
     /// Closes the failover or test run `id`. Returns the reason if its images are kept as a branch.
@@ -139,48 +133,5 @@ impl FailedOverVms {
         }
         let uses = file_uses(&self.node, vm).await?;
         self.close_failovers(replica, End::Left(Vec::new()), Ok(uses)).await
-    }
-}
-
-/// The result of scanning this host's storage locations.
-#[derive(Default)]
-pub(in crate::failover) struct StorageScan {
-    branches: Vec<(VmId, Branch)>,
-    /// The VMs that have failover images.
-    with_runs: BTreeSet<VmId>,
-    /// The VMs whose recovery points have been overwritten by a guest.
-    overwritten: BTreeSet<VmId>,
-}
-
-/// Scans this host's storage for branches, failover images and overwritten recovery points, and updates the notes about
-/// branches. Performs blocking I/O.
-pub(in crate::failover) fn scan_storage(node: &Node) -> StorageScan {
-    let (state, mut scan) = (&node.state(), StorageScan::default());
-    for folder in
-        node.config.storage.iter().filter_map(|location| std::fs::read_dir(&location.path).ok()).flatten().flatten()
-    {
-        let name = folder.file_name().to_string_lossy().into_owned();
-        let Some(vm) = name.split('.').next().and_then(|vm| vm.parse::<VmId>().ok()) else { continue };
-        if is_foreign_folder(state, &folder.path(), vm) {
-            continue;
-        }
-        scan.branches.extend(described_in(&folder.path()).into_iter().map(|branch| (vm, branch)));
-        if name == vm.to_string() {
-            scan.with_runs.extend(has_failovers(&folder.path()).then_some(vm));
-            scan.overwritten.extend((!marked_in(&folder.path()).is_empty()).then_some(vm));
-        }
-    }
-    let permanent = scan.branches.iter().filter(|(_, branch)| branch.expires_at.is_none());
-    *node.vms.branch_notes.lock() = permanent.map(|(vm, branch)| branch_note(*vm, branch)).collect();
-    scan
-}
-
-fn branch_note(vm: VmId, Branch { id, folder, .. }: &Branch) -> Note {
-    let size = format_size(size_of(folder));
-    Note {
-        vm,
-        code: codes::BRANCH_KEPT.to_owned(),
-        message: format!("branch {id} ({size}) may be the only copy of what the VM wrote, and does not expire"),
-        remedy: format!("once you no longer need it, run `landfall failover discard {vm} --branch {id}`"),
     }
 }
