@@ -205,12 +205,12 @@ fn recovery_points_leave_space_reserved_for_failover_free_and_can_be_removed_to_
     assert_eq!(remove(p1, &["--older-than", "0s", "--yes"]).unwrap_err().code, "no_replica");
     assert_eq!(remove(r1, &["--older-than", "1 hour", "--yes"]).unwrap()["points"], serde_json::json!([]));
     assert_eq!(r1.cli(["point", "list", "work"])[0]["point"], listed[0]["point"]);
-    eventually(LONG, "the points to be dated and removed", || {
-        remove(r1, &["--older-than", "0s", "--yes"]).is_ok() && free() > 20 << 20
-    });
-    // The image was written while its VM was off, so replaced points are held. They are removed only by number.
-    let held = r1.cli(["point", "list", "work"])[0]["point"].to_string();
+    // The image was written while its VM was off, so the oldest point is held, and is removed only by its number.
+    let held = listed[0]["point"].to_string();
     assert_eq!(remove(r1, &["--point", &held, "--yes"]).unwrap()["kept"].to_string(), format!("[{held}]"));
+    eventually(LONG, "the points to be dated and removed", || {
+        remove(r1, &["--older-than", "0s", "--yes"]).is_ok() && free() > 30 << 20
+    });
     eventually(LONG, "replication to continue", || fault().is_null() && has_arrived());
 
     // Another program uses up the reserve.

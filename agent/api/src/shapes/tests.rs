@@ -355,7 +355,7 @@ fn vm_enable_request_applies_defaults_and_rejects_invalid_fields() {
     assert_eq!(
         serde_json::to_value(enable).unwrap(),
         json!({
-            "to": "r-broker-cap.contoso.com", "frequency_seconds": 300, "recovery_points": 0, "exclude": [], "take_over": false,
+            "to": "r-broker-cap.contoso.com", "frequency_seconds": 300, "exclude": [], "take_over": false,
             "start_at": null, "limit": null, "wait_seconds": null,
         })
     );

@@ -105,7 +105,7 @@ mod tests {
         );
         assert_eq!((shrunk.code.as_str(), shrunk.class), (codes::DISK_RESIZED, Class::Refused));
         assert!(shrunk.message.contains("4095") && shrunk.message.contains("4096"), "{shrunk}");
-        assert!(shrunk.remedy.unwrap().contains("vda 4096B` or similar to restore the disk's old size"));
+        assert!(shrunk.remedy.unwrap().contains("old size with `virsh blockresize VM vda 4096B`"));
     }
 
     proptest! {

@@ -90,6 +90,10 @@ fn restore_by_time_refuses_a_recovery_point_that_an_earlier_restore_replaced() {
             let clean = history.time_between_points().await;
             history.expect(0, &format!("vm restore db --before {clean} --yes"), 0).await;
             let after = history.time_between_points().await;
+            // The restored state is held, because the VM was resynced when it started again.
+            let (held, _) =
+                history.world.state(1).unwrap().replaced_holds(history.id(DB), date(history.now()).0).pop().unwrap();
+            history.expect(1, &format!("point remove db --point {held} --yes"), 0).await;
             let said = history.expect(0, &format!("vm restore db --before {after} --yes"), 3).await;
             assert!(said.contains("a restore has replaced"), "{said}");
 

@@ -107,7 +107,7 @@ fn marked_far_refuses_home_until_an_operator_gives_the_outage_data_up() {
             history.expect(HOME, &protect, 0).await;
             history.pass(2 * A_WHILE).await;
             assert_ne!(history.newest_root_at(FAR), newest);
-            assert_eq!(history.held_at_far(), [newest]);
+            assert_eq!(history.held_at_far().pop(), Some(newest));
         })
     });
 }
@@ -137,7 +137,7 @@ fn far_replaces_a_lost_near_without_a_flag_and_waits_for_its_first_new_point_whe
 }
 
 #[test]
-fn fifth_replaced_point_waits_until_an_operator_removes_a_held_one() {
+fn fifth_replaced_point_displaces_the_second_and_does_not_stall_replication() {
     run_scenario(1, |seed| {
         extended(seed, async |history| {
             let to_far = format!("site protect --to {} --move --yes", cap(FAR));
@@ -147,16 +147,12 @@ fn fifth_replaced_point_waits_until_an_operator_removes_a_held_one() {
                 history.expect_current_at(FAR).await;
                 history.pass(A_WHILE).await;
             }
+            let held = history.held_at_far();
+            assert_eq!(held.len(), 4);
             history.expect(HOME, &to_far, 0).await;
-            history.pass(A_WHILE).await;
-            let (held, newest) = (history.held_at_far(), history.newest_root_at(FAR));
-            history.pass(A_WHILE).await;
-            assert_eq!((held.len(), history.newest_root_at(FAR)), (4, newest));
-            let shown = history.world.read(0, "vm show db").await.to_string();
-            let command = shown.split("`landfall ").find(|rest| rest.starts_with("point remove")).expect(&shown);
-            history.expect(FAR, &format!("{} --yes", command.split('`').next().unwrap()), 0).await;
             history.expect_current_at(FAR).await;
-            assert_eq!(history.held_at_far(), [&held[1..], &[newest]].concat());
+            let later = history.held_at_far();
+            assert_eq!((later.len(), &later[..3]), (4, &[held[0], held[2], held[3]][..]));
         })
     });
 }

@@ -4,7 +4,6 @@
 //! operator enters that command as `status` prints it, and follows the remedy of any refusal. Where the table has no
 //! row, or its command has not helped, only the printed advice is left.
 
-use landfall_kit::ledger::Disks;
 use landfall_proto::model::HomeContent;
 use landfall_store::State;
 use landfall_store::internal::{committed_claim, extension, live_chain, other_bars};
@@ -14,14 +13,11 @@ use super::oracles::REPORT_LIMIT;
 use super::{CATCH_UP, FAR, HOME, NEAR};
 use crate::sites::History;
 use crate::sites::advice::Advice;
-use crate::sites::commands::date;
 use crate::sites::stories::A_WHILE;
 use crate::sites::world::{INTERVAL, MINUTE, cap};
 
 /// The most commands that both VMs may need. Advice that goes in a circle exceeds it.
 const COMMANDS_MAX: usize = 20;
-/// How many replaced points Far holds before it waits for an operator.
-const HOLDS_MAX: usize = 4;
 
 /// The kinds of remedies, the most urgent first, because a command for a whole site needs all its VMs to be ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +29,6 @@ enum Kind {
     Unprompted,
     Move,
     ClearMark,
-    FreeHold,
 }
 
 impl Kind {
@@ -44,7 +39,7 @@ impl Kind {
             Self::FailOver => Some("site failover"),
             Self::FailBack => Some("site failback"),
             Self::Move => Some("--move"),
-            Self::Unprompted | Self::FreeHold => None,
+            Self::Unprompted => None,
         }
     }
 }
@@ -71,8 +66,7 @@ impl History {
             self.wait_until(20 * MINUTE, Self::is_idle).await;
             self.pass(A_WHILE).await;
             let due = self.vms().filter_map(|vm| self.due_remedy(vm)).min();
-            let needs_nothing = due.as_ref().is_none_or(|remedy| remedy.kind == Kind::FreeHold);
-            if needs_nothing && self.has_both_hops().await {
+            if due.is_none() && self.has_both_hops().await {
                 assert!(unadvised.is_empty(), "no site has advised {unadvised:#?}");
                 return self.check_no_write_lost();
             }
@@ -147,7 +141,6 @@ impl History {
         let keep_home = format!("site resolve --keep {} VM --yes", cap(HOME));
         let is_overwritten = home.site.inbound.get(&id).is_some_and(|inbound| inbound.content != HomeContent::Old);
         let (is_off, has_chain) = (self.runs_at(vm, HOME) == 0, live_chain(home, id).is_some());
-        let holds = far.replaced_holds(id, date(self.now()).0);
         Some(if is_overwritten && is_off {
             (Kind::FailOver, destination, format!("site failover {} --yes", cap(HOME)))
         } else if home.is_locked(id) {
@@ -161,8 +154,6 @@ impl History {
             (Kind::Unprompted, HOME, format!("vm set VM --extend-to {}", cap(FAR)))
         } else if extension(far, id).is_some_and(|row| row.mark.is_some()) {
             (Kind::ClearMark, FAR, keep_home)
-        } else if holds.len() >= HOLDS_MAX {
-            (Kind::FreeHold, FAR, format!("point remove VM --point {} --yes", holds[0].0))
         } else {
             return None;
         })
@@ -201,10 +192,6 @@ impl History {
         let advice = advised.unwrap_or_else(|| self.advice_in(&format!("`landfall {line}`"), *site, *vm).remove(0));
         self.check_no_write_lost();
         self.follow_from(advice).await;
-        if *kind == Kind::FreeHold {
-            let given_up = Disks::from([(String::new(), self.missing_writes())]);
-            self.hypervisors().ledger.discard(*vm, &given_up);
-        }
         kind.advised_as().is_none_or(|words| printed.contains(words))
     }
 
