@@ -27,7 +27,10 @@ const GROUPS = {
     "Retention and ransomware",
     {
       rewind: ["Rewind", "How long to keep a point from every replication cycle.", "24h"],
-      keep_days: ["Protected retention", "How long to keep points that the other site cannot remove. 0 deletes these points. Only the default is shortened when disk space is low."],
+      keep_days: [
+        "Protected retention",
+        "How long to keep points that the other site cannot remove. 0 deletes these points. Only the default is shortened when disk space is low.",
+      ],
       point_interval: ["Recovery point interval", "The time between older recovery points."],
       application_points: [
         "Application-consistent points",

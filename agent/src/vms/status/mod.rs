@@ -206,13 +206,9 @@ async fn replica_status(
     }
     let settings = state.resolved_settings();
     let verdict = match read_back_at.filter(|_| settings.scrub_rate.is_some()) {
+        _ if state.is_expiring(vm.id, context.node.retention_clock.now()) => health::expiring_health(vm.id),
         Some(at) => with_verification_warning(vm.id, at, now, settings.scrub_interval, verdict),
         None => verdict,
-    };
-    let verdict = if state.is_expiring(vm.id, context.node.retention_clock.now()) {
-        health::expiring_health(vm.id)
-    } else {
-        verdict
     };
     let points = holder.as_ref().map_or(&[][..], |holder| &holder.points);
     let verdict = doubts::with_behind_report(state, replica, points, verdict);
