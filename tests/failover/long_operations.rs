@@ -75,6 +75,13 @@ fn both_replica_copies_merge_a_large_change_into_the_base_image_in_the_backgroun
             points.as_array().unwrap().last().is_some_and(|newest| newest["root"] != before)
         });
     }
+    // The points of the replaced images are held.
+    let points = r.first().cli(["point", "list", WORK]);
+    let newest_root = &points.as_array().unwrap().last().unwrap()["root"];
+    for point in points.as_array().unwrap().iter().filter(|point| point["root"] != *newest_root) {
+        // Retention may have removed the point meanwhile.
+        _ = r.first().try_cli(["point", "remove", WORK, "--point", &point["point"].to_string(), "--yes"]);
+    }
     for node in r.nodes() {
         let replica = node.storage_path().join(&uuid);
         let is_large = |name: &&String| fs::metadata(replica.join(name)).is_ok_and(|file| file.len() >= BYTES as u64);
