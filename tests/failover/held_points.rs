@@ -25,13 +25,18 @@ fn recovery_point_before_a_mass_overwrite_is_protected_without_quorum_and_after_
     pair_and_enable(&p, &r);
     r.first().cli(["settings", "set", "keep_days=0"]);
     let (r1, witness, show) = (r.first(), r.node("rw"), ["vm", "show", WORK]);
-    let vm = VmFolder::new(WORK).disk("vda", 1 << 20, 1);
+    // If the VM were off, every write would replace a point, which is held for another reason.
+    let vm =
+        VmFolder::new(WORK).command(["/bin/sh", "-c", "exec sleep 3600 3<>\"$0\"", "vda.raw"]).disk("vda", 1 << 20, 1);
     let image = vm.create_in(&p.first().vm_path()).unwrap().join("vda.raw");
     // Opened for each write, because an image that another process has open for writing is not replicated.
     let open = || File::options().write(true).open(&image).unwrap();
     open().set_len((MIB + OVERWRITE_BYTES) as u64).unwrap();
     let enable = ["vm", "enable", WORK, "--to", R_CAP, "--frequency", "30", "--recovery-points", "2"];
     eventually(LONG, "the VM to be found and enabled", || p.first().try_cli(enable));
+    until(r1, &["point", "list", WORK], "a point of the running VM", |points| {
+        points.as_array().unwrap().last().is_some_and(|newest| newest["consistency"] == "crash")
+    });
 
     let manifest = r1.storage_path().join(vm.uuid().to_string()).join("manifest");
     let listed = || -> Vec<u64> {
