@@ -94,7 +94,8 @@ fn reinstalled_primary_site_keeps_retention_and_waits_for_unreachable_replica_ho
     let enable = ["vm", "enable", WORK, "--to", R_CAP];
     for command in [&enable[..], &["site", "protect", "--recovery-points", "1"]] {
         let holder = r.node(&holder(r.first(), WORK));
-        eventually(LONG, "14 older points", || holder.cli(["point", "list", WORK]).as_array().unwrap().len() >= 15);
+        // The list cannot tell when there are 14 hourly points, because it has daily and held ones too.
+        (0..8).for_each(|_| _ = wait_for_new_points(holder, WORK));
         p.first().lose();
         holder.cli(["peer", "remove", P_CAP, "--yes"]);
         p = primaries(&["p1"]).start();

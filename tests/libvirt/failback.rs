@@ -253,9 +253,9 @@ fn waits_for_mount(node: &Node) -> bool {
 }
 
 #[test]
-fn hung_mount_at_the_original_site_does_not_block_failback_of_another_vm() {
+fn hung_mount_at_the_original_site_delays_failback_of_another_vm_only_until_it_is_allowed() {
     let Some(site) = site("a failback beside a mount that hangs", &["p1", "r1"]) else { return };
-    let (home, (r, _p)) = (&site.hosts()[0], fail_db_over(&site));
+    let (home, (r, p)) = (&site.hosts()[0], fail_db_over(&site));
     // Each of these paths costs ten seconds if it is probed after the others.
     (1..=3).for_each(|number| define_nfs_clone(&site, home, &format!("clone{number}")));
     for number in 1..=25 {
@@ -269,10 +269,14 @@ fn hung_mount_at_the_original_site_does_not_block_failback_of_another_vm() {
         );
     }
     in_pool(home, &hang_script("nfs"));
+    // The images on the hung mount may be based on the one that the failback overwrites.
+    let refused = r.first().call_within(5 * LONG, ["site", "failback", "--yes"]);
+    let allowed = p.first().call_within(LONG, ["failover", "allow", "db", "--overwrite", "--yes"]);
     let answer = r.first().call_within(5 * LONG, ["site", "failback", "--yes"]);
     // A process cannot exit while the kernel holds one of its threads.
     in_pool(home, "kill $(cat holders)");
-    assert_eq!(answer.code, Some(0), "{answer}");
+    assert!(refused.code == Some(3) && refused.stderr.contains("--overwrite"), "{refused}");
+    assert_eq!((allowed.code, answer.code), (Some(0), Some(0)), "{allowed}{answer}");
     assert_eq!(source(home, "db", "vda"), format!("{POOL}/local/db"));
     in_pool(home, "qemu-io -r -U -c 'read -P 0x22 4k 4k' local/db");
 }

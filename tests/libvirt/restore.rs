@@ -160,7 +160,7 @@ fn hung_mount_blocks_restore_of_neither_the_affected_vm_nor_another_vm() {
     define(MAIL);
     enable_replication(&r, &p);
     let line = format!("vm restore {MAIL} --point {}", p1.cli(["point", "create", MAIL])["point"]);
-    while_paused(p1, || shell("qemu-io -c 'write -P 8 0 1M' mail/vda"));
+    while_paused(p1, || shell("qemu-io -c 'write -P 8 0 512k' mail/vda"));
 
     define("other");
     hang("other");
