@@ -360,7 +360,7 @@ impl PlanInputs {
                     gone.join(", ")
                 );
                 let replaced = gone.iter().filter(|target| plan.is_replaced(target));
-                let flags: String = replaced.map(|target| format!(" --overwrite {target}")).collect();
+                let flags = overwrite_options(replaced);
                 let remedy = match flags.is_empty() {
                     true => FAILOVER_REMEDY.to_owned(),
                     false => format!(
@@ -440,6 +440,11 @@ impl Plan {
     pub fn has_new_images(&self) -> bool {
         self.actions.iter().any(|(_, action)| matches!(action, DiskAction::New { .. }))
     }
+}
+
+/// Returns the options with which `vm restore` overwrites `disks`, each after a space.
+pub fn overwrite_options(disks: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
+    disks.into_iter().map(|disk| format!(" --overwrite {disk}")).collect()
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::unusual_change::UnusualChangeStatus;
 use landfall_proto::feature;
-use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
+use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::internal::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
 use landfall_proto::model::PointName;
 use landfall_proto::planted::{self, Bug};
@@ -18,6 +18,7 @@ use landfall_store::state::replaced_points::REPLACED_POINT_MS;
 
 use super::quota::format_size;
 use crate::codes;
+use crate::failover::own_disks::overwrite_options;
 
 /// For how many days after its first window a VM raises no warning.
 const LEARNING_DAYS: u64 = 7;
@@ -201,11 +202,6 @@ pub fn loss_note(state: &State, vm: VmId, point: PointName) -> Option<String> {
         describe_loss(loss),
         loss.point.sequence
     ))
-}
-
-/// Returns the options with which `vm restore` overwrites `disks`, each after a space.
-pub fn overwrite_options(disks: &[DiskTarget]) -> String {
-    disks.iter().flat_map(|disk| [" --overwrite ", disk.as_str()]).collect()
 }
 
 fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {

@@ -139,15 +139,10 @@ pub(crate) fn size_of(folder: &Path) -> u64 {
 /// Returns true if `folder` has points of another installation that were not imported. Performs blocking I/O.
 pub(crate) fn is_foreign_folder(state: &State, folder: &Path, vm: VmId) -> bool {
     let record = read_record(folder, vm).ok().flatten().filter(|record| !is_own(state, record));
-    record.map_or_else(
-        || is_earlier_folder(state, folder, vm),
-        |record| {
-            // An unreadable manifest may hide any number of points.
-            let newest =
-                manifest_of(folder, vm).map_or(Some(0), |manifest| manifest.newest().map(|point| point.sequence));
-            is_foreign(state, &record, newest)
-        },
-    )
+    let Some(record) = record else { return is_earlier_folder(state, folder, vm) };
+    // An unreadable manifest may hide any number of points.
+    let newest = manifest_of(folder, vm).map_or(Some(0), |manifest| manifest.newest().map(|point| point.sequence));
+    is_foreign(state, &record, newest)
 }
 
 /// Returns true if this installation is known to have written `folder`. Performs blocking I/O.

@@ -36,8 +36,8 @@ use landfall_vm::service::{VmReport, VmState};
 
 use crate::codes;
 use crate::decide::failover::next_task::Task;
+use crate::decide::failover::own_disks::overwrite_options;
 use crate::decide::replica_host::arrival_times::point_name;
-use crate::decide::replica_host::unusual_change::overwrite_options;
 use crate::decide::site::run::restore::RestoreStep;
 use crate::decide::site::run::terminal_step;
 use crate::failover::context::{FailoverContext, VmTasks};
