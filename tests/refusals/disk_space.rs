@@ -9,6 +9,7 @@ use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair};
 use landfall_kit::say_skipped;
 use landfall_replica::image::room::{self, Allowance, StateRoom};
 use landfall_replica::image::{ChangeSetWriter, extent};
+use landfall_replica::internal::MergeSizes;
 
 use crate::small_disk::{Small, newest, start};
 use crate::{LONG, SOON, cluster};
@@ -294,20 +295,46 @@ fn kept_points(node: &Node) -> Vec<u64> {
 fn keep_four_days(node: &Node, disk: &Path) -> Vec<u64> {
     // Otherwise the short days would teach it that this VM changes little.
     node.cli(["settings", "set", "unusual_change=off"]);
-    let days = (2..6).map(|seed| {
-        wait_for_content(node, "work", &write(disk, seed));
-        let written = newest(node);
-        eventually(LONG, "a kept point", || kept_points(node).last() >= Some(&written));
-        written
-    });
+    let days = (2..6).map(|seed| keep(node, &write(disk, seed)));
     let first = days.collect::<Vec<_>>()[0];
-    // A merge into the empty disk would need more space than a storage this small reserves.
+    // These tests take the free space away at once, so no merge may need any: the base image gets all its blocks now.
     for point in node.cli(["point", "list", "work"]).as_array().unwrap() {
         if point["point"].as_u64() < Some(first) {
             node.cli(["point", "remove", "work", "--point", &point["point"].to_string(), "--yes"]);
         }
     }
+    let folder = node.storage_path().join(node.cli(["vm", "show", "work"])["uuid"].as_str().unwrap());
+    eventually(LONG, "the merge", || !MergeSizes::default().any_exceeds(&folder, MIB));
     kept_points(node)
+}
+
+/// Waits until a kept point has `content`, and returns the number of the first point that has it.
+fn keep(node: &Node, content: &[u8]) -> u64 {
+    wait_for_content(node, "work", content);
+    let written = newest(node);
+    eventually(LONG, "a kept point", || kept_points(node).last() >= Some(&written));
+    written
+}
+
+#[test]
+fn default_kept_points_are_pruned_while_the_new_blocks_of_a_thin_disk_can_still_be_merged() {
+    let p = cluster("P", &["p1"]).create();
+    let r = cluster("R", &["r1"]).with_testing("day_ms = 8000").create();
+    let (r1, storage_path) = (r.first(), r.first().storage_path());
+    let Some(storage) = small(&storage_path) else { return };
+    let [disk] = protect(&p, &r, ["work"]);
+    r1.cli(["settings", "set", "unusual_change=off"]);
+    let empty = keep(r1, &fs::read(&disk).unwrap());
+    keep(r1, &write(&disk, 2));
+    let last = keep(r1, &write(&disk, 3));
+    eventually(LONG, "three more days", || kept_points(r1).iter().filter(|point| **point > last).count() > 2);
+
+    // That is far more than the reserve, but soon too little to merge the first 12 MiB into the empty base image.
+    storage.leave(14 * MIB);
+    eventually(LONG, "the alert", || r1.call(["doctor"]).stdout.contains("kept_points_pruned"));
+    let folder = storage_path.join(r1.cli(["vm", "show", "work"])["uuid"].as_str().unwrap());
+    eventually(LONG, "the merge", || !MergeSizes::default().any_exceeds(&folder, MIB));
+    assert!(kept_points(r1)[0] > empty);
 }
 
 #[test]

@@ -13,7 +13,7 @@ pub use crate::folder::identity::FolderIdentity;
 use crate::folder::layout::MANIFEST;
 use crate::folder::old_images::{OldImages, RECORD_FILE, Writing};
 pub use crate::folder::opening::folder_identity;
-pub use crate::folder::reclaim::{count_folds, expire_points, mergeable_bytes};
+pub use crate::folder::reclaim::{MergeSizes, count_folds, expire_points, mergeable_bytes};
 pub use crate::folder::record::{decode_record, encode_record, read_former_name, read_record, write_record};
 pub use crate::folder::relocation::{Relocation, RelocationStep, clean_up, has_arrived};
 pub use crate::folder::removal::VmFolder;

@@ -20,6 +20,12 @@ pub fn headroom(size: u64) -> u64 {
     (size / HEADROOM_DIVISOR).min(HEADROOM_MAX)
 }
 
+/// Returns the most space that a future merge may need on a file system of `size` bytes with `free` bytes left. The
+/// margin is for the data that arrives while the older points are pruned.
+pub fn largest_safe_merge(free: u64, size: u64) -> u64 {
+    free.saturating_sub(headroom(size)) / 5 * 4
+}
+
 /// Returns true if a VM of the primary site of `replica` is failed over to `host`.
 pub fn is_in_outage(state: &State, replica: &Replica, host: MemberId) -> bool {
     let runs_here = |other: &&Replica| state.vm(other.vm.id).promotion.is_some_and(|failover| failover.holder == host);

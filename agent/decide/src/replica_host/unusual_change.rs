@@ -196,12 +196,20 @@ fn describe_loss(loss: &DataLoss) -> String {
 
 /// Returns what a plan must say if it starts `vm` from `point`, and a disk had lost its data by then.
 pub fn loss_note(state: &State, vm: VmId, point: PointName) -> Option<String> {
-    let loss = data_loss(state, vm).filter(|loss| point.sequence > loss.point.sequence)?;
-    Some(format!(
-        "{}; to start from before that, run `landfall failover unplanned {vm} --point {}`",
-        describe_loss(loss),
-        loss.point.sequence
-    ))
+    let (loss, held) = (data_loss(state, vm)?, *points_before_loss(state, vm).first()?);
+    (point.sequence > held).then(|| {
+        format!(
+            "{}; to start from before that, run `landfall failover unplanned {vm} --point {held}`",
+            describe_loss(loss)
+        )
+    })
+}
+
+/// Returns the points that are held because a disk of `vm` lost its data afterwards, oldest first.
+fn points_before_loss(state: &State, vm: VmId) -> Vec<u64> {
+    // These holds do not expire, so the time does not matter.
+    let holds = change_holds(state, vm, UnixMillis(0)).into_iter();
+    holds.filter(|hold| hold.until == ChangeHold::UNTIL_ACKNOWLEDGED).map(|hold| hold.point.sequence).collect()
 }
 
 fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
@@ -210,8 +218,7 @@ fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
     let parts = Vec::from_iter([describe_loss(loss)].into_iter().chain(holds.iter().map(describe_hold)));
     let place = record.replica.filter(|_| !record.is_failed_over()).map(|replica| format!(" at {}", replica.primary));
     let place = place.unwrap_or_default();
-    let unacknowledged = holds.iter().filter(|hold| hold.until == ChangeHold::UNTIL_ACKNOWLEDGED);
-    let points = Vec::from_iter(unacknowledged.map(|hold| hold.point.sequence));
+    let points = points_before_loss(state, vm);
     let mut steps = vec![match points.first() {
         Some(point) => format!(
             "to get the data back, run `landfall vm restore {vm} --point {point}{}`{place}, which sets all of the VM's \
@@ -241,8 +248,8 @@ pub fn warning_status(state: &State, vm: VmId, now: UnixMillis) -> Option<Unusua
     if let Some(loss) = data_loss(state, vm) {
         let earliest_end = UnixMillis(now.0.saturating_add(REPLACED_POINT_MS));
         let mut status = UnusualChangeStatus::new(Utc(loss.since), 0, 0, Utc(earliest_end));
-        let is_held = change_holds(state, vm, now).iter().any(|hold| hold.point == loss.point);
-        (status.point, status.emptied_disks) = (is_held.then_some(loss.point.sequence), loss.disks.clone());
+        status.point = points_before_loss(state, vm).first().copied();
+        status.emptied_disks.clone_from(&loss.disks);
         return Some(status);
     }
     let change = change_history(state, vm)?.warning.filter(|change| now < change.until)?;

@@ -1,8 +1,8 @@
 //! Frees disk space on request, without waiting for the next change set: removes recovery points, and runs merges and
 //! folds. Performs blocking I/O.
 
-use std::collections::BTreeSet;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use landfall_proto::id::VmId;
 use landfall_proto::model::PointName;
@@ -10,6 +10,7 @@ use landfall_proto::{Class, Refusal};
 
 use super::chains::chain::chain;
 use super::chains::fold_counter::FoldCounter;
+use super::chains::job::merge_bytes;
 use super::core::Core;
 use super::layout::Layout;
 use super::leftover::manifest_of;
@@ -45,6 +46,28 @@ pub fn mergeable_bytes(folder: &Path, vm: VmId, is_held: impl Fn(u64) -> bool) -
     let chains = oldest.into_iter().flat_map(|point| &point.disks).filter_map(|disk| chain(&layout, &disk.file).ok());
     let overlays = chains.flat_map(|names| names.into_iter().rev().skip(1));
     overlays.filter_map(|name| layout.path(&name).metadata().ok()).map(|file| file.len()).sum()
+}
+
+/// The disk space that overlays will need when they are merged, by path and length. Measuring reads all their tables.
+#[derive(Debug, Default)]
+pub struct MergeSizes(BTreeMap<(PathBuf, u64), u64>);
+
+impl MergeSizes {
+    /// Returns true if a future merge in the replica `folder` needs more than `bytes` of disk space, as that of many
+    /// new blocks of a thin disk does. Does not need an open store.
+    pub fn any_exceeds(&mut self, folder: &Path, bytes: u64) -> bool {
+        self.0.retain(|(path, _), _| path.exists());
+        let layout = Layout::new(folder);
+        let measure = |file: std::fs::DirEntry| {
+            let length = file.metadata().ok().filter(|file| file.is_file() && file.len() > bytes)?.len();
+            let names = chain(&layout, file.file_name().to_str()?).ok()?;
+            let ([overlay, .., base], key) = (names.as_slice(), (file.path(), length)) else { return None };
+            let needed = self.0.get(&key).copied().or_else(|| merge_bytes(&layout, base, overlay).ok())?;
+            self.0.insert(key, needed);
+            Some(needed)
+        };
+        folder.read_dir().into_iter().flatten().flatten().filter_map(measure).any(|needed| needed > bytes)
+    }
 }
 
 impl ReplicaStore {

@@ -182,9 +182,7 @@ impl Job {
 
     fn measure_space(&mut self, budget: &mut Budget) -> Result<(), Refusal> {
         let Target::Measured(base) = std::mem::replace(&mut self.target, Target::Closed) else { return Ok(()) };
-        while let Some(run) = self.cursor.next_run(budget)? {
-            self.space_needed += if run.is_zero { 0 } else { self.holes.hole_bytes(&base, run.range)? };
-        }
+        self.space_needed += self.holes.filled_by(&base, &mut self.cursor, budget)?;
         if self.cursor.is_finished() {
             self.cursor.at = 0;
             self.holes = HoleScanner::default();
@@ -196,6 +194,14 @@ impl Job {
     }
 }
 
+/// Returns the disk space that a merge of `overlay` into `base` needs before it can delete the overlay.
+pub(in crate::folder) fn merge_bytes(layout: &Layout, base: &str, overlay: &str) -> Result<u64, Refusal> {
+    let path = layout.path(base);
+    let base = Base::open_read_only(&path, qcow2::inspect(&path)?.bytes)?;
+    let mut cursor = LayerCursor::open(layout, &[overlay.to_owned()])?;
+    HoleScanner::default().filled_by(&base, &mut cursor, &mut Budget(u64::MAX))
+}
+
 /// Finds the holes of a base image, in ascending order of disk offset.
 #[derive(Default)]
 struct HoleScanner {
@@ -205,10 +211,23 @@ struct HoleScanner {
 }
 
 impl HoleScanner {
+    /// Returns how many bytes of holes the data of `cursor` fills, up to its end or that of `budget`.
+    fn filled_by(&mut self, base: &Base, cursor: &mut LayerCursor, budget: &mut Budget) -> Result<u64, Refusal> {
+        let mut holes = 0;
+        while let Some(run) = cursor.next_run(budget)? {
+            holes += if run.is_zero { 0 } else { self.hole_bytes(base, run.range)? };
+        }
+        Ok(holes)
+    }
+
     /// Returns how many bytes of `range` are not yet allocated in `base`.
     fn hole_bytes(&mut self, base: &Base, mut range: Range<u64>) -> Result<u64, Refusal> {
         let mut holes = 0;
         while !range.is_empty() {
+            if base.bytes() <= range.start {
+                // The disk has grown, and the base has not yet.
+                return Ok(holes + range.end - range.start);
+            }
             if self.run_end <= range.start {
                 let run = base.run_at(range.start, base.bytes() - range.start)?;
                 *self = Self { run_end: range.start + run.length, is_hole: run.hole };

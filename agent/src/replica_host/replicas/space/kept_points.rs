@@ -13,7 +13,9 @@ use tokio::time::timeout;
 
 use super::Space;
 use super::merge::LOCK_TIMEOUT;
-use crate::decide::replica_host::default_retention::{headroom, is_in_outage, may_prune_for, oldest_prunable};
+use crate::decide::replica_host::default_retention::{
+    headroom, is_in_outage, largest_safe_merge, may_prune_for, oldest_prunable,
+};
 use crate::decide::replica_host::quota::{self, Limit};
 use crate::node::workers::blocking::blocking;
 
@@ -56,10 +58,16 @@ impl Space {
         for replica in local().filter(|replica| !state.site.ended.contains(&replica.vm.id)) {
             let refused = self.shortages().get(&replica.vm.id).map(|shortage| shortage.needed);
             let is_first = measured.insert((&replica.primary, &replica.storage, state.makes_own_points(replica.vm.id)));
-            if !(is_first || refused.is_some()) || !may_prune_for(&state, replica, me, now) {
-                continue;
-            }
-            let Some(limit) = self.nearly_reached_limit(&state, replica, refused.unwrap_or(0)) else { continue };
+            let limit = if self.is_merge_at_risk(replica) {
+                self.space_above_reserve(&state, replica).map(|room| room.limit)
+            } else if is_first || refused.is_some() {
+                self.nearly_reached_limit(replica, refused.unwrap_or(0))
+            } else {
+                None
+            };
+            let may_prune =
+                |limit: &Limit| self.is_own_shortage(&state, replica, limit) && may_prune_for(&state, replica, me, now);
+            let Some(limit) = limit.filter(may_prune) else { continue };
             let shares_limit = |other: &&Replica| {
                 other.primary == replica.primary
                     && (other.storage == replica.storage || matches!(limit, Limit::Quota(_)))
@@ -72,21 +80,33 @@ impl Space {
         crowded
     }
 
-    /// Returns the limit that leaves `replica` too little for `bytes` and the change sets after them, unless other
-    /// sites are the cause. Performs blocking I/O.
-    fn nearly_reached_limit(&self, state: &State, replica: &Replica, bytes: u64) -> Option<Limit> {
+    /// Returns the limit that leaves `replica` too little for `bytes` and the change sets after them. Performs blocking
+    /// I/O.
+    fn nearly_reached_limit(&self, replica: &Replica, bytes: u64) -> Option<Limit> {
         let total = self.space_balance(replica)?.total;
         let room = self.available_space(replica.vm.id, Some(bytes.saturating_add(headroom(total))))?;
         let size = if let Limit::Quota(quota) = room.limit { quota.min(total) } else { total };
+        (room.bytes < bytes.saturating_add(headroom(size))).then_some(room.limit)
+    }
+
+    /// Returns true if a merge of `replica` will soon no longer fit. From then on, pruning its points would free
+    /// nothing. Performs blocking I/O.
+    fn is_merge_at_risk(&self, replica: &Replica) -> bool {
+        let folder = self.stores.folder(&replica.storage, replica.vm.id);
+        folder.ok().zip(self.space_balance(replica)).is_some_and(|(folder, balance)| {
+            // A running merge has reserved its space, which must not count against it.
+            let free = balance.free.saturating_sub(balance.kept);
+            self.merge_sizes.lock().any_exceeds(&folder, largest_safe_merge(free, balance.total))
+        })
+    }
+
+    /// Returns false if other sites are the reason why `replica` is near `limit`. Performs blocking I/O.
+    fn is_own_shortage(&self, state: &State, replica: &Replica, limit: &Limit) -> bool {
         let has_its_share = || {
             let (own, others) = self.usage_by_primary(state, replica);
             others.is_empty() || quota::must_leave_reserve(own, &others)
         };
-        let is_short = room.bytes < bytes.saturating_add(headroom(size));
-        let is_own_data = || {
-            !matches!(room.limit, Limit::Reserve(_)) || is_in_outage(state, replica, self.node.me) || has_its_share()
-        };
-        (is_short && is_own_data()).then_some(room.limit)
+        !matches!(limit, Limit::Reserve(_)) || is_in_outage(state, replica, self.node.me) || has_its_share()
     }
 
     /// Returns the state of the merges of `replica`, and its oldest point that may be pruned.

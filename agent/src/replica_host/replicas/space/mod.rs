@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use landfall_proto::id::VmId;
+use landfall_replica::internal::MergeSizes;
 use parking_lot::Mutex;
 
 use crate::node::Node;
@@ -27,6 +28,7 @@ pub struct Space {
     /// Serializes the pruning of rewind journals. A concurrent caller would count logs being deleted, and prune too
     /// much.
     prune_lock: Arc<Mutex<()>>,
+    merge_sizes: Arc<Mutex<MergeSizes>>,
 }
 
 impl Space {
@@ -36,6 +38,7 @@ impl Space {
             stores: Arc::clone(stores),
             reserved: Arc::default(),
             prune_lock: Arc::default(),
+            merge_sizes: Arc::default(),
         }
     }
 }
