@@ -43,7 +43,8 @@ fn protect<const N: usize>(p: &Cluster, r: &Cluster, vms: [&str; N]) -> [PathBuf
         File::options().write(true).open(&disk).unwrap().set_len(16 * MIB).unwrap();
         let enable =
             ["vm", "enable", vm, "--to", r.cap(), "--frequency", "30", "--recovery-points", "0", "--timeout", "120s"];
-        eventually(SOON, "the VM to be found and enabled", || p.first().try_cli(enable));
+        p.first().wait_for(SOON, "the VM to run", ["vm", "show", vm], |shown| shown["vm_state"] == "running");
+        eventually(SOON, "the VM to be enabled", || p.first().try_cli(enable));
         wait_for_content(r.first(), vm, &fs::read(&disk).unwrap());
         disk
     })
@@ -295,6 +296,8 @@ fn kept_points(node: &Node) -> Vec<u64> {
 fn keep_four_days(node: &Node, disk: &Path) -> Vec<u64> {
     // Otherwise the short days would teach it that this VM changes little.
     node.cli(["settings", "set", "unusual_change=off"]);
+    // The first comparison of a run holds the point that it replaces, which is among those removed below.
+    wait_for_content(node, "work", &write(disk, 1));
     let days = (2..6).map(|seed| keep(node, &write(disk, seed)));
     let first = days.collect::<Vec<_>>()[0];
     // These tests take the free space away at once, so no merge may need any: the base image gets all its blocks now.

@@ -73,8 +73,13 @@ pub fn oldest_prunable(
         reasons.all(|hold| matches!(hold.reason, HoldReason::Kept | HoldReason::BeforeFailover))
             && imported_until(state, vm, point.sequence, now).is_none()
     };
+    // The files under a running VM can be merged only from the bottom, so a point above one that stays frees nothing.
+    let frees_space = |point: &Point| {
+        let is_oldest = points.first().is_some_and(|oldest| oldest.sequence == point.sequence);
+        is_oldest || !state.vm(vm).is_failed_over() || state.is_own_point(vm, point.sequence)
+    };
     kept.filter(|(at, point)| (is_urgent || is_old(*at)) && Some(point.sequence) != last_old)
-        .filter(|(_, point)| is_only_kept(point) && !is_hourly(point))
+        .filter(|(_, point)| is_only_kept(point) && !is_hourly(point) && frees_space(point))
         .min_by_key(|(at, _)| *at)
         .map(|(at, point)| (at, point_name(point)))
 }

@@ -88,6 +88,11 @@ fn nothing_is_pruned_for_a_chosen_retention_an_unusual_change_or_the_outage_of_a
     let step = FailoverStep::Promote { epoch, id: PromotionId(1), point: POINT, loss, if_died: Default::default() };
     let outage = after(Command::Failover { vm: OTHER, step: Box::new(step) });
     assert!(may_prune(&outage));
+    let (mut own_outage, labelled) = (site(), [(2, HoldReason::Label)]);
+    let (epoch, point) = (replica(&own_outage).epoch, PointName { sequence: 6, ..POINT });
+    let step = FailoverStep::Promote { epoch, id: PromotionId(1), point, loss, if_died: Default::default() };
+    commit(&mut own_outage, Command::Failover { vm: VM, step: Box::new(step) }).unwrap();
+    assert_eq!(pruned(&own_outage, &replica(&own_outage), &labelled, true), [1], "the others would free nothing");
     let of_another_site = Replica { primary: name("branch.test"), ..replica(&outage) };
     assert!(!may_prune_for(&outage, &of_another_site, Found::FOUNDER, NOW));
 }
