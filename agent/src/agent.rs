@@ -1,7 +1,9 @@
 //! The [`Agent`] handle, which owns a node's network endpoints and its cluster membership.
 
+mod boot;
 mod reset;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +20,7 @@ use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::message::control::CaKey;
 use landfall_proto::message::join::{Ask, JoinAnswer};
 use landfall_proto::model::{CaLine, CapAddress, External, Found, HostAddress, Member, MemberList};
+use landfall_proto::seam::Outside;
 use landfall_proto::tls::Identity;
 use landfall_proto::trust::Trust;
 use landfall_proto::{Class, Refusal};
@@ -39,6 +42,7 @@ use crate::node::vm_service::vm_service_handle::VmSide;
 use crate::node::workers::Supervisor;
 use crate::seams::Seams;
 use crate::{cap_address, codes};
+pub use boot::ask_before_autostart;
 
 /// How long a stopping agent tries to hand over leadership. Allows for its first lease and a leader change on a busy
 /// machine. Process supervisors wait much longer before they kill.
@@ -72,6 +76,24 @@ struct Inner {
     _state_reservation: StateRoom,
 }
 
+/// Opens the node's control and data ports.
+fn bind(
+    outside: &Outside,
+    config: &NodeConfig,
+    tcp_listen: Option<SocketAddr>,
+    trust: &Trust,
+    identity: &Identity,
+) -> Result<Calls, Refusal> {
+    let control = Endpoint::bind(outside, Role::Control, config.listen, trust.clone(), identity.clone())?;
+    let data = Endpoint::bind(outside, Role::Data, config.data_listen, trust.clone(), identity.clone())?;
+    tcp_listen.into_iter().try_for_each(|address| control.listen_on_tcp(&data, address))?;
+    let calls = Calls::new(control, data);
+    if config.testing.never_call_back {
+        calls.never_call_back();
+    }
+    Ok(calls)
+}
+
 impl Agent {
     /// Starts an agent. If the node is not in a cluster yet, the agent waits for [`Agent::found`] or [`Agent::join`].
     ///
@@ -94,14 +116,7 @@ impl Agent {
         let enrolment = identity_files.enrolment(&config.node)?;
         // Start without a member identity: a member must restore its trust settings before it accepts connections.
         let (trust, identity) = (Trust::default(), Identity::stranger(Arc::clone(&key)));
-        let outside = &seams.outside;
-        let control = Endpoint::bind(outside, Role::Control, config.listen, trust.clone(), identity.clone())?;
-        let data = Endpoint::bind(outside, Role::Data, config.data_listen, trust.clone(), identity)?;
-        tcp_listen.into_iter().try_for_each(|address| control.listen_on_tcp(&data, address))?;
-        let calls = Calls::new(control.clone(), data);
-        if config.testing.never_call_back {
-            calls.never_call_back();
-        }
+        let calls = bind(&seams.outside, &config, tcp_listen, &trust, &identity)?;
         let clock = Arc::clone(&seams.outside.clock);
         let inner = Inner {
             _state_reservation: StateRoom::keep(&config.data_dir)?,
@@ -115,7 +130,7 @@ impl Agent {
             identity_files,
             key: ArcSwap::new(key),
             trust,
-            control,
+            control: calls.endpoint(Alpn::Control).clone(),
             calls,
             membership: watch::Sender::new(None),
             enrolment_lock: Mutex::default(),

@@ -27,7 +27,7 @@ use landfall_api::events::Happening;
 use landfall_api::server::{LocalSocket, serve};
 use landfall_api::shapes::Operations;
 use landfall_vm::attach::{Remote, Spawn, Spawned, run_from as run_vm_service};
-use landfall_vm::config::{Faults, NodeConfig, NodeFile};
+use landfall_vm::config::{Faults, NodeConfig, NodeFile, VmServiceConfig, VmServiceKind};
 use landfall_vm::service::VmService;
 
 /// The log filter if `LANDFALL_LOG` is unset. Quiets consensus and gossip, which log repeatedly about dead peers.
@@ -163,6 +163,17 @@ pub fn vm_service(file: &Path) -> Result<(), Vec<Refusal>> {
             run_vm_service(&file, &config, Arc::clone(&Seams::machine().outside.clock), stop).await
         })
         .map_err(|refusal| vec![refusal])
+}
+
+/// Bars the libvirt VMs that another site has taken, before libvirt starts at boot.
+pub fn bar_guests(file: &Path) -> Result<(), Vec<Refusal>> {
+    init_logging();
+    let file = NodeFile::load(file).map_err(|faults| config_errors(&faults))?;
+    let is_libvirt = |service: &&VmServiceConfig| matches!(service.kind, VmServiceKind::Libvirt(_));
+    let Some(service) = file.config.vm_service.as_ref().filter(is_libvirt) else { return Ok(()) };
+    let bar = |vm| landfall_vm::internal::add_bar(&service.path, vm);
+    let ask = async { crate::agent::ask_before_autostart(&file, &Seams::machine(), &bar).await };
+    build_runtime()?.block_on(ask).map_err(|refusal| vec![refusal])
 }
 
 /// Shuts down the guests of a `directory` VM service at host shutdown. libvirt has its own systemd unit for this.

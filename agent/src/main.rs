@@ -55,11 +55,12 @@ fn main() -> ExitCode {
     if arguments.get(1).is_some_and(|verb| verb == "vm-guard") {
         return landfall_vm::libvirt::guard(&arguments[2..]);
     }
-    // landfall-guests.service runs `vm-shutdown` when the host shuts down.
+    // landfall-boot.service runs `vm-boot` when the host boots, and landfall-guests.service `vm-shutdown` when it shuts down.
     if let [_, verb, file] = arguments.as_slice()
-        && verb == "vm-shutdown"
+        && (verb == "vm-boot" || verb == "vm-shutdown")
     {
-        let errors = daemon::shut_down_guests(file.as_ref()).err().unwrap_or_default();
+        let run = if verb == "vm-boot" { daemon::bar_guests } else { daemon::shut_down_guests };
+        let errors = run(file.as_ref()).err().unwrap_or_default();
         errors.iter().for_each(|error| eprintln!("{error}"));
         return ExitCode::from(u8::from(!errors.is_empty()));
     }

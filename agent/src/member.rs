@@ -161,7 +161,7 @@ impl Membership {
         let cap_address = setup.cap_address_keeper(&enrolment.found).await?;
         let MemberSetup { config, outside, identity, identity_files, calls, trust, vms, events, kv, new, .. } = setup;
         let (me, timing) = (enrolment.member, enrolment.found.timing);
-        let saved_members = trust_view::restore_trust(&trust, &identity_files, &enrolment, &kv).await?;
+        let (saved_members, _) = trust_view::restore_trust(&trust, &identity_files, &enrolment, &kv).await?;
         // Accept connections only now that trust is restored. Earlier, members would be rejected as unknown.
         for alpn in [Alpn::Control, Alpn::Data] {
             calls.endpoint(alpn).set_identity(identity.clone())?;

@@ -153,3 +153,5 @@ pub const DESCENT: Level = Level(10);
 pub const RETENTION_TIME: Level = Level(10);
 /// Daily points are kept and resyncs start at once by default, and a replica has room for more held points.
 pub const SAFE_DEFAULTS: Level = Level(10);
+/// Advice about a split brain names first the version that has run longer.
+pub const RUN_TIMES: Level = Level(10);

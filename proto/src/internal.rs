@@ -206,10 +206,12 @@ impl RecoveryStep {
 pub enum SecondVersion {
     /// The VM kept running through the failover.
     RanThrough,
-    /// The old copy has run for more than a day since the failover.
+    /// Since the failover, the old copy was started other than by its host's boot, or has run for an hour.
     RanLong,
     /// An operator has chosen this version over the failover, whose site did not follow that choice.
     Chosen,
+    /// It may be in production for one of the first two reasons, but has run for less time than the failed-over VM.
+    RanShorter(Form<10>),
 }
 
 /// What a site knows about the version of a VM that an unplanned failover left behind.
@@ -245,6 +247,8 @@ pub struct VersionActivity {
     pub is_running: bool,
     /// Whether it may also have run unobserved.
     pub has_gaps: bool,
+    /// Whether it was started since, other than by its host's boot.
+    pub was_started: crate::level::Since<10, bool>,
 }
 
 /// The sequence number for content that was read directly from a VM's disks and is in no recovery point.

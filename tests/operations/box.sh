@@ -49,9 +49,8 @@ become_systemd() {
   exec env -i container=other /lib/systemd/systemd
 }
 
-has_booted() {
-  first[$1]=$(pgrep -P "${outer[$1]}" -x systemd) && [[ $(at "$1" systemctl is-system-running) =~ running|degraded ]]
-}
+has_started() { first[$1]=$(pgrep -P "${outer[$1]}" -x systemd); }
+has_booted() { [[ $(at "$1" systemctl is-system-running) =~ running|degraded ]]; }
 
 # boot NAME NUMBER: its files are in $work/NAME and stay for the next boot; its address is 10.78.0.NUMBER.
 boot() {
@@ -63,9 +62,10 @@ boot() {
       bash -ec "$(declare -f become_systemd); become_systemd \"\$@\"" boot "$1" "$work/$1" </dev/null >"$work/$1.log" 2>&1
   ) &
   outer[$1]=$!
-  eventually has_booted "$1"
+  eventually has_started "$1"
   ip link add "box$!" master lan up type veth peer name eth0 netns "${first[$1]}"
   at "$1" sh -c "ip address add 10.78.0.$2/24 dev eth0 && ip link set eth0 up"
+  eventually has_booted "$1"
 }
 
 # until_off NAME

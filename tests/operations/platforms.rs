@@ -51,6 +51,16 @@ fn guest_data_survives_failover_from_the_newest_libvirt_to_the_oldest() {
 }
 
 #[test]
+fn booting_host_starts_no_failed_over_vm_and_all_others_with_libvirtd() {
+    run("boot", OLDEST, OLDEST);
+}
+
+#[test]
+fn booting_host_starts_no_failed_over_vm_and_all_others_with_modular_libvirt_daemons() {
+    run("boot", MODULAR, MODULAR);
+}
+
+#[test]
 fn vm_definitions_from_the_oldest_libvirt_pass_failover_checks_on_oldest_and_newest_libvirt() {
     run("definitions", OLDEST, OLDEST);
     run("definitions", OLDEST, NEWEST);

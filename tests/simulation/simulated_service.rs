@@ -27,7 +27,12 @@ impl Simulated {
             host
         };
         let hypervisors = Shared::new(0, vec![host("h1"), host("h2")]);
-        let services = [FIRST, SECOND].map(|host| Service { hypervisors: hypervisors.clone(), host, agent_life: 0 });
+        let services = [FIRST, SECOND].map(|host| Service {
+            hypervisors: hypervisors.clone(),
+            host,
+            agent_life: 0,
+            clock: std::sync::Arc::new(landfall_kit::sim::SimClock::new()),
+        });
         Self { hypervisors, services, root }
     }
 }

@@ -114,7 +114,7 @@ async fn probe_control_port(node: &Node, target: &Target) -> Result<(Link, LinkI
     let clock = &node.outside.clock;
     let ask = async || {
         let link = node.calls.link(target, Alpn::Control).await.map_err(|error| error.to_string())?;
-        let (sent_at, deadline) = (clock.now(), connectivity::deadline_with_rtt(node, target, CLOCK_DEADLINE));
+        let (sent_at, deadline) = (clock.now(), connectivity::deadline_with_rtt(&node.calls, target, CLOCK_DEADLINE));
         Ok::<_, String>((link, sent_at, rpc::clock().ask(&node.calls, target, deadline).await))
     };
     let (link, sent_at, answer) = match ask().await? {

@@ -1,7 +1,7 @@
 //! Items for Landfall's other crates. They are not part of the public API, and can change in any release.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use landfall_proto::Refusal;
@@ -19,9 +19,19 @@ pub const BLOCKED_MESSAGE: &str = "another site has the right to run this VM";
 /// The directory of start block files, within the replica directory.
 pub(crate) const LOCKS_DIR: &str = "locked";
 
+pub(crate) fn locks_folder(vm_path: &Path) -> PathBuf {
+    vm_path.join(PRIVATE_FOLDER).join(REPLICAS_FOLDER).join(LOCKS_DIR)
+}
+
+/// Blocks the start of `vm` for the `libvirt` service at `vm_path`, without needing that service or libvirt to run.
+/// Performs blocking I/O.
+pub fn add_bar(vm_path: &Path, vm: VmId) -> Result<(), Refusal> {
+    crate::libvirt::replicas::add_lock(locks_folder(vm_path), vm)
+}
+
 /// Returns true if the service at `vm_path` blocks the start of `vm`, or reserves its images. Performs blocking I/O.
 pub fn has_bar(vm_path: &Path, vm: VmId) -> Result<bool, Refusal> {
-    let folder = vm_path.join(PRIVATE_FOLDER).join(REPLICAS_FOLDER).join(LOCKS_DIR);
+    let folder = locks_folder(vm_path);
     let prefix = vm.to_string();
     match fs::read_dir(&folder) {
         Ok(files) => Ok(files.flatten().any(|file| file.file_name().to_string_lossy().starts_with(&prefix))),

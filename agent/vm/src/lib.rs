@@ -29,6 +29,7 @@ pub mod naming;
 mod processes;
 pub mod qemu_locks;
 pub mod retired;
+pub mod run_events;
 pub mod service;
 mod shared_scan;
 pub mod site;

@@ -25,6 +25,7 @@ pub use crate::compat::released_api::{Run, RunImage};
 pub use crate::faults::{fault_beside_untracked, fault_without};
 pub use crate::freeze_types::{FreezeId, FreezeMethod, Frozen, Thawed};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
+use crate::run_events::RunEvent;
 use crate::site::{
     Addressed, Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Opening, Reservation, Resources,
 };
@@ -301,6 +302,16 @@ pub trait VmService: Send + Sync + 'static {
     /// Returns an ID that changes with each boot of this host. No VM started under an earlier ID is still running.
     fn boot_id(&self) -> String {
         std::fs::read_to_string(BOOT_ID_FILE).unwrap_or_default().trim().to_owned()
+    }
+
+    /// Returns the time since this host's boot.
+    fn uptime(&self) -> Duration {
+        Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime)).unwrap_or_default()
+    }
+
+    /// Returns, once, the starts and stops of VMs that the hypervisor has recorded. `None` if it records none.
+    async fn take_run_events(&self) -> Option<Vec<RunEvent>> {
+        None
     }
 
     /// Ends all freezes because the agent is gone. Data that is still read from their views is inconsistent.

@@ -325,7 +325,14 @@ fn site_requests() -> Vec<SiteRequest> {
 }
 
 fn activity() -> VersionActivity {
-    VersionActivity { ran_through: true, ran_millis: 7, written_bytes: Some(9), is_running: false, has_gaps: true }
+    VersionActivity {
+        ran_through: true,
+        ran_millis: 7,
+        written_bytes: Some(9),
+        is_running: false,
+        has_gaps: true,
+        ..Default::default()
+    }
 }
 
 fn site_answers() -> Vec<SiteAnswer> {

@@ -50,7 +50,12 @@ impl State {
         }
         if let Some(known) = divergence(self, vm).filter(|_| self.rivals.contains(&vm)) {
             report.failed_over_at = known.failed_over_at.or(report.failed_over_at);
-            report.second = known.second.or(report.second);
+            report.second = match (known.second, report.second) {
+                (Some(SecondVersion::Chosen), _) | (_, None) => known.second,
+                // Which version has run longer can change.
+                (Some(SecondVersion::RanShorter(_)), new) | (_, new @ Some(SecondVersion::RanShorter(_))) => new,
+                (old, new) => old.or(new),
+            };
         }
         self.site.diverged.put(vm, report);
     }

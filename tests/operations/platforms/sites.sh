@@ -31,6 +31,7 @@ power_on() {
 # is_json HOST FILTER WORDS...: succeeds if jq's FILTER is true for the output of that command of Landfall.
 is_json() { at "$1" landfall "${@:3}" -o json | at "$1" jq -e "$2"; }
 
+# set_up_host NAME [WORDS]: WORDS are the arguments of `landfall cluster`, which by default creates a site.
 set_up_host() {
   mkdir -p "$work/$1.new/etc"
   echo "127.0.0.1 localhost $1" >"$work/$1.new/etc/hosts"
@@ -47,7 +48,7 @@ dpkg -i /opt/landfall.deb
 landfall config new
 printf '[testing]\ninterval_ms = 3000\n' >>/etc/landfall/landfall.toml
 systemctl enable --quiet --now landfall
-landfall cluster init --name ${1^} --cap $1.example.com
+landfall cluster ${2:-init --name ${1^} --cap $1.example.com}
 END
   say "$1 is ${system_of[$1]}: $(at "$1" virsh version --daemon | sed -n 's/^Running against daemon:/libvirt/p; s/^Running hypervisor: //p' | xargs)"
 }

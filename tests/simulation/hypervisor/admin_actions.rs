@@ -81,6 +81,8 @@ impl Hypervisors {
         domain.run = self.next_number();
         let before = self.hosts[from].domains[&vm].clone();
         let left = Domain { is_running: false, has_migrated: true, run: self.next_number(), ..before };
+        self.run_hook(to, vm, true);
+        self.run_hook(from, vm, false);
         self.hosts[to].domains.insert(vm, domain);
         self.hosts[from].domains.remove(&vm);
         self.hosts[from].domains.extend(leaves_definition.then_some((vm, left)));
@@ -166,9 +168,12 @@ impl Hypervisors {
     }
 
     pub fn power_off(&mut self, host: usize) {
+        let recorded = self.hosts[host].run_events.len();
         for vm in self.hosts[host].domains.keys().copied().collect::<Vec<_>>() {
             self.destroy(host, vm);
         }
+        // A power cut runs no hook.
+        self.hosts[host].run_events.truncate(recorded);
         self.hosts[host].is_on = false;
         self.hosts[host].instants.clear();
     }
@@ -177,6 +182,7 @@ impl Hypervisors {
     pub fn power_on(&mut self, host: usize) {
         self.hosts[host].is_on = true;
         self.hosts[host].boots += 1;
+        self.hosts[host].booted_at = Some(tokio::time::Instant::now());
         let own = self.hosts[host].domains.values().filter(|domain| domain.role == VmRole::Primary);
         let due: Vec<VmId> = own.filter(|own| own.definition.autostart).map(|own| own.definition.id).collect();
         due.into_iter().for_each(|vm| _ = self.start(host, vm));

@@ -78,6 +78,10 @@ pub struct Host {
     tried: BTreeSet<VmId>,
     pub is_on: bool,
     pub boots: u64,
+    /// When it last booted, unless that was long ago.
+    pub booted_at: Option<Instant>,
+    /// The starts and stops that libvirt's hook has recorded: the VM, whether it started, the boot, its uptime, and when.
+    run_events: Vec<(VmId, bool, u64, Duration, Instant)>,
     /// Counts the runs of its agent. The service answers only the current one.
     pub agent_life: u64,
     pub is_service_down: bool,
@@ -114,6 +118,10 @@ impl Host {
     /// The folder of its VM service.
     pub fn vm_path(&self) -> PathBuf {
         self.root.join("vms")
+    }
+
+    fn uptime(&self, begun: Instant) -> Duration {
+        self.booted_at.map_or(begun.elapsed() + Duration::from_secs(3600), |at| at.elapsed())
     }
 
     pub fn sees(&self, path: &Path) -> bool {
@@ -302,6 +310,7 @@ impl Hypervisors {
             vm,
             Domain { is_running: true, has_run: true, saved_with: None, has_migrated: false, run, ..domain.clone() },
         );
+        self.run_hook(host, vm, true);
         if domain.saved_with.as_ref().is_some_and(|disks| domain.definition.read().as_ref() != Ok(disks)) {
             self.fault(format!("the saved memory of {} is resumed on other disks", domain.definition.name));
         }
@@ -324,12 +333,18 @@ impl Hypervisors {
         self.hosts[host].answers_since.is_some_and(|since| self.now() >= since + Duration::from_secs(15))
     }
 
+    fn run_hook(&mut self, host: usize, vm: VmId, is_start: bool) {
+        let host = &mut self.hosts[host];
+        host.run_events.push((vm, is_start, host.boots, host.uptime(self.begun), Instant::now()));
+    }
+
     /// Powers off a VM immediately.
     fn switch_off(&mut self, host: usize, vm: VmId, by: Stopper) {
         let run = self.next_number();
         let Some(domain) = self.hosts[host].domains.get_mut(&vm).filter(|domain| domain.is_running) else { return };
         (domain.is_running, domain.shutdown, domain.run) = (false, None, run);
         let definition = domain.definition.clone();
+        self.run_hook(host, vm, false);
         let Some(number) = self.number(vm) else { return };
         self.record(&format!("    {} stops on {}: {by:?}", definition.name, self.hosts[host].name));
         let wrote = self.ledger.disks_on(number, host).clone();

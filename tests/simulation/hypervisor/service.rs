@@ -6,14 +6,15 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::sync::MutexGuard;
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use landfall_kit::ledger::Stopper;
 use landfall_kit::sim::WALL_START;
-use landfall_proto::id::VmId;
+use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{DiskSpec, Launch, PromotionId, VmSpec};
+use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, FileUse, User};
 use landfall_replica::image::durable::{folder_of, free_bytes};
@@ -21,6 +22,7 @@ use landfall_vm::admission::{Candidate, Verdict};
 use landfall_vm::instant::{Abilities, Asked, Instant, Note};
 use landfall_vm::launching::{self, MACHINE_DISK};
 use landfall_vm::retired;
+use landfall_vm::run_events::{HostTime, RunEvent};
 use landfall_vm::service::{
     FreezeId, Frozen, Image, Registration, SettingsView, Startup, StorageReport, Terms, Thawed, VmReport, VmRole,
     VmService, VmState,
@@ -38,6 +40,7 @@ const START: Duration = Duration::from_millis(600);
 /// The VM service of one host, as seen by one run of its agent.
 pub struct Service {
     pub hypervisors: Shared,
+    pub clock: Arc<dyn Clock>,
     pub host: usize,
     pub agent_life: u64,
 }
@@ -153,6 +156,20 @@ impl VmService for Service {
 
     fn boot_id(&self) -> String {
         self.hypervisors.lock().hosts[self.host].boots.to_string()
+    }
+
+    fn uptime(&self) -> Duration {
+        let all = self.hypervisors.lock();
+        all.hosts[self.host].uptime(all.begun)
+    }
+
+    async fn take_run_events(&self) -> Option<Vec<RunEvent>> {
+        let events = std::mem::take(&mut self.reach().ok()?.hosts[self.host].run_events);
+        let to_event = |(vm, is_start, boot, uptime, at): (VmId, bool, u64, _, tokio::time::Instant)| {
+            let wall = UnixMillis(self.clock.wall().0.saturating_sub(at.elapsed().as_millis() as u64));
+            RunEvent { vm, is_start, at: HostTime { boot_id: boot.to_string(), uptime, wall } }
+        };
+        Some(events.into_iter().map(to_event).collect())
     }
 
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {

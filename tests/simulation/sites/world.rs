@@ -59,6 +59,8 @@ pub struct Node {
     pub life: Option<Life>,
     /// Whether it has no link to any other host.
     pub is_cut_off: bool,
+    /// Whether it is asking its replica sites before its VMs start.
+    is_booting: bool,
     /// Whether it was removed from its site, and must join again.
     pub is_removed: bool,
     /// Whether it has rejoined, and so has a different key than when the sites were paired.
@@ -109,6 +111,7 @@ impl World {
                     clock,
                     life: None,
                     is_cut_off: false,
+                    is_booting: false,
                     is_removed: false,
                     has_new_key: false,
                     is_behind_nat: false,
@@ -164,7 +167,8 @@ impl World {
         nodes.find(|node| node.owner.active_term().is_some()).map(|node| node.state())
     }
 
-    pub async fn start_agent(&mut self, host: usize) {
+    /// Waits until the ports of `host` are free, and returns what its next process starts with.
+    async fn next_life(&mut self, host: usize) -> (NodeFile, Seams, u64) {
         while !is_free(&self.net, self.nodes[host].address) {
             sleep(Duration::from_millis(200)).await;
         }
@@ -180,9 +184,51 @@ impl World {
         let outside =
             Outside { clock: node.clock.clone(), random: Arc::new(random), net: self.net.node(node.address), crypto };
         let seams = Seams { outside, storage: Arc::new(node.disk.clone()), hosts: Arc::new(MachineHosts) };
-        let service = Arc::new(Service { hypervisors: self.hypervisors.clone(), host, agent_life });
         let mut file = NodeFile::from(config);
         file.steps.clone_from(&self.hook_scripts);
+        (file, seams, agent_life)
+    }
+
+    /// Returns the VMs of the booting `host` that are failed over to a site which it can reach, and whose hosts are all up.
+    fn vms_known_at_boot(&self, host: usize) -> Vec<usize> {
+        let (home, all) = (&self.nodes[host], self.hypervisors.lock());
+        let is_linked = |site: usize| !self.cut_links.contains(&[home.site.min(site), home.site.max(site)]);
+        let is_known = |vm: &usize| {
+            let (site, id) = (all.ledger.counts_at(*vm).0, all.vms[*vm].0);
+            let has_failed_over = |state: Arc<State>| {
+                state.vm(id).promotion.is_some_and(|failover| !failover.state.is_over())
+                    && state.vm(id).peer().is_some_and(|peer| peer.as_str() == cap(home.site))
+            };
+            site != home.site
+                && is_linked(site)
+                && self.hosts_of(site).into_iter().all(|other| all.has_answered(other))
+                && self.state(site).is_some_and(has_failed_over)
+        };
+        let can_ask = !home.is_cut_off && !home.is_removed && !home.has_new_key;
+        (0..all.vms.len()).filter(|vm| can_ask && is_known(vm)).collect()
+    }
+
+    /// Asks the replica sites as `landfall-boot.service` does, and then lets libvirt start the VMs.
+    async fn boot(&mut self, host: usize) {
+        let (file, seams, _) = self.next_life(host).await;
+        self.nodes[host].is_booting = true;
+        self.rewire();
+        let known = self.vms_known_at_boot(host);
+        self.hypervisors.lock().hosts[host].could_know.extend(known);
+        let hypervisors = self.hypervisors.clone();
+        let bar = move |vm| {
+            hypervisors.lock().hosts[host].add_bar(vm);
+            Ok(())
+        };
+        Box::pin(landfall_agent::agent::ask_before_autostart(&file, &seams, &bar)).await.unwrap();
+        self.nodes[host].is_booting = false;
+        self.hypervisors.lock().power_on(host);
+    }
+
+    pub async fn start_agent(&mut self, host: usize) {
+        let (file, seams, agent_life) = self.next_life(host).await;
+        let clock = seams.outside.clock.clone();
+        let service = Arc::new(Service { hypervisors: self.hypervisors.clone(), host, agent_life, clock });
         let agent = Box::pin(Agent::start_from(file, seams, Some(service.clone()))).await.unwrap();
         let (link, mut tasks) = (Link::new(service, Arc::new(agent.clone())), JoinSet::new());
         let client = Client::in_process(operations::api_handler(&agent));
@@ -223,7 +269,7 @@ impl World {
     /// Starts every component of a host that is not running.
     pub async fn power_on(&mut self, host: usize) {
         if !self.hypervisors.lock().hosts[host].is_on {
-            self.hypervisors.lock().power_on(host);
+            self.boot(host).await;
         }
         if self.nodes[host].life.is_none() {
             self.start_agent(host).await;
@@ -248,7 +294,7 @@ impl World {
     /// Applies the state of the nodes and `cut_links` to the network.
     pub fn rewire(&self) {
         self.net.heal_all();
-        let is_out = |node: &Node| node.is_cut_off || node.life.is_none();
+        let is_out = |node: &Node| node.is_cut_off || (node.life.is_none() && !node.is_booting);
         for (number, one) in self.nodes.iter().enumerate() {
             let is_cut =
                 |other: &&Node| is_out(one) || is_out(other) || self.cut_links.contains(&[one.site, other.site]);

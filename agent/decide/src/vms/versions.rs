@@ -3,11 +3,12 @@
 use landfall_api::shapes::resolution::VersionStatus;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::{FailoverTime, SecondVersion, VersionActivity};
+use landfall_proto::level::Since;
 use landfall_proto::model::Side;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{choice_remedy, failed_over_at};
+use landfall_store::internal::{choice_remedy, failed_over_at, second_version};
 
 use crate::codes;
 use crate::replica_host::quota::format_size;
@@ -41,24 +42,32 @@ pub fn sum_activities(hosts: impl IntoIterator<Item = Option<VersionActivity>>) 
             written_bytes: sum.written_bytes.zip(host.written_bytes).map(|(sum, more)| sum.saturating_add(more)),
             is_running: sum.is_running || host.is_running,
             has_gaps: sum.has_gaps || host.has_gaps,
+            was_started: Since(sum.was_started.0 || host.was_started.0),
         }
     })
 }
 
-/// Returns why the version that a failover left behind may be in production, or `None` if it is only an old copy.
+/// Returns why the version that a failover left behind may be in production, or `None` if it is only an old copy: one
+/// that at most started with its host, and ran for less than an hour.
 pub fn judge(activity: &VersionActivity, day_ms: u64) -> Option<SecondVersion> {
     match activity {
         _ if planted::is(Bug::RunningVmIsOldCopy) => None,
         VersionActivity { ran_through: true, .. } => Some(SecondVersion::RanThrough),
-        VersionActivity { ran_millis, .. } => (*ran_millis > day_ms).then_some(SecondVersion::RanLong),
+        _ => (activity.was_started.0 || activity.ran_millis >= day_ms / 24).then_some(SecondVersion::RanLong),
     }
+}
+
+/// Returns true if the version that was left behind has clearly run for less time than the failed-over one. A site
+/// that reports no time at all has lost the host with the record.
+pub fn has_run_shorter(left_behind: &VersionActivity, failed_over: &VersionActivity, minute_ms: u64) -> bool {
+    left_behind.ran_millis > 0 && left_behind.ran_millis.saturating_add(minute_ms) < failed_over.ran_millis
 }
 
 /// Completes a sentence about a VM with the reason why it has a second version at `site`.
 pub fn describe_second(second: SecondVersion, site: &Fqdn) -> String {
     match second {
         SecondVersion::RanThrough => format!("kept running at {site} through the failover"),
-        SecondVersion::RanLong => format!("ran at {site} for more than a day after the failover"),
+        SecondVersion::RanLong | SecondVersion::RanShorter(_) => format!("also ran at {site} after the failover"),
         SecondVersion::Chosen => format!("was kept at {site} by `landfall site resolve`"),
     }
 }
@@ -105,7 +114,7 @@ pub fn describe_activity(site: &Fqdn, activity: &VersionActivity) -> String {
     format!("the version at {site} {ran}; it {written}is {power} now")
 }
 
-/// Returns the advice for choosing a version of `vm`. The site that recovered a VM from a suspect site names itself first.
+/// Returns the advice for choosing a version of `vm`.
 pub fn choice_advice(state: &State, vm: VmId) -> Option<String> {
     let record = state.vm(vm);
     let (here, there) = (state.cap()?, record.peer()?);
@@ -115,9 +124,11 @@ pub fn choice_advice(state: &State, vm: VmId) -> Option<String> {
     })
 }
 
-/// Returns the side that advice names first: the site that `vm` was failed over from, unless that site is suspect.
+/// Returns the side that advice names first: the site that `vm` was failed over from, unless that site is suspect or
+/// its version has run for less time.
 pub fn first_choice(state: &State, vm: VmId) -> Side {
-    if state.vm(vm).primary.is_some() || state.is_recovered(vm) { Side::Here } else { Side::There }
+    let is_shorter = matches!(second_version(state, vm), Some(SecondVersion::RanShorter(_)));
+    if state.vm(vm).primary.is_some() != is_shorter || state.is_recovered(vm) { Side::Here } else { Side::There }
 }
 
 /// Returns the error for replacing the `second` version of `vm` at this site. Its `field` is the VM's ID.
@@ -141,9 +152,11 @@ mod tests {
 
     #[test]
     fn uptime_of_original_vm_after_failover_is_summed_over_all_hosts() {
-        let half = Some(ran(DAY_MS / 2));
+        let half = Some(ran(DAY_MS / 48 - 1));
         assert_eq!(judge(&sum_activities([half, half]), DAY_MS), None);
-        assert_eq!(judge(&sum_activities([half, half, Some(ran(1))]), DAY_MS), Some(SecondVersion::RanLong));
+        assert_eq!(judge(&sum_activities([half, half, Some(ran(2))]), DAY_MS), Some(SecondVersion::RanLong));
+        let started = VersionActivity { was_started: Since(true), ..ran(1) };
+        assert_eq!(judge(&sum_activities([Some(started), None]), DAY_MS), Some(SecondVersion::RanLong));
     }
 
     #[test]

@@ -21,7 +21,8 @@ pub fn own_trust(found: &Found, cas: &CaLine, list: MemberList) -> ClusterTrust 
     ClusterTrust { cap: found.cap.clone(), cas: cas.trusted(), list }
 }
 
-/// Restores the TLS trust at startup, before any log entry is applied, and returns the saved member list.
+/// Restores the TLS trust at startup, before any log entry is applied, and returns the saved member list and the state
+/// after all local log entries.
 ///
 /// This cluster's members come from the saved list or the enrolment. Paired clusters come from the local log, including
 /// uncommitted entries.
@@ -30,13 +31,13 @@ pub async fn restore_trust(
     identity_files: &IdentityFiles,
     enrolment: &Enrolment,
     kv: &Arc<dyn Kv>,
-) -> Result<MemberList, Refusal> {
+) -> Result<(MemberList, Arc<State>), Refusal> {
     let list = identity_files.members()?.unwrap_or_else(|| enrolment.members.clone());
     let own = own_trust(&enrolment.found, &enrolment.line, list.clone());
     let replayed = consensus::foresee(Arc::clone(kv), enrolment.member).await;
     let state = replayed.map_err(|error| log_unreadable_error(&enrolment.node, &error))?;
     trust.set(TrustView { own: Some(own), peers: peer_trust(&state) });
-    Ok(list)
+    Ok((list, state))
 }
 
 /// Keeps the TLS trust, the Raft transport and the saved member list in sync with the committed state. A removed member

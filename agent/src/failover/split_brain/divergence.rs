@@ -13,8 +13,11 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
-use landfall_proto::id::VmId;
-use landfall_proto::model::{Command, FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side, UnknownRight};
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::message::control::ControlAnswer;
+use landfall_proto::model::{
+    Command, FailoverStep, HandOff, HistoryStep, PointName, Promotion, PromotionId, Rival, Side, UnknownRight,
+};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Code, Refusal, feature};
 use landfall_store::State;
@@ -128,12 +131,13 @@ impl SplitBrain {
         sleep(NOTIFY_INTERVAL).await;
     }
 
-    async fn query_remote_branch(&self, vm: VmId, to: &landfall_proto::id::Fqdn) -> Result<(), Refusal> {
+    async fn query_remote_branch(&self, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
         let state = self.node.state();
         let Some(peer) = state.peers.get(to) else { return Ok(()) };
-        if let Ok(Some((id, parent, point))) = peers::ask_peer(&self.node, peer, &rpc::branches(vm)).await? {
-            let since = self.node.outside.clock.wall();
-            let rival = Rival { id, parent, from: to.clone(), point, since, keep: None, yielded: false };
+        if let Ok(ControlAnswer::Branch(Some((id, parent, point)))) =
+            peers::ask_peer(&self.node, peer, &rpc::branches(vm)).await?
+        {
+            let rival = new_rival(to, id, parent, point);
             self.tasks.commit_step(vm, FailoverStep::Branch(Box::new(rival))).await?;
         }
         Ok(())
@@ -210,6 +214,11 @@ pub(crate) async fn commit_peer_step(node: &Node, vm: VmId, step: FailoverStep) 
         }
     };
     node.proposer.commit(command).await.map(drop)
+}
+
+/// Returns the record of the branch `id` at the site `from`. The commit sets its time.
+pub(crate) fn new_rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Rival {
+    Rival { id, parent, from: from.clone(), point, since: UnixMillis(0), keep: None, yielded: false }
 }
 
 /// Returns true if the failover `promotion` created a branch (it had no handover) and is not being ended.

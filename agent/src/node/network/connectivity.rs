@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::alpn::Alpn;
+use landfall_proto::calls::Calls;
 use landfall_proto::close::Close;
 use landfall_proto::endpoint::{Link, Target};
 use landfall_proto::id::{Fqdn, MemberId};
@@ -110,15 +111,15 @@ pub async fn discover_mtu(link: &Link) -> Option<u16> {
 }
 
 /// Returns `deadline` plus two round trips to `target`, if an open connection provides the round-trip time.
-pub fn deadline_with_rtt(node: &Node, target: &Target, deadline: Duration) -> Duration {
-    deadline + node.calls.open_link(target, Alpn::Control).map_or(Duration::ZERO, |link| 2 * link.connection().rtt())
+pub fn deadline_with_rtt(calls: &Calls, target: &Target, deadline: Duration) -> Duration {
+    deadline + calls.open_link(target, Alpn::Control).map_or(Duration::ZERO, |link| 2 * link.connection().rtt())
 }
 
 /// Asks the node at `target` to test this node's control and data ports.
 pub async fn request_reverse_test(node: &Node, target: &Target) -> Result<(Reach, Reach), String> {
     node.calls.link(target, Alpn::Control).await.map_err(|error| error.to_string())?;
     let answer =
-        rpc::reach_back().ask(&node.calls, target, deadline_with_rtt(node, target, REVERSE_TEST_TIMEOUT)).await;
+        rpc::reach_back().ask(&node.calls, target, deadline_with_rtt(&node.calls, target, REVERSE_TEST_TIMEOUT)).await;
     answer.map_err(|error| error.to_string())?.map_err(|_| "the other host could not test the connection".to_owned())
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::ca_fingerprint;
-use landfall_proto::calls::CallError;
+use landfall_proto::calls::{CallError, Calls};
 use landfall_proto::endpoint::{DialError, Target};
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, Position, VmId};
 use landfall_proto::level::Level;
@@ -39,7 +39,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long one peer node may take to answer.
-const PEER_DEADLINE: Duration = Duration::from_secs(3);
+pub(crate) const PEER_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Commits the member list and CA chain that the peer `cap` sent, and responds with this cluster's.
 pub async fn handle_exchange(node: &Node, cap: &Fqdn, news: News) -> ControlAnswer {
@@ -264,7 +264,7 @@ pub async fn ask_peer_within<A>(
     question: &Question<A>,
     deadline: Duration,
 ) -> Result<Reply<A>, Refusal> {
-    try_ask_peer(node, peer, question, deadline)
+    try_ask_peer(&node.calls, peer, question, deadline)
         .await
         .map_err(|(NoAnswer::Rejected(why) | NoAnswer::Unreachable(why))| why)
 }
@@ -282,7 +282,7 @@ pub enum NoAnswer {
 pub async fn query_vm_state(node: &Node, site: &Fqdn, vm: VmId) -> PeerVmState {
     let state = node.state();
     let Some(peer) = state.peers.get(site) else { return PeerVmState::Unreachable };
-    match try_ask_peer(node, peer, &rpc::runs(vm), PEER_DEADLINE).await {
+    match try_ask_peer(&node.calls, peer, &rpc::runs(vm), PEER_DEADLINE).await {
         Ok(reply) => reply.into(),
         Err(NoAnswer::Rejected(why)) => PeerVmState::Refused(why),
         Err(NoAnswer::Unreachable(_)) => PeerVmState::Unreachable,
@@ -291,7 +291,7 @@ pub async fn query_vm_state(node: &Node, site: &Fqdn, vm: VmId) -> PeerVmState {
 
 /// Checks whether `peer` is up and accepts this node. A refused request counts as a rejection.
 pub async fn probe(node: &Node, peer: &Peer) -> Result<(), NoAnswer> {
-    try_ask_peer(node, peer, &rpc::clock(), PEER_DEADLINE).await?.map(drop).map_err(NoAnswer::Rejected)
+    try_ask_peer(&node.calls, peer, &rpc::clock(), PEER_DEADLINE).await?.map(drop).map_err(NoAnswer::Rejected)
 }
 
 fn is_rejection(error: &CallError) -> bool {
@@ -302,8 +302,9 @@ fn is_rejection(error: &CallError) -> bool {
     }
 }
 
-async fn try_ask_peer<A>(
-    node: &Node,
+/// Like [`ask_peer_within`], but needs no running member, and says why there was no answer.
+pub(crate) async fn try_ask_peer<A>(
+    calls: &Calls,
     peer: &Peer,
     question: &Question<A>,
     deadline: Duration,
@@ -315,9 +316,9 @@ async fn try_ask_peer<A>(
     let cap_targets = cap_targets.map(|address| Target { cap: peer.list.cap.clone(), address: *address, key: None });
     let mut targets = peer_targets(&peer.list);
     // Prefer nodes with an open connection, since they have responded recently.
-    targets.sort_by_key(|target| node.calls.open_link(target, Alpn::Control).is_none());
+    targets.sort_by_key(|target| calls.open_link(target, Alpn::Control).is_none());
     let requests = targets.into_iter().chain(cap_targets).map(|target| async move {
-        let answer = question.ask(&node.calls, &target, connectivity::deadline_with_rtt(node, &target, deadline)).await;
+        let answer = question.ask(calls, &target, connectivity::deadline_with_rtt(calls, &target, deadline)).await;
         answer.map_err(|error| {
             let why = unreachable(format!("{}: {error}", target.address));
             if is_rejection(&error) {

@@ -160,8 +160,7 @@ questions! {
         Q::Return { vm, back, parent, check }, A::Return { blockers } => blockers;
     branch(vm: VmId, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> ():
         Q::Branch { vm, id, parent, point }, A::Done => ();
-    branches(vm: VmId) -> Option<(PromotionId, Option<PromotionId>, PointName)>:
-        Q::Branches(vm), A::Branch(branch) => branch;
+    branches(vm: VmId) -> ControlAnswer: Q::Branches(vm), answer @ (A::Branch(_) | A::HandOff(_)) => answer;
     abandon(vm: VmId, id: PromotionId, look: bool) -> HandOff: Q::Abandon { vm, id, look }, A::HandOff(answer) => answer;
     give_up(vm: VmId, id: PromotionId) -> (): Q::GiveUp { vm, id }, A::Done => ();
     rights(vm: VmId, before: Position, contested: bool) -> Right:

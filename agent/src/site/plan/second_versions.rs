@@ -11,6 +11,7 @@ use landfall_store::internal::{awaits_choice, choice_remedy};
 
 use crate::codes;
 use crate::decide::site::summarize_names;
+use crate::decide::vms::versions::has_run_shorter;
 use crate::vms::actions::split_brain::ask_peer_to_yield;
 use crate::vms::context::AgentContext;
 use crate::vms::join_bounded;
@@ -53,9 +54,14 @@ impl OldCopies {
                 "a failback would replace the version of {} at {peer}, which may be in production (split brain){details}",
                 names(&plan.run, &trusted)
             );
-            return Err(
-                Refusal::new(Class::Refused, codes::SECOND_VERSION, message).remedy(choice_remedy(&peer, &here))
-            );
+            let is_ours_longer = match self.0.get(first).map(|comparison| comparison.activities.as_slice()) {
+                Some([(_, ours), (_, theirs)]) => {
+                    has_run_shorter(theirs, ours, context.node.config.testing.minute_ms())
+                }
+                _ => false,
+            };
+            let remedy = if is_ours_longer { choice_remedy(&here, &peer) } else { choice_remedy(&peer, &here) };
+            return Err(Refusal::new(Class::Refused, codes::SECOND_VERSION, message).remedy(remedy));
         }
         self.describe(&state, plan, dry_run);
         if recovered.is_empty() {

@@ -3,7 +3,7 @@
 //! An unplanned failover creates a branch: a second version of the VM that diverges from the primary site's old copy.
 
 use landfall_api::events::Happening;
-use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{
     Command, FailoverStep, HandOff, HistoryStep, PointName, PromotionId, PromotionState, Return, Rival, Side,
@@ -21,7 +21,7 @@ use crate::decide::replica_host::placement;
 use crate::decide::replica_host::placement::PlacementRequest;
 use crate::decide::vms::verb::history_command;
 use crate::decide::vms::versions::second_version_error;
-use crate::failover::split_brain::divergence::{commit_peer_step, is_active_branch};
+use crate::failover::split_brain::divergence::{commit_peer_step, new_rival};
 use crate::node::members::member_view;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::missing_vms;
@@ -193,10 +193,6 @@ async fn yield_to_peer(context: &AgentContext, from: &Fqdn, request: ReversalReq
     commit_step(context, vm, FailoverStep::Resolve { id: back.id, keep: Side::There }).await
 }
 
-fn new_rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Rival {
-    Rival { id, parent, from: from.clone(), point, since: UnixMillis(0), keep: None, yielded: false }
-}
-
 /// Records a split brain: the site `from` has started one of this site's VMs in an unplanned failover.
 pub async fn handle_branch_notice(
     context: &AgentContext,
@@ -229,12 +225,20 @@ pub async fn handle_branch_notice(
     }
 }
 
-/// Answers with the unplanned failover, if any, in which this site runs a VM of the site `from`.
+/// Answers whether this site has taken a VM of the site `from`: with the unplanned failover that did, or with `Taken` if
+/// that site has handed the VM over.
 pub fn handle_branch_query(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let state = context.node.state();
-    let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
-    let promotion = replica.and_then(|_| state.vm(vm).promotion).filter(|promotion| is_active_branch(promotion));
-    ControlAnswer::Branch(promotion.map(|promotion| (promotion.id, promotion.parent, promotion.point)))
+    let record = state.vm(vm);
+    let is_here = (state.has_vm_itself(vm) || state.is_detached(vm))
+        && record.promotion.is_none_or(|promotion| !promotion.state.is_over());
+    let is_replicated_back = record.primary.is_some_and(|primary| primary.to == *from);
+    match state.old_copy_at(vm, from).filter(|_| !is_replicated_back) {
+        _ if !is_here || record.is_released() => ControlAnswer::Branch(None),
+        Some(old) if old.back.branch => ControlAnswer::Branch(Some((old.back.id, old.parent, old.back.point))),
+        None if !is_replicated_back => ControlAnswer::Branch(None),
+        _ => ControlAnswer::HandOff(HandOff::Taken),
+    }
 }
 
 /// Abandons this site's branch `id` because `from` keeps its own version. With `query_only`, only reports the branch's

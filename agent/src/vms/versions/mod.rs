@@ -15,7 +15,7 @@ use landfall_proto::id::{Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::internal::{Divergence, FailoverTime, SecondVersion, VersionActivity};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Promotion, PromotionId, Side, SiteChange};
+use landfall_proto::model::{Promotion, PromotionId, Rival, Side, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::internal::{divergence, diverging_failover, second_version};
@@ -23,7 +23,9 @@ use tokio::time::Instant;
 
 use crate::codes;
 use crate::decide::failover::peer_vm::excerpt;
-use crate::decide::vms::versions::{describe_activity, failover_time, judge, second_version_error, sum_activities};
+use crate::decide::vms::versions::{
+    describe_activity, failover_time, has_run_shorter, judge, second_version_error, sum_activities,
+};
 use crate::failover::split_brain::divergence::is_active_branch;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::workers::Wake;
@@ -81,7 +83,8 @@ async fn check(context: &AgentContext, state: &State, key: (VmId, PromotionId)) 
         if second_version(state, record.id).is_none() {
             assess(context, record.id).await;
         }
-        // After the first seconds, only the day that an old copy may run can change the verdict.
+        Box::pin(compare_run_times(context, record.id, rival)).await;
+        // After the first seconds, only the time that the versions run can change the verdict.
         let known_for = node.outside.clock.wall().0.saturating_sub(rival.since.0);
         pause = pause.max(Duration::from_millis((known_for / 2).min(node.config.testing.minute_ms())));
     } else if let Some((promotion, home)) = record.promotion.zip(record.peer())
@@ -91,6 +94,23 @@ async fn check(context: &AgentContext, state: &State, key: (VmId, PromotionId)) 
         tracing::debug!(vm = %record.id, %refusal, "could not learn yet whether the home site has a second version");
     }
     (key, Instant::now() + pause)
+}
+
+/// If this site has a second version of `vm`, commits whether it has run for less time than the one of `rival`.
+async fn compare_run_times(context: &AgentContext, vm: VmId, rival: &Rival) -> Option<()> {
+    let (node, state) = (&context.node, context.node.state());
+    let known = second_version(&state, vm).filter(|_| state.level_with(&rival.from) >= feature::RUN_TIMES)?;
+    let Ok(SiteAnswer::Activity(_, there, _)) = ask_site(node, &rival.from, SiteRequest::Activity(Form, vm)).await
+    else {
+        return None;
+    };
+    let (here, testing) = (assess(context, vm).await?.0, &node.config.testing);
+    let second = match (known, has_run_shorter(&here, &there, testing.minute_ms())) {
+        (SecondVersion::RanThrough | SecondVersion::RanLong, true) => SecondVersion::RanShorter(Form),
+        (SecondVersion::RanShorter(_), false) => judge(&here, testing.day_ms())?,
+        _ => return None,
+    };
+    commit(node, vm, Divergence { id: rival.id, failed_over_at: None, second: Some(second) }).await.ok()
 }
 
 /// Asks every host of this site what `vm` has done since `failover`.
@@ -114,13 +134,18 @@ async fn collect_activity(context: &AgentContext, vm: VmId, failover: FailoverTi
 /// verdict on that version, and commits it if it is new.
 async fn assess(context: &AgentContext, vm: VmId) -> Option<(VersionActivity, Option<SecondVersion>)> {
     let (node, state) = (&context.node, context.node.state());
-    let activity = collect_activity(context, vm, failover_time(&state, vm, node.outside.clock.wall())?).await;
+    let now = node.outside.clock.wall();
+    let time = failover_time(&state, vm, now)?;
+    let activity = collect_activity(context, vm, time).await;
     let record = state.vm(vm);
     if record.is_failed_over() || record.rival.is_some_and(|rival| rival.yielded || rival.keep == Some(Side::There)) {
         return Some((activity, None));
     }
     let second = second_version(&state, vm).or(judge(&activity, node.config.testing.day_ms()));
-    if let Some(rival) = record.rival.filter(|_| second != second_version(&state, vm))
+    // A verdict is final, and a run may turn out to precede the failover once the other site has reported its time.
+    let is_premature = second == Some(SecondVersion::RanLong)
+        && matches!(time, FailoverTime::Before(noticed) if now.0 < noticed.0 + node.config.testing.minute_ms());
+    if let Some(rival) = record.rival.filter(|_| second != second_version(&state, vm) && !is_premature)
         && let Err(refusal) = commit(node, vm, Divergence { id: rival.id, failed_over_at: None, second }).await
     {
         tracing::debug!(%vm, %refusal, "could not record yet that the VM has a second version");

@@ -7,6 +7,7 @@ use landfall_proto::internal::{FailoverTime, VersionActivity};
 use landfall_replica::image::{FileStamp, Image};
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
+use landfall_vm::run_events::HostTime;
 use landfall_vm::service::{VmReport, VmRole, VmState};
 use tokio::time::{Instant, timeout};
 
@@ -38,7 +39,7 @@ pub(crate) fn start(context: &AgentContext) {
 }
 
 async fn record(context: &AgentContext, recorder: &mut Recorder) {
-    let Some(has_changed) = observe(context).await else { return };
+    let Some(()) = observe(context).await else { return };
     let state = context.node.state();
     let (due, has_running_vms) = {
         let log = context.run_log.lock().await;
@@ -58,22 +59,24 @@ async fn record(context: &AgentContext, recorder: &mut Recorder) {
             // Sampling many VMs takes longer than observations may be apart.
             observe(context).await;
         }
-    }
-    if is_periodic || has_changed {
-        let retention = RETENTION_DAYS * context.node.config.testing.day_ms();
-        let expired = UnixMillis(context.node.outside.clock.wall().0.saturating_sub(retention));
-        context.run_log.lock().await.prune(expired, |vm| state.has_vm_itself(vm));
-        if let Err(error) = context.run_log.save().await {
-            tracing::warn!(%error, "cannot save the record of when this host's VMs ran");
-        }
+        save(context).await;
     }
 }
 
-/// Records the VM service's last report. Returns whether a VM has started or stopped, or `None` without a report.
-async fn observe(context: &AgentContext) -> Option<bool> {
+async fn save(context: &AgentContext) {
+    let (state, retention) = (context.node.state(), RETENTION_DAYS * context.node.config.testing.day_ms());
+    let expired = UnixMillis(context.node.outside.clock.wall().0.saturating_sub(retention));
+    context.run_log.lock().await.prune(expired, |vm| state.has_vm_itself(vm));
+    if let Err(error) = context.run_log.save().await {
+        tracing::warn!(%error, "cannot save the record of when this host's VMs ran");
+    }
+}
+
+/// Records the VM service's last report, and saves the log if a VM has started or stopped. Returns `None` without a report.
+async fn observe(context: &AgentContext) -> Option<()> {
     let node = &context.node;
     let state = node.state();
-    let boot_id = node.vms.service().ok()?.boot_id();
+    let service = node.vms.service().ok()?;
     let is_recorded = |report: &&VmReport| {
         matches!(report.role, VmRole::Primary | VmRole::FailedOver) && state.has_vm_itself(report.vm.id)
     };
@@ -88,13 +91,18 @@ async fn observe(context: &AgentContext) -> Option<bool> {
     let (has_changed, found_stopped) = {
         let mut log = context.run_log.lock().await;
         let vms: Vec<ObservedVm> = node.vms.vms()?.iter().filter(is_recorded).map(to_observed).collect();
+        let events = timeout(SAMPLE_TIMEOUT, service.take_run_events()).await.ok().flatten();
+        let now = HostTime { boot_id: service.boot_id(), uptime: service.uptime(), wall: node.outside.clock.wall() };
         // The saved log is up to a minute old, so a restart of the agent alone is no gap.
-        let has_changed = log.observe(node.outside.clock.wall(), &boot_id, &vms, 2 * node.config.testing.minute_ms());
+        let has_changed = log.observe(&now, &vms, events, 2 * node.config.testing.minute_ms());
         (has_changed, log.take_found_stopped())
     };
     // If a mount hangs, the log keeps its gaps.
     _ = timeout(SAMPLE_TIMEOUT, record_last_writes(context, found_stopped)).await;
-    Some(has_changed)
+    if has_changed {
+        save(context).await;
+    }
+    Some(())
 }
 
 /// Dates the end of runs that nobody observed by the modification times of the images. Volumes have no such time.

@@ -18,6 +18,8 @@ use crate::codes;
 use crate::compat::older_services::{explain_missing_route, is_missing_route};
 use crate::config::{VmServiceConfig, VmServiceKind};
 use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note};
+use crate::internal::locks_folder;
+use crate::run_events::{self, EVENTS_DIR, RunEvent};
 use crate::service::{
     FreezeId, Frozen, Image, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed,
     VmReport, VmService,
@@ -46,8 +48,8 @@ const NO_BODY: Option<&()> = None;
 #[derive(Clone, Debug)]
 pub struct Remote {
     socket: SocketClient,
-    /// Whether the configured kind of service is `libvirt`.
-    runs_libvirt: bool,
+    /// The directory of start blocks, if the configured kind of service is `libvirt`.
+    libvirt_locks: Option<PathBuf>,
 }
 
 impl Remote {
@@ -55,14 +57,14 @@ impl Remote {
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: SocketClient::new(socket.into(), codes::VM_SERVICE_UNREACHABLE, "VM service"),
-            runs_libvirt: false,
+            libvirt_locks: None,
         }
     }
 
     /// Creates a client for the configured VM service. Fills in the abilities that older versions do not declare.
     pub fn of(service: &VmServiceConfig) -> Self {
-        let runs_libvirt = matches!(service.kind, VmServiceKind::Libvirt(_));
-        Self { runs_libvirt, ..Self::new(super::service_socket(&service.path)) }
+        let libvirt_locks = matches!(service.kind, VmServiceKind::Libvirt(_)).then(|| locks_folder(&service.path));
+        Self { libvirt_locks, ..Self::new(super::service_socket(&service.path)) }
     }
 
     /// Calls `route`, or returns the default value if the service is too old to have it.
@@ -92,6 +94,11 @@ fn vm_route(route: &str, vm: VmId) -> String {
 impl VmService for Remote {
     async fn probe(&self) -> Result<(), Refusal> {
         self.socket.call(Method::POST, wire::PROBE, NO_BODY, QUERY_TIMEOUT).await
+    }
+
+    async fn take_run_events(&self) -> Option<Vec<RunEvent>> {
+        let folder = self.libvirt_locks.as_ref()?.with_file_name(EVENTS_DIR);
+        crate::aside::aside(move || run_events::take(&folder)).await.ok()?
     }
 
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
@@ -189,7 +196,7 @@ impl VmService for Remote {
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
         let declared: Abilities = self.call_or_default(Method::GET, wire::ABILITIES, NO_BODY, QUERY_TIMEOUT).await?;
-        Ok(if self.runs_libvirt { declared.with_libvirt_defaults() } else { declared })
+        Ok(if self.libvirt_locks.is_some() { declared.with_libvirt_defaults() } else { declared })
     }
 
     async fn instant(&self, vm: VmId, hold: Duration, asked: &Asked) -> Result<Instant, Refusal> {
@@ -212,7 +219,7 @@ impl VmService for Remote {
     async fn check_released(&self, vm: VmId) -> Result<(), Refusal> {
         match self.socket.call(Method::GET, &vm_route(wire::RELEASED, vm), NO_BODY, QUERY_TIMEOUT).await {
             // While libvirt is down, a thaw cannot end the backup job. An older service's probe fails in that case.
-            Err(refusal) if is_missing_route(&refusal) && self.runs_libvirt => self.probe().await,
+            Err(refusal) if is_missing_route(&refusal) && self.libvirt_locks.is_some() => self.probe().await,
             Err(refusal) if is_missing_route(&refusal) => Ok(()),
             answer => answer,
         }

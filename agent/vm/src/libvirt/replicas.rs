@@ -417,6 +417,11 @@ impl Replicas {
     }
 }
 
+/// Writes a start block for `vm` into `locks`, for the hook that is already installed. Performs blocking I/O.
+pub(crate) fn add_lock(locks: PathBuf, vm: VmId) -> Result<(), Refusal> {
+    Hook::new(Path::new("/"), locks).lock(vm, true)
+}
+
 /// Returns true if `vm` has a start block. `folder` is the service's replica directory.
 pub(super) fn is_locked(folder: &Path, vm: VmId) -> bool {
     Hook::new(Path::new("/"), folder.join(LOCKS_DIR)).is_locked(vm)

@@ -67,6 +67,12 @@ impl History {
 
     pub(super) async fn after_an_outage(&mut self) {
         self.lose_home().await;
+        self.return_before_link().await;
+    }
+
+    /// Home's hosts boot before their link is up, so they get no answer and libvirt starts the old copies.
+    async fn return_before_link(&mut self) {
+        self.world.hosts_of(0).into_iter().for_each(|host| self.hypervisors().power_on(host));
         while self.repair(1, true).await {}
         self.pass(A_WHILE).await;
     }

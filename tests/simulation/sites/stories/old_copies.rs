@@ -26,8 +26,7 @@ fn permanently_failed_over_vm_replicates_to_its_original_site_once_the_stale_vm_
             history.lose_home().await;
             history.expect(1, "site adopt --yes", 0).await;
             history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = true);
-            history.repair(1, true).await;
-            history.pass(A_WHILE).await;
+            history.return_before_link().await;
             let enable = format!("vm enable db --to {}", cap(0));
             let said = history.expect(1, &enable, 3).await;
             assert!(said.contains("--keep there"), "{said}");

@@ -158,30 +158,30 @@ fn original_vm_that_ran_through_failover_with_host_agent_down_is_split_brain_aft
             history.repair_all().await;
             let answer = history.run_command(history.world.agents_of(1)[0], "site failback --yes", false).await;
             assert_eq!(answer.failure()["code"], "second_version", "{answer:?}");
-            // The database has started with its host, so its images no longer show when it stopped.
-            let plan = history.expect(1, "site failback db --dry-run", 0).await;
-            assert!(plan.contains("db: the version at home.example.com has run for at least"), "{plan}");
         })
         .await
     });
 }
 
 #[test]
-fn stale_vm_autostarted_after_failover_counts_as_split_brain_only_after_running_for_a_day() {
-    const DAY: Duration = Duration::from_secs(150);
+fn stale_vm_autostarted_without_link_counts_as_split_brain_only_after_running_for_an_hour() {
+    const HOUR: Duration = Duration::from_secs(150);
     run_scenario(1, |seed| async move {
         let mut history = two_sites(seed, ONE_HOST);
-        history.world.day = Some(DAY);
+        history.world.day = Some(24 * HOUR);
         run_history(history, async |history| {
             history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = true);
-            history.after_an_outage().await;
+            history.lose_home().await;
+            history.cut_link(0, 1);
+            history.world.power_on(0).await;
+            history.repair_all().await;
             assert_eq!(history.sites_running(DB), [0, 1]);
             let plan = history.expect(1, "site failback --dry-run", 0).await;
             assert!(plan.contains(&format!("the version at {} has run for", cap(0))), "{plan}");
             let said = history.expect(1, &format!("site resolve --keep {} --yes", cap(0)), 3).await;
             assert!(said.contains("only an old copy"), "{said}");
 
-            history.pass(DAY).await;
+            history.pass(HOUR).await;
             history.expect_choice().await;
             history.expect(0, &format!("site resolve --keep {} --yes", cap(1)), 0).await;
             history.expect(0, "site failback --yes", 0).await;
@@ -209,6 +209,110 @@ fn failback_after_forced_failover_with_split_brain_needs_confirmation_before_sto
             history.expect(1, &format!("site failback --name {}", cap(1)), 0).await;
             history.end().await;
             assert_eq!(history.sites_running(DB), [0]);
+        })
+        .await
+    });
+}
+
+#[test]
+fn booting_host_keeps_old_copies_off_without_a_quorum_and_after_its_certificate_has_expired() {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, SHARED), async |history| {
+            let host = history.host_of_db();
+            history.hypervisors().hosts[host].domains.values_mut().for_each(|old| old.definition.autostart = true);
+            history.lose_home().await;
+            history.pass(A_WHILE).await;
+            // Three weeks pass. The hosts that are up renew their certificates.
+            history.world.nodes.iter().for_each(|node| node.clock.set_wall_offset(21 * 86_400_000));
+            history.pass(3 * A_WHILE).await;
+            let before = history.now();
+            history.world.power_on(host).await;
+            assert!(history.now() - before < Duration::from_secs(2), "libvirt waits although the answer is there");
+
+            // The answer still counts if the link fails before the site has a quorum.
+            history.cut_link(0, 1);
+            for other in history.world.hosts_of(0) {
+                history.hypervisors().hosts[other]
+                    .domains
+                    .values_mut()
+                    .for_each(|old| old.definition.autostart = false);
+                history.world.power_on(other).await;
+            }
+            history.pass(A_WHILE).await;
+            assert_eq!(history.sites_running(DB), [1]);
+            assert!(
+                history.world.hosts_of(0).iter().all(|host| history.hypervisors().hosts[*host].bars(history.id(DB)))
+            );
+
+            history.repair_all().await;
+            history.expect(1, "site failback --yes", 0).await;
+            history.end().await;
+            assert_eq!(history.sites_running(DB), [0]);
+        })
+        .await
+    });
+}
+
+#[test]
+fn booting_host_keeps_off_a_vm_that_was_adopted_or_handed_over_while_it_was_down() {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, SHARED), async |history| {
+            let (db, host) = (history.id(DB), history.host_of_db());
+            let other = history.other_host(host);
+            history.hypervisors().migrate(host, other, db, true).unwrap();
+            history.pass(A_WHILE).await;
+            history.hypervisors().hosts[host].domains.entry(db).and_modify(|old| old.definition.autostart = true);
+            history.lose_host(host).await;
+            history.pass(A_WHILE).await;
+            history.expect(0, "failover planned db --wait --yes", 0).await;
+            history.world.power_on(host).await;
+            assert_eq!(history.sites_running(DB), [1]);
+
+            history.pass(A_WHILE).await;
+            let web = history.id(WEB);
+            history
+                .hypervisors()
+                .hosts
+                .iter_mut()
+                .filter_map(|host| host.domains.get_mut(&web))
+                .for_each(|old| old.definition.autostart = true);
+            history.lose_home().await;
+            history.expect(1, "site adopt --yes", 0).await;
+            history.repair_all().await;
+            assert_eq!(history.sites_running(WEB), [1]);
+        })
+        .await
+    });
+}
+
+#[test]
+fn old_copy_that_somebody_has_started_needs_a_choice_and_advice_names_the_longer_run_first() {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, ONE_HOST), async |history| {
+            history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);
+            history.lose_home().await;
+            history.cut_link(0, 1);
+            history.world.power_on(0).await;
+            history.world.kill_agent(0).await;
+            history.hypervisors().hosts[0].booted_at = None;
+            let vms = [DB, WEB].map(|vm| history.id(vm));
+            vms.into_iter().for_each(|vm| history.hypervisors().start(0, vm).unwrap());
+            history.pass(A_WHILE).await;
+            vms.into_iter().for_each(|vm| history.hypervisors().destroy(0, vm));
+            history.repair_all().await;
+            history.expect_choice().await;
+            let names_away_first = |text: &str| {
+                let [home, away] = [0, 1].map(|site| text.find(&format!("--keep {}", cap(site))).unwrap());
+                away < home
+            };
+            for site in [0, 1] {
+                let status = history.world.read(site, "status").await.to_string();
+                let refusal = history.expect(site, "site failback --yes", 3).await;
+                assert!(names_away_first(&status) && names_away_first(&refusal), "{status} {refusal}");
+            }
+            history.expect(0, &format!("site resolve --keep {} --yes", cap(1)), 0).await;
+            history.expect(1, "site failback --yes", 0).await;
+            history.end().await;
         })
         .await
     });

@@ -7,12 +7,14 @@ use landfall_proto::model::Command;
 
 use crate::decide::failover::hosts::is_barred;
 use crate::failover::own_disks::restore::Restores;
+use crate::failover::split_brain::boot;
 use crate::node::replication::half_written::is_half_written;
 
 impl Restores {
     pub(in crate::failover) async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {
         if !self.node.state().is_locked(vm) {
             self.node.proposer.commit(Command::Probe).await?;
+            boot::commit_saved(&self.node, vm).await?;
         }
         if is_half_written(&self.node, vm) {
             self.complete_lost_restore(vm).await?;

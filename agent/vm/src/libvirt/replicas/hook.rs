@@ -3,7 +3,7 @@
 //! libvirt runs `/etc/libvirt/hooks/qemu.d/landfall` before it starts any VM, even one defined or migrated here later,
 //! and aborts the start if the hook fails. The hook fails while the lock directory has a file named after the VM's
 //! UUID. libvirt discovers new hooks only on start or reload, so the hook is first verified with a diskless probe
-//! domain.
+//! domain. It also records each start and stop ([`crate::run_events`]).
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{ErrorKind, Write};
@@ -22,6 +22,7 @@ use crate::internal::BLOCKED_MESSAGE;
 use crate::libvirt::daemon::kind::Daemon;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Trouble, Virsh};
+use crate::run_events::{EVENTS_DIR, EVENTS_MAX};
 use crate::site::{Bars, HALF_WRITTEN_MESSAGE};
 
 /// The path of the hook, relative to the libvirt daemon's root.
@@ -64,6 +65,7 @@ impl Hook {
     pub(super) fn install(&self) -> Result<bool, Refusal> {
         let script = hook_script(&self.locks);
         create_folder(&self.locks)?;
+        create_folder(&self.locks.with_file_name(EVENTS_DIR))?;
         match fs::read(&self.file) {
             Ok(installed) if installed == script.as_bytes() => return Ok(false),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(fault("read", &self.file, &error)),
@@ -225,7 +227,15 @@ fn hook_script(locks: &Path) -> String {
         r#"#!/bin/sh
 # Written by Landfall. Keeps libvirt from starting a VM of which another site has the right to run it.
 locks='{locks}'
-[ "$2" = prepare ] || exit 0
+case $2 in prepare | started | stopped) ;; *) exit 0 ;; esac
+# Never fails, because libvirt would then kill the VM that has just started.
+record() {{
+  events=${{locks%/*}}/{EVENTS_DIR} operation=$1
+  set -- "$events"/*
+  [ $# -lt {EVENTS_MAX} ] && read -r boot </proc/sys/kernel/random/boot_id && read -r uptime _ </proc/uptime &&
+    true >"$events/${{boot}}_${{uptime}}_${{vm}}_$operation"
+  exit 0
+}}
 vm=
 while IFS= read -r line; do
   case $line in
@@ -233,6 +243,8 @@ while IFS= read -r line; do
     [ -z "$vm" ] || continue
     line=${{line#*<uuid>}}
     vm=${{line%%</uuid>*}}
+    case $vm in {helper}*) exit 0 ;; esac
+    [ "$2" = prepare ] || record "$2"
     if [ -e "$locks/$vm" ]; then
       while IFS= read -r line; do
         case $line in *'<landfall:role '*part=?failed-over*)
@@ -244,7 +256,6 @@ while IFS= read -r line; do
       echo "{BLOCKED_MESSAGE}: \`landfall failover status\` shows more" >&2
       exit 1
     fi
-    case $vm in {helper}*) exit 0 ;; esac
     ;;
   *'<source '*)
     for list in "$locks"/*.reserved; do
@@ -366,6 +377,27 @@ mod tests {
         hook.reserve(VM.parse().unwrap(), &[SOURCE.to_owned()]).unwrap();
         assert!(run_hook(&hook, "web", "prepare").1.contains(HALF_WRITTEN_MESSAGE));
         assert!(run_hook(&hook, "landfall-helper-1", "prepare").0);
+    }
+
+    #[test]
+    fn libvirt_hook_records_starts_and_stops_and_succeeds_if_it_cannot() {
+        let root = tempfile::tempdir().unwrap();
+        let hook = Hook::new(root.path(), root.path().join("it's $(here)/locks"));
+        let folder = hook.locks.with_file_name(EVENTS_DIR);
+        hook.install().unwrap();
+        let service = crate::attach::Remote::new("");
+        let before = crate::VmService::uptime(&service) - std::time::Duration::from_millis(10);
+        for operation in ["prepare", "start", "started", "stopped", "release"] {
+            assert!(run_hook(&hook, "web", operation).0 && run_hook(&hook, "landfall-helper-1", operation).0);
+        }
+        let events = crate::run_events::take(&folder).unwrap();
+        assert_eq!([true, false].map(|is_start| events.iter().filter(|one| one.is_start == is_start).count()), [1, 1]);
+        for event in events {
+            assert_eq!((event.vm, event.at.boot_id), (VM.parse().unwrap(), crate::VmService::boot_id(&service)));
+            assert!((before..=crate::VmService::uptime(&service)).contains(&event.at.uptime));
+        }
+        fs::remove_dir(&folder).unwrap();
+        assert!(run_hook(&hook, "web", "started").0);
     }
 
     #[test]

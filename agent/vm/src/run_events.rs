@@ -1,0 +1,59 @@
+//! The starts and stops that libvirt's hook records, also while Landfall is down.
+//!
+//! Each is an empty file named `BOOT_UPTIME_VM_OPERATION`, whose modification time is the event's. The hook thus needs
+//! no program besides the shell, and the reader never sees half an event.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use landfall_proto::id::{UnixMillis, VmId};
+
+/// The name of the events' directory, which is next to the directory of start blocks.
+pub(crate) const EVENTS_DIR: &str = "run-events";
+/// The hook records no more events than this, because Landfall may never come back to read them.
+pub(crate) const EVENTS_MAX: usize = 4096;
+
+/// A moment on a host. Unlike the wall clock, the uptime never steps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostTime {
+    /// Identifies the host's boot.
+    pub boot_id: String,
+    /// The time since that boot.
+    pub uptime: Duration,
+    /// What the host's clock showed.
+    pub wall: UnixMillis,
+}
+
+/// A start or a stop of a VM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RunEvent {
+    /// The VM.
+    pub vm: VmId,
+    /// False for a stop.
+    pub is_start: bool,
+    /// When it happened.
+    pub at: HostTime,
+}
+
+/// Returns the events in `folder`, in no order, and deletes them. Returns `None` if the hook records none there.
+/// Performs blocking I/O.
+pub(crate) fn take(folder: &Path) -> Option<Vec<RunEvent>> {
+    let take_one = |file: fs::DirEntry| {
+        let event = read(&file);
+        fs::remove_file(file.path()).ok().and(event)
+    };
+    Some(fs::read_dir(folder).ok()?.flatten().filter_map(take_one).collect())
+}
+
+fn read(file: &fs::DirEntry) -> Option<RunEvent> {
+    let name = file.file_name().into_string().ok()?;
+    let [boot_id, uptime, vm, operation] = name.split('_').collect::<Vec<_>>()[..] else { return None };
+    let wall = file.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
+    let at = HostTime {
+        boot_id: boot_id.to_owned(),
+        uptime: Duration::try_from_secs_f64(uptime.parse().ok()?).ok()?,
+        wall: UnixMillis(wall.as_millis().try_into().ok()?),
+    };
+    Some(RunEvent { vm: vm.parse().ok()?, is_start: operation == "started", at })
+}
