@@ -38,7 +38,7 @@ pub(crate) mod history;
 mod intact_point;
 mod loss;
 mod newest_point;
-mod primary;
+pub(crate) mod primary;
 mod wait;
 
 /// A failover command's plan and blockers, and the inputs for committing it.
