@@ -58,6 +58,12 @@ pub trait VmService: Send + Sync + 'static {
         Ok(self.list().await?.into_iter().filter(|report| report.vm.id == vm).collect())
     }
 
+    /// Returns whether `vm` is running, from evidence that does not need the hypervisor's daemon. Asked while
+    /// [`VmService::list`] fails.
+    async fn is_running(&self, _vm: VmId) -> Result<bool, Refusal> {
+        Err(unsupported_error("tell whether a VM runs without listing it", "is_running"))
+    }
+
     /// Stores and applies a revision of the replication settings.
     async fn apply_settings(&self, settings: &SettingsView) -> Result<(), Refusal>;
 

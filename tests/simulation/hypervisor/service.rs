@@ -164,6 +164,10 @@ impl VmService for Service {
         })
     }
 
+    async fn is_running(&self, vm: VmId) -> Result<bool, Refusal> {
+        Ok(self.reach()?.running(vm).contains(&self.host))
+    }
+
     async fn apply_settings(&self, _: &SettingsView) -> Result<(), Refusal> {
         self.probe().await
     }

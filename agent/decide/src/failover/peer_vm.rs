@@ -14,6 +14,8 @@ pub enum PeerVmState {
     Off,
     /// The site answers, but cannot tell, as when the VM's host is down.
     Unknown,
+    /// A host that may run the VM is up, but cannot tell.
+    Undetermined(Refusal),
     /// The site is up, but refuses the connection or the question.
     Refused(Refusal),
     /// No host of the site answers.
@@ -28,6 +30,7 @@ impl From<Result<Option<bool>, Refusal>> for PeerVmState {
             Ok(None) => Self::Unknown,
             // The site is willing but unable to answer, as without a quorum.
             Err(why) if why.class == Class::Unreachable => Self::Unknown,
+            Err(why) if why.code == codes::PRIMARY_UNKNOWN => Self::Undetermined(why),
             Err(why) => Self::Refused(why),
         }
     }

@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{MemberId, UnixMillis, VmId, VmName};
+use landfall_proto::level::Form;
+use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::Member;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_vm::service::VmState;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::vm_list;
 use crate::codes;
@@ -22,9 +24,12 @@ use crate::gossip::view::MemberStatus;
 use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::members::member_view;
+use crate::node::network::rpc;
 
 /// How long a host may take to list its VMs before it counts as unreachable.
 const LIST_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long a host without a list may take to answer about one VM. With the survey, that fits another site's deadline.
+const UNLISTED_TIMEOUT: Duration = Duration::from_millis(700);
 /// The minimum time between surveys. Concurrent callers share one survey, however many VMs they ask about.
 const SURVEY_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
@@ -139,6 +144,33 @@ async fn survey_hosts(node: &Node) -> HostSurvey {
         }
     }
     survey
+}
+
+/// Returns where `vm` runs, and the hosts that have said nothing about it. A live host that cannot list its VMs, as
+/// while libvirt is down, is asked about this one.
+pub async fn observe(node: &Node, vm: VmId, max_age: Duration) -> (ObservedHosts, Vec<MemberId>) {
+    let (survey, live) = (recent_survey(node, max_age).await, member_view::liveness(node));
+    let question = rpc::member(MemberRequest::LastRun(Form, vm));
+    let is_running = async |host: MemberId| {
+        if host == node.me {
+            return timeout(UNLISTED_TIMEOUT, node.vms.service().ok()?.is_running(vm)).await.ok()?.ok();
+        }
+        live.get(&host).filter(|is_live| **is_live)?;
+        match question.try_ask_member(node, host, UNLISTED_TIMEOUT).await? {
+            MemberAnswer::LastRun(_, is_running, _) => Some(is_running),
+            _ => None,
+        }
+    };
+    let answers = join_all(survey.unreachable.iter().copied().map(is_running).collect::<Vec<_>>()).await;
+    let (mut hosts, mut silent) = (survey.locate(vm), Vec::new());
+    for (host, answer) in survey.unreachable.iter().zip(answers) {
+        match answer {
+            Some(true) => hosts.runs_on.push(*host),
+            Some(false) => hosts.off_on.push(*host),
+            None => silent.push(*host),
+        }
+    }
+    (hosts, silent)
 }
 
 /// Fails if a survey at most `max_age` old shows `vm` running on another host. Ignores unreachable hosts.

@@ -22,7 +22,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns whether `vm` is running on this host, and when its images were last written.
 pub(in crate::site) async fn local_last_run(node: &Node, vm: VmId) -> Result<MemberAnswer, Refusal> {
-    let report = node.vms.vm(vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+    let Some(report) = node.vms.vm(vm) else {
+        return Ok(MemberAnswer::LastRun(Form, node.vms.service()?.is_running(vm).await?, None));
+    };
     blocking(move || Ok(MemberAnswer::LastRun(Form, report.state == VmState::Running, last_written(&report.images))))
         .await
 }

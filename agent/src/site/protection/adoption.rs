@@ -78,7 +78,7 @@ async fn check_home_is_lost(node: &Node, home: &Fqdn, vm: VmId, is_named: bool) 
         }
         // A site that cannot answer at all, as without a quorum, must not block the adoption.
         PeerVmState::Unknown if ask_peer(node, home, &rpc::runs(vm), PROBE_TIMEOUT).await.is_err() => Ok(()),
-        PeerVmState::Running | PeerVmState::Off | PeerVmState::Unknown => {
+        PeerVmState::Running | PeerVmState::Off | PeerVmState::Unknown | PeerVmState::Undetermined(_) => {
             let message = format!(
                 "cannot adopt the VMs because their home site {home} is reachable and still has their original disks"
             );

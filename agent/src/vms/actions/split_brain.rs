@@ -191,7 +191,8 @@ pub(crate) async fn detach_step(
         return Ok(None);
     }
     if let Some(peer) = state.peers.get(&replica.primary)
-        && let Ok(Ok(_)) = peers::ask_peer(&context.node, peer, &rpc::runs(vm)).await
+        && let Ok(reply) = peers::ask_peer(&context.node, peer, &rpc::runs(vm)).await
+        && reply.err().is_none_or(|why| why.code == codes::PRIMARY_UNKNOWN)
     {
         let message = format!("{} is reachable and is still the primary site of {}", replica.primary, replica.vm.name);
         return Err(Refusal::new(Class::Refused, codes::OTHER_SITE_ANSWERS, message)

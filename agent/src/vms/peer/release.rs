@@ -15,7 +15,7 @@ use landfall_vm::service::MISSING_AT_REPLICA;
 
 use crate::codes;
 use crate::decide::failover::not_running_error;
-use crate::node::{network::rpc, vm_service::vm_locations};
+use crate::node::{members::member_view, network::rpc, vm_service::vm_locations};
 use crate::replica_host::receive::rejections;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{fetch_replica_report, member_name};
@@ -181,7 +181,8 @@ async fn answer_replica_running(context: &AgentContext, state: &State, replica: 
     }
 }
 
-/// Answers whether a VM that is replicated between `from` and this site is running here. `Runs(None)` means unknown.
+/// Answers whether a VM that is replicated between `from` and this site is running here. `Runs(None)` means that its
+/// host is down or no longer has it. A live host that cannot tell is an error, which stops a failover (R23).
 pub async fn answer_is_running(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let node = &context.node;
     let state = node.state();
@@ -196,8 +197,19 @@ pub async fn answer_is_running(context: &AgentContext, from: &Fqdn, vm: VmId) ->
     if planted::is(Bug::OffAssumed) {
         return ControlAnswer::Runs(Some(false));
     }
-    let runs = vm_locations::recent_survey(node, SURVEY_MAX_AGE).await.locate(vm).is_running(primary.sender);
-    ControlAnswer::Runs(runs.or(state.vm(vm).is_released().then_some(false)))
+    let (hosts, silent) = Box::pin(vm_locations::observe(node, vm, SURVEY_MAX_AGE)).await;
+    let (runs, is_released, live) =
+        (hosts.is_running(primary.sender), state.vm(vm).is_released(), member_view::liveness(node));
+    match silent.into_iter().find(|host| live.get(host) == Some(&true)) {
+        Some(host) if runs != Some(true) && !is_released => {
+            let message = format!("{} is up, but cannot tell whether it runs the VM", member_name(&state, host));
+            let remedy = "run `landfall node list` at the VM's primary site to check that host's VM service";
+            ControlAnswer::Refused(
+                Refusal::new(Class::Refused, codes::PRIMARY_UNKNOWN, message).field("vm").remedy(remedy),
+            )
+        }
+        _ => ControlAnswer::Runs(runs.or(is_released.then_some(false))),
+    }
 }
 
 #[cfg(test)]

@@ -92,10 +92,11 @@ async fn try_reverse(context: &AgentContext, from: &Fqdn, request: ReversalReque
                 }
             }
             answer => {
-                let is_running = matches!(answer, ControlAnswer::Runs(Some(true)));
-                blockers.iter_mut().filter(|blocker| not_yielded(blocker)).for_each(|blocker| {
-                    *blocker = old_copy_may_run_error(&state, vm, is_running, from);
-                });
+                let why = match answer {
+                    ControlAnswer::Refused(why) if why.code == codes::PRIMARY_UNKNOWN => why,
+                    answer => old_copy_may_run_error(&state, vm, answer == ControlAnswer::Runs(Some(true)), from),
+                };
+                blockers.iter_mut().filter(|blocker| not_yielded(blocker)).for_each(|blocker| *blocker = why.clone());
             }
         }
     }

@@ -218,6 +218,10 @@ impl VmService for Remote {
         }
     }
 
+    async fn is_running(&self, vm: VmId) -> Result<bool, Refusal> {
+        self.socket.call(Method::GET, &vm_route(wire::RUNNING, vm), NO_BODY, QUERY_TIMEOUT).await
+    }
+
     async fn disk_waits(&self, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
         self.socket.call(Method::GET, &vm_route(wire::DISK_WAITS, vm), NO_BODY, QUERY_TIMEOUT).await
     }

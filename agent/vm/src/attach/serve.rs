@@ -138,6 +138,7 @@ fn router() -> Router<Arc<dyn VmService>> {
         .route(wire::OBSTACLES, get(on_vm!(|service, vm| service.obstacles(vm).map_ok(|notes| NoteList { notes }))))
         .route(wire::DISK_WAITS, get(on_vm!(|service, vm| service.disk_waits(vm))))
         .route(wire::DISK_WRITES, get(on_vm!(|service, vm| service.disk_writes(vm))))
+        .route(wire::RUNNING, get(on_vm!(|service, vm| service.is_running(vm))))
         .route(wire::RELEASED, get(on_vm!(|service, vm| service.check_released(vm))))
         .route(wire::RESOURCES, get(async |State(service): Service| Reply(service.resources().await)))
         .route(wire::GUEST, post(on_vm!(|service, vm, question| service.guest(vm, &question))))

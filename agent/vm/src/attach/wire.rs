@@ -68,6 +68,9 @@ pub const DISK_WRITES: &str = "/v1/vms/{vm}/disk-writes";
 /// Service route: GET fails while a point-in-time view keeps other programs from operating on the VM. Older services
 /// lack this route.
 pub const RELEASED: &str = "/v1/vms/{vm}/released";
+/// Service route: GET returns whether the VM is running, even while the VMs cannot be listed. Older services lack this
+/// route.
+pub const RUNNING: &str = "/v1/vms/{vm}/running";
 /// Service route: GET returns [`Resources`](crate::site::Resources). Older services lack this route and the next three.
 pub const RESOURCES: &str = "/v1/resources";
 /// Service route: POST takes a [`GuestQuestion`](crate::site::GuestQuestion) and returns a

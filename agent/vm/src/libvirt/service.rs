@@ -18,7 +18,7 @@ use super::capture::instants::Instants;
 use super::capture::scratch::Scratch;
 use super::catalog::{Catalog, POLL_INTERVAL};
 use super::daemon::guard::Guard;
-use super::daemon::{kind::Daemon, virsh::Virsh};
+use super::daemon::{kind::Daemon, pid_files, virsh::Virsh};
 use super::disks::{counters, disk_server::OpenImages, uses::scan_file_uses};
 use super::guests::addressing::{self, AddressAssigner};
 use super::guests::frame_relay::Cables;
@@ -219,6 +219,19 @@ impl VmService for Libvirt {
             return Err(self.inner.host_error.lock().clone().unwrap_or_else(unknown));
         }
         self.inner.catalog.all().iter().map(|entry| entry.report()).collect()
+    }
+
+    async fn is_running(&self, vm: VmId) -> Result<bool, Refusal> {
+        let unknown = |why: String| Refusal::new(Class::Failed, codes::LIBVIRT_SILENT, why);
+        if !self.inner.host.virsh.is_system() {
+            return Err(unknown("only the PID files of qemu:///system can be found without libvirt".to_owned()));
+        }
+        let folder = pid_files::FOLDER;
+        blocking(move || {
+            pid_files::is_running(folder.as_ref(), vm)
+                .map_err(|error| unknown(format!("cannot read {folder}: {error}")))
+        })
+        .await
     }
 
     async fn apply_settings(&self, settings: &SettingsView) -> Result<(), Refusal> {

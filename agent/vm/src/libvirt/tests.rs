@@ -9,6 +9,7 @@ use std::time::{Duration, Instant as Moment};
 use landfall_proto::id::{Root, VmId};
 
 use super::daemon::guard::{Cleanup, Guard, clean_up_leftovers};
+use super::daemon::pid_files;
 use super::daemon::virsh::{URI, Virsh};
 use super::replicas::machine_disk;
 use super::*;
@@ -178,9 +179,20 @@ async fn scenario(folder: &Path) {
     assert_eq!(service.probe().await, Ok(()));
     assert_eq!(std::fs::read_dir(folder.join("vms/.landfall/scratch")).unwrap().count(), 0);
     check_service_process(folder).await;
-    virsh(&["destroy", VM]);
     daemon.kill().unwrap();
     daemon.wait().unwrap();
+    check_without_daemon(&service).await;
+}
+
+/// Checks that the PID files show a running VM while libvirt is down, and that a stale one does not.
+async fn check_without_daemon(service: &Libvirt) {
+    assert_eq!(service.is_running(id()).await, Ok(true));
+    assert_eq!(service.is_running(VM.replace("c001", "c002").parse().unwrap()).await, Ok(false));
+    let file = kill_qemu();
+    until("QEMU has exited", || !pid_files::is_running(pid_files::FOLDER.as_ref(), id()).unwrap()).await;
+    std::fs::write(file, std::process::id().to_string()).unwrap();
+    assert_eq!(service.is_running(id()).await, Ok(false), "another process has the PID");
+    assert!(!pid_files::is_running("/run/libvirt/never-started".as_ref(), id()).unwrap());
 }
 
 /// Checks the service with `kind = "libvirt"` through its socket, as the agent uses it.
@@ -319,12 +331,17 @@ async fn check_stopped_vm(service: &Libvirt, disks: &[PathBuf]) {
     assert!(service.thaw_as(after.id(), mark(7), None).await.unwrap().held);
 }
 
+/// Kills the VM's QEMU, and returns its PID file.
+fn kill_qemu() -> PathBuf {
+    let mut files = std::fs::read_dir(pid_files::FOLDER).unwrap().flatten().map(|entry| entry.path());
+    let file = files.find(|path| path.extension().is_some_and(|end| end == "pid") && !path.ends_with("driver.pid"));
+    run_successfully("kill", &["-9", std::fs::read_to_string(file.as_ref().unwrap()).unwrap().trim()]);
+    file.unwrap()
+}
+
 /// Checks that the bitmaps of a killed QEMU are discarded.
 async fn check_killed_qemu(service: &Libvirt, image: &Path) {
-    let pid = std::fs::read_dir("/run/libvirt/qemu").unwrap().flatten().map(|entry| entry.path());
-    let pid =
-        pid.filter(|path| path.extension().is_some_and(|end| end == "pid")).find(|path| !path.ends_with("driver.pid"));
-    run_successfully("kill", &["-9", std::fs::read_to_string(pid.unwrap()).unwrap().trim()]);
+    kill_qemu();
     until("the VM is off", || virsh(&["domstate", VM]).contains("shut off")).await;
     service.start(id()).await.unwrap();
     let unknown = instant(service, Some(mark(7))).await;

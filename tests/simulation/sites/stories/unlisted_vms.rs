@@ -6,6 +6,7 @@ use landfall_replica::folder::run::has_failovers;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::sites::invariants::entries;
+use crate::sites::world::cap;
 use crate::sites::{History, run_history};
 
 #[test]
@@ -78,6 +79,48 @@ fn site_wide_replication_dry_run_names_the_host_whose_vms_cannot_be_listed() {
             history.pass(A_WHILE).await;
             let plan = history.world.read(0, "site protect --dry-run").await.to_string();
             assert!(plan.contains("the VMs on h3 could not be listed"), "{plan}");
+        })
+        .await
+    });
+}
+
+#[test]
+fn live_host_that_cannot_tell_whether_its_vm_runs_stops_a_failover_but_a_dead_host_does_not() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let (host, one_vm) = (history.host_of_db(), "failover unplanned db --yes --wait");
+            history.hypervisors().hosts[host].is_service_down = true;
+            history.pass(A_WHILE).await;
+            for line in [&format!("site failover {} --yes", cap(0)), one_vm] {
+                let said = history.expect(1, line, 3).await;
+                assert!(said.contains("may still be running") && said.contains("--force"), "{said}");
+            }
+            history.expect(1, "failover unplanned db --force --dry-run", 0).await;
+            assert_eq!(history.host_of_db(), host);
+
+            // The command does not wait for Home to notice the loss first.
+            history.world.power_off(&[host]).await;
+            history.expect(1, one_vm, 0).await;
+            assert_eq!(history.runs_at(DB, 1), 1);
+        })
+        .await
+    });
+}
+
+#[test]
+fn host_whose_hypervisor_daemon_is_down_still_tells_whether_its_vm_runs() {
+    run_scenario(2, |seed| async move {
+        let home = if seed == 0 { ONE_HOST } else { UNSHARED };
+        run_history(History::new(seed, &[home, ONE_HOST], vec![[0, 1]]), async |history| {
+            let host = history.host_of_db();
+            history.hypervisors().hosts[host].awaits_vm_list = true;
+            history.pass(A_WHILE).await;
+            let said = history.expect(1, "failover unplanned db --yes", 3).await;
+            assert!(said.contains("is still running at"), "{said}");
+
+            history.hypervisors().destroy(host, history.id(DB));
+            history.expect(1, "failover unplanned db --yes --wait", 0).await;
+            assert_eq!(history.runs_at(DB, 1), 1);
         })
         .await
     });

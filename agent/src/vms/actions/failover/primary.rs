@@ -1,16 +1,18 @@
 //! Checks whether VMs may still run at their primary site, in which case an unplanned failover causes split brain.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use tokio::time::sleep;
 
 use super::PreparedAction;
 use crate::codes;
-use crate::decide::failover::peer_vm::{PeerVmState, describe_refusal, refused_error};
+use crate::decide::failover::peer_vm::{PeerVmState, describe_refusal, excerpt, refused_error};
 use crate::decide::operations::unreachable_peer;
 use crate::decide::vms::claims::marked_note;
 use crate::decide::vms::namesake;
@@ -19,6 +21,12 @@ use crate::node::network::peers::{self, NoAnswer};
 use crate::vms::actions::storage_checks::{last_images_note, remote_disk_damage};
 use crate::vms::context::AgentContext;
 use crate::vms::join_bounded;
+
+/// How often a site that answers is asked about a VM. That outlasts the restart of a VM service, and the time in which
+/// the site notices that a host has died.
+const ATTEMPTS: usize = 4;
+/// The pause between those questions.
+const ATTEMPT_PAUSE: Duration = Duration::from_secs(2);
 
 /// An unplanned failover of one VM or of a site.
 #[derive(Clone, Copy)]
@@ -73,7 +81,14 @@ impl Failover<'_> {
             };
         }
         let checks = self.vms.iter().map(|vm| async move {
-            let answer = peers::query_vm_state(node, site, *vm).await;
+            let mut answer = peers::query_vm_state(node, site, *vm).await;
+            for _ in 1..ATTEMPTS {
+                if force || !matches!(answer, PeerVmState::Undetermined(_) | PeerVmState::Unreachable) {
+                    break;
+                }
+                sleep(ATTEMPT_PAUSE).await;
+                answer = peers::query_vm_state(node, site, *vm).await;
+            }
             (*vm, self.judge(context, *vm, answer).await)
         });
         PrimaryCheck::Answered(join_bounded(checks.collect()).await.into_iter().collect())
@@ -83,6 +98,13 @@ impl Failover<'_> {
         let Self { site, force, .. } = self;
         // If the primary's disks are damaged, do not suggest a planned failover.
         let damage = remote_disk_damage(&context.node, site, vm);
+        let unknown = |why: String| {
+            let message = format!("the VM may still be running at {site}: {why}");
+            Refusal::new(Class::Refused, codes::PRIMARY_UNKNOWN, message).field("vm").remedy(format!(
+                "run `landfall node list` at {site}, and repeat this command once all hosts that are up report their \
+                 VMs; if you know that the VM is off there, add --force"
+            ))
+        };
         match answer {
             PeerVmState::Running if force => {
                 Ok(format!("the VM is still running at {site} and will run at both sites (split brain)"))
@@ -101,7 +123,11 @@ impl Failover<'_> {
             }
             PeerVmState::Refused(why) if force => Ok(describe_refusal(site, &why)),
             PeerVmState::Refused(why) => Err(refused_error(site, &why)),
-            PeerVmState::Unknown | PeerVmState::Unreachable => Ok(format!(
+            PeerVmState::Undetermined(why) if !force => Err(unknown(excerpt(&why))),
+            PeerVmState::Unreachable if !force => {
+                Err(unknown("the site is up, but does not answer about it".to_owned()))
+            }
+            PeerVmState::Unknown | PeerVmState::Undetermined(_) | PeerVmState::Unreachable => Ok(format!(
                 "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at that site"
             )),
         }

@@ -6,5 +6,6 @@ pub(super) mod kind;
 mod leases;
 pub(super) mod monitor;
 pub(super) mod phrases;
+pub(super) mod pid_files;
 pub(super) mod shells;
 pub mod virsh;
