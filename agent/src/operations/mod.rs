@@ -53,7 +53,7 @@ use landfall_api::shapes::settings::{Settings, SettingsEvent, SettingsRevision, 
 use landfall_api::shapes::site::SiteOperations;
 use landfall_api::shapes::storage::{StorageList, StorageRemoved};
 use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus};
-use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStatus};
+use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStart, VmStatus};
 use landfall_api::shapes::vm_set::VmSet;
 use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::Refusal;
@@ -268,12 +268,12 @@ impl Operations for Agent {
         relationships::move_replica(&self.context()?, &vm, request).await
     }
 
-    async fn vm_start(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
-        power::set_power(&self.context()?, &vm, true).await
+    async fn vm_start(&self, vm: VmSelector, request: VmStart) -> Result<Vec<VmPower>, Refusal> {
+        power::set_power(&self.context()?, &vm, Some(request)).await
     }
 
     async fn vm_stop(&self, vm: VmSelector) -> Result<Vec<VmPower>, Refusal> {
-        power::set_power(&self.context()?, &vm, false).await
+        power::set_power(&self.context()?, &vm, None).await
     }
 
     async fn vm_stop_all(&self) -> Result<Vec<VmPower>, Refusal> {

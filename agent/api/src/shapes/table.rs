@@ -173,7 +173,9 @@ macro_rules! operations {
         call network_clear(path vm: VmSelector, body request: NetworkClear) -> Result<NetworkStatus, Refusal>;
         /// Starts a VM on its host.
         POST "/v1/vms/{vm}/start" => "vm start"
-        call vm_start(path vm: VmSelector) -> Result<Vec<VmPower>, Refusal> { Err(not_supported()) }
+        call vm_start(path vm: VmSelector, body request: VmStart) -> Result<Vec<VmPower>, Refusal> {
+            Err(not_supported())
+        }
         /// Shuts a VM down.
         POST "/v1/vms/{vm}/stop" => "vm stop"
         call vm_stop(path vm: VmSelector) -> Result<Vec<VmPower>, Refusal> { Err(not_supported()) }

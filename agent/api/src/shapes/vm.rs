@@ -198,6 +198,15 @@ impl VmStatus {
     }
 }
 
+/// The request of `vm start`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct VmStart {
+    /// Starts the VM even if another host or site may be running it.
+    pub force: bool,
+}
+
 /// A VM's power state after `vm start` or `vm stop`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

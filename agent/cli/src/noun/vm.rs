@@ -10,7 +10,7 @@ use landfall_api::shapes::retention::RetentionPreview;
 use landfall_api::shapes::site::{BootSet, VmBoot};
 use landfall_api::shapes::third_site::{VmExtend, VmExtended};
 use landfall_api::shapes::vm::{
-    RecoveryPoints, VmDetail, VmEnable, VmLocation, VmPower, VmSelector, VmStatus, replication_target,
+    RecoveryPoints, VmDetail, VmEnable, VmLocation, VmPower, VmSelector, VmStart, VmStatus, replication_target,
 };
 use landfall_api::shapes::vm_set::VmSet;
 use landfall_proto::Refusal;
@@ -58,6 +58,9 @@ pub(crate) enum Verb {
     Start {
         /// VM name, UUID, or first 8 digits of the UUID.
         vm: VmSelector,
+        /// Start the VM even if an unreachable host or another site may be running it. Default: off.
+        #[arg(long)]
+        force: bool,
     },
     /// Shut down a VM gracefully, waiting up to two minutes.
     Stop {
@@ -225,11 +228,13 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Restore(args) => vm_restore::restore(args, session).await,
         Verb::Acknowledge { vm } => super::vm_acknowledge::run(&vm, session).await,
         Verb::Unbar { vm, yes } => vm_restore::unbar(&vm, yes, session).await,
-        Verb::Start { vm } => change_power(session, &vm_route(&vm, &["start"]), "starting").await,
+        Verb::Start { vm, force } => change_power(session, &vm_route(&vm, &["start"]), force, "starting").await,
         Verb::Stop { vm: Some(vm), .. } => {
-            change_power(session, &vm_route(&vm, &["stop"]), "waiting for the guest").await
+            change_power(session, &vm_route(&vm, &["stop"]), false, "waiting for the guest").await
         }
-        Verb::Stop { vm: None, .. } => change_power(session, "/v1/vm-service/stop-vms", "waiting for the guests").await,
+        Verb::Stop { vm: None, .. } => {
+            change_power(session, "/v1/vm-service/stop-vms", false, "waiting for the guests").await
+        }
         Verb::Locate { vm } => session.fetch_and_print::<VmLocation>(&vm_route(&vm, &["location"])).await,
         Verb::Enable(args) => enable(args, session).await,
         Verb::Set { vm, limit, frequency, recovery_points, order, port, exclude, include, extend_to, yes } => {
@@ -398,9 +403,9 @@ async fn request_change(session: &mut Session<'_>, method: Method, path: &str, m
     session.report(&answer, |vm: VmDetail| Summary::new(format!("{}: {message}.", vm.status.name)))
 }
 
-async fn change_power(session: &mut Session<'_>, path: &str, label: &str) -> Result<(), EarlyExit> {
+async fn change_power(session: &mut Session<'_>, path: &str, force: bool, label: &str) -> Result<(), EarlyExit> {
     let wait = WaitSeconds::try_from(landfall_vm::service::STOP_DEADLINE.as_secs()).ok();
-    let answer = session.request(Method::POST, path, None::<&()>, wait, label).await?;
+    let answer = session.request(Method::POST, path, force.then_some(&VmStart { force }), wait, label).await?;
     session.report(&answer, |vms: Vec<VmPower>| {
         let mut lines = vms.iter().map(|vm| format!("{} is {} on {}.", vm.name, json_name(&vm.vm_state), vm.node));
         Summary::new(lines.next().unwrap_or_else(|| "No VMs are running on this host.".to_owned())).and(lines)

@@ -253,7 +253,7 @@ pub async fn refuse_unreachable_host(node: &Node, vm: VmId, max_age: Duration) -
         node.name
     );
     let remedy = format!(
-        "start the agent on {host}. If that host is powered off, run `landfall vm start {vm}` to resume \
+        "start the agent on {host}. If that host is powered off, run `landfall vm start {vm} --force` to resume \
          replication; if it is permanently lost, run `landfall node remove {host}`"
     );
     // Use `VmBusy`, so that an agent restart does not raise an alert.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
-use landfall_api::shapes::vm::{VmPower, VmSelector, VmState};
+use landfall_api::shapes::vm::{VmPower, VmSelector, VmStart, VmState};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
@@ -16,16 +16,21 @@ use crate::failover::set_stays_off;
 use crate::node::Node;
 use crate::node::network::rpc;
 use crate::node::network::targets::control_target;
+use crate::node::vm_service::vm_locations;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{list_member_vms, resolve};
+use crate::vms::status::census::{list_member_vms, member_name, resolve};
 use crate::vms::status::reports::remedy_if_down;
 
 /// How long another node may take to start or stop a VM: its VM service's timeout plus a margin.
 const POWER_TIMEOUT: Duration = Duration::from_secs(STOP_DEADLINE.as_secs() + 10);
 
-/// Starts or stops a VM on the node that has it.
-pub(crate) async fn set_power(context: &AgentContext, vm: &VmSelector, on: bool) -> Result<Vec<VmPower>, Refusal> {
-    let node = &context.node;
+/// Starts a VM on the node that has it, or stops it if `start` is `None`.
+pub(crate) async fn set_power(
+    context: &AgentContext,
+    vm: &VmSelector,
+    start: Option<VmStart>,
+) -> Result<Vec<VmPower>, Refusal> {
+    let (node, on) = (&context.node, start.is_some());
     let (id, state) = (resolve(node, vm).await?, node.state());
     let queries = state.members.values().filter(|member| !member.witness).map(|member| async move {
         Some((
@@ -49,6 +54,8 @@ pub(crate) async fn set_power(context: &AgentContext, vm: &VmSelector, on: bool)
         [(member, local)] => {
             if !on {
                 end_pending_start(node, id).await?;
+            } else if !local.running && start.is_some_and(|start| !start.force) {
+                Box::pin(refuse_second_instance(context, vm, local)).await?;
             }
             let result = set_power_on_member(node, member, local, on).await?;
             if state.vm(id).promotion.is_some_and(|promotion| promotion.holder == member.id) {
@@ -81,6 +88,24 @@ pub(crate) async fn set_power(context: &AgentContext, vm: &VmSelector, on: bool)
             )
         }
     }
+}
+
+/// Fails if the stopped VM `local` may be running elsewhere (invariant R18).
+async fn refuse_second_instance(context: &AgentContext, vm: &VmSelector, local: &LocalVm) -> Result<(), Refusal> {
+    let (hosts, silent) = vm_locations::observe(&context.node, local.vm.id, Duration::ZERO).await;
+    let name = |host: &_| member_name(&context.node.state(), *host);
+    let (code, message, remedy) = match (hosts.runs_on.first().map(name), silent.first().map(name)) {
+        (Some(host), _) => {
+            (codes::STILL_RUNNING, format!("{vm} is already running on {host}"), "no action is needed".to_owned())
+        }
+        (None, Some(host)) => (
+            codes::NODE_SILENT,
+            format!("{vm} may be running on {host}, which does not answer"),
+            format!("if {host} is powered off or does not run the VM, run `landfall vm start {vm} --force`"),
+        ),
+        (None, None) => return Ok(()),
+    };
+    Err(Refusal::new(Class::Refused, code, message).field("vm").remedy(remedy))
 }
 
 /// Commits whether a failed-over VM should stay off. Never fails, since a site without a quorum must still be able to

@@ -125,3 +125,29 @@ fn host_whose_hypervisor_daemon_is_down_still_tells_whether_its_vm_runs() {
         .await
     });
 }
+
+#[test]
+fn vm_start_is_refused_while_a_host_that_may_run_the_vm_does_not_answer() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[UNSHARED, ONE_HOST], vec![[0, 1]]), async |history| {
+            let other = history.other_host(history.host_of_db());
+            history.expect(0, "vm stop db", 0).await;
+            history.world.kill_agent(other).await;
+            history.pass(A_WHILE).await;
+            let said = history.expect(0, "vm start db", 3).await;
+            assert!(said.contains("may be running on") && said.contains("`landfall vm start db --force`"), "{said}");
+            assert_eq!(history.runs_at(DB, 0), 0);
+            history.expect(0, "vm start db --force", 0).await;
+            assert_eq!(history.runs_at(DB, 0), 1);
+            history.expect(0, "vm start db", 0).await;
+
+            // A host that can still tell is no obstacle.
+            history.expect(0, "vm stop db", 0).await;
+            history.hypervisors().hosts[other].awaits_vm_list = true;
+            history.repair_host(other).await;
+            history.pass(A_WHILE).await;
+            history.expect(0, "vm start db", 0).await;
+        })
+        .await
+    });
+}
