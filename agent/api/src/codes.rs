@@ -11,7 +11,7 @@ landfall_proto::declare_codes! {
     ANSWER_TOO_LARGE = "answer_too_large", Stays, "The agent's response exceeds the command's size limit.";
     BODY_TOO_LARGE = "body_too_large", Stays, "The size of the request body exceeds the limit.";
     BODY_TOO_SLOW = "body_too_slow", Stays, "The request body did not arrive in time. Send the request again.";
-    CLAIMED_ELSEWHERE = "claimed_elsewhere", Stays, "Another of the VM's three sites runs it or has failed it over.", AlertsAtOnce;
+    CLAIMED_ELSEWHERE = "claimed_elsewhere", Stays, "Another site runs the VM or has failed it over.", AlertsAtOnce;
     COPIES_MISSING = "copies_missing", Stays, "The replica is stored on fewer hosts than the `copies` setting requires.";
     INVALID_PATH = "invalid_path", Stays, "A name in the request's path is not UTF-8.";
     INVALID_QUERY = "invalid_query", Stays, "The request's query parameters are invalid.";

@@ -40,6 +40,7 @@ use crate::site::protection::estimate;
 use crate::site::report::{free_space, overview};
 use crate::site::run::hook_scripts;
 use crate::vms::context::AgentContext;
+use crate::vms::extension::claims;
 use crate::vms::status;
 use crate::vms::status::notes;
 
@@ -58,11 +59,12 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     // Read peer reachability before listing VMs, so that an outage that ends meanwhile still explains their health.
     let alerts = super::alerts::findings(context);
     let cap_probes = cap_address::probe_addresses(node, &state, deadline);
-    let (estimates, hooks, low_space, run_space, site, vm_notes, probes, mut vms, cap, leftovers, asked) = tokio::join!(
+    let (estimates, hooks, low_space, run_space, claimed, site, notes, probes, mut vms, cap, leftovers, asked) = tokio::join!(
         timeout_at(deadline, Box::pin(estimate::advice(context))),
         timeout_at(deadline, Box::pin(hook_scripts::findings(context))),
         timeout_at(deadline, Box::pin(free_space::findings(context))),
         timeout_at(deadline, Box::pin(space_check::findings(context))),
+        timeout_at(deadline, Box::pin(claims::unrecorded_findings(context))),
         timeout_at(deadline, overview::status(context)),
         timeout_at(deadline, notes::findings(node)),
         probe_all_hosts(node, &state, deadline),
@@ -75,9 +77,9 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         )
     );
     let low_space = low_space.unwrap_or_default();
-    let (branches, vm_notes) = vm_notes.into_iter().flatten().partition(|note| note.code == codes::BRANCH_KEPT);
+    let (branches, vm_notes) = notes.into_iter().flatten().partition(|note| note.code == codes::BRANCH_KEPT);
     facts.vm_service_findings = [vm_notes, alerts, low_space.clone(), hooks.unwrap_or_default()].concat();
-    facts.vm_service_findings.extend(run_space.unwrap_or_default());
+    facts.vm_service_findings.extend([run_space, claimed].into_iter().flatten().flatten());
     facts.vm_service_findings.extend(stale_tests::findings(&state, facts.now, node.config.testing.day_ms()));
     facts.vm_service_findings.extend(unusual_change::findings(&state, node.retention_clock.now()));
     let mut advice =

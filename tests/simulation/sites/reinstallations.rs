@@ -198,3 +198,64 @@ fn replication_resumes_to_reinstalled_site_after_forced_failover_from_it() {
         .await
     });
 }
+
+impl History {
+    /// Home loses its state during an outage but keeps its VMs, and is paired again. Returns what `vm start` says.
+    async fn reset_home_during_outage(&mut self, adopts: bool) -> String {
+        self.hypervisors().hosts[HOME].domains.values_mut().for_each(|old| old.definition.autostart = false);
+        self.lose(HOME).await;
+        self.pass(A_WHILE).await;
+        self.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
+        if adopts {
+            self.expect(AWAY, "site adopt --yes", 0).await;
+        }
+        self.reinstall_site(HOME, true).await;
+        self.expect(AWAY, &format!("peer remove {} --yes", cap(HOME)), 0).await;
+        self.world.cut_links.clear();
+        self.world.rewire();
+        let invitation = self.run_until_success(AWAY, "peer invite --authorize").await;
+        self.run_until_success(HOME, &format!("peer accept {} --authorize", invitation["code"].as_str().unwrap()))
+            .await;
+        self.pass(A_WHILE).await;
+
+        assert!(self.has_claim_finding().await);
+        for line in ["site protect --dry-run", "site protect --yes", &format!("vm enable db --to {}", cap(AWAY))] {
+            let answer = self.world.call(HOME, line).await;
+            assert!(format!("{answer:?}").contains("has its own version of db"), "{answer:?}");
+        }
+        // The protection rule has its turn.
+        self.pass(8 * A_WHILE).await;
+        assert!(self.world.state(HOME).unwrap().primaries.is_empty());
+        assert!(!self.hypervisors().hosts[HOME].bars(self.id(0)), "a report bars nothing");
+        self.expect(HOME, "vm start db", 3).await
+    }
+
+    async fn has_claim_finding(&self) -> bool {
+        let report = self.world.read(HOME, "doctor").await;
+        let mut findings = report["findings"].as_array().unwrap().iter();
+        findings.any(|finding| finding["code"] == "claimed_elsewhere" && finding["level"] == "critical")
+    }
+}
+
+#[test]
+fn reset_home_neither_starts_nor_protects_a_vm_that_another_site_runs_until_an_operator_decides() {
+    run_scenario(3, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
+            let refusal = history.reset_home_during_outage(seed == 2).await;
+            let command = ["site failback", "failover cancel VM", "vm stop VM"][seed as usize];
+            assert!(refusal.contains(&format!("`landfall {}`", command.replace("VM", "db"))), "{refusal}");
+            let confirmation = if seed == 2 { "" } else { " --yes" };
+            for name in if seed == 0 { &["db"][..] } else { &["db", "web"] } {
+                history.expect(AWAY, &(command.replace("VM", name) + confirmation), 0).await;
+            }
+            history.pass(A_WHILE).await;
+            assert!(!history.has_claim_finding().await);
+            // The ledger would not take `vm stop` for a choice of the old copy.
+            if seed < 2 {
+                history.expect(HOME, "vm start db", 0).await;
+                assert_eq!(history.host_of_db(), HOME);
+            }
+        })
+        .await
+    });
+}

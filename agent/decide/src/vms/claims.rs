@@ -1,10 +1,11 @@
-//! Judges what the other two sites of a VM with a third site say about it (invariant R25).
+//! Judges what other sites say about a VM that has a third site (invariant R25), or of which this site has no record.
 //!
 //! A site *claims* a VM that runs there, or that it has failed over or adopted. Claims raise alerts and refuse plans, but
 //! they are not committed, and stop nothing.
 
 use std::collections::BTreeMap;
 
+use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::{ClaimReport, ExtensionStep};
 use landfall_proto::model::{FailoverStep, PromotionId, Rival};
@@ -15,6 +16,7 @@ use landfall_store::internal::{
 };
 
 use crate::codes;
+use crate::site::summarize_names;
 
 /// What another site has answered about one VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +64,47 @@ pub fn bar_change(before: &State, after: &State, site: &Fqdn, report: &ClaimRepo
         }
         Some(_) => None,
         None => bar.filter(|_| is_other).map(|id| BarChange::Lift(ExtensionStep::Over(site.clone(), id))),
+    }
+}
+
+/// A paired site's claim on a VM that is defined here without a record, as after `cluster reset`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnrecordedClaim {
+    /// The claiming site.
+    pub site: Fqdn,
+    /// Whether the VM is still in a failover there, which can be cancelled.
+    pub is_failover: bool,
+}
+
+impl UnrecordedClaim {
+    /// Returns the error for starting or replicating the VMs called `names`.
+    pub fn error(&self, names: &[String]) -> Refusal {
+        let (site, vm) = (&self.site, if let [name] = names { name.as_str() } else { "VM" });
+        let message = format!(
+            "{site} has its own version of {}, of which this site has no record, so the disks here may be out of date",
+            summarize_names(names)
+        );
+        let give_up = if self.is_failover { "failover cancel" } else { "vm stop" };
+        let keep = match self.is_failover {
+            true => "run `landfall site failback` there",
+            false => "remove the VM's definition here",
+        };
+        Refusal::new(Class::Refused, codes::CLAIMED_ELSEWHERE, message).field("vm").remedy(format!(
+            "to keep the version at {site}, shut the VM down here and {keep}; to keep the one here, run `landfall \
+             {give_up} {vm}` at {site}"
+        ))
+    }
+
+    /// Returns the `doctor` finding about the VMs called `names`.
+    pub fn finding(&self, names: &[String]) -> Finding {
+        let Refusal { code, message, remedy, .. } = self.error(names);
+        Finding {
+            level: Level::Critical,
+            code,
+            about: self.site.to_string(),
+            message,
+            remedy: remedy.unwrap_or_default(),
+        }
     }
 }
 

@@ -31,6 +31,7 @@ use crate::site::minutes;
 use crate::site::names::pick_peer;
 use crate::vms::actions::{initial_placement, port_check, relationships};
 use crate::vms::context::AgentContext;
+use crate::vms::extension::claims;
 use crate::vms::status::census::{VmInventory, collect_full_inventory, collect_inventory, not_on_any_host_error};
 
 /// Delay before a new VM is protected, by which time it is usually installed or deleted again.
@@ -105,6 +106,10 @@ pub(super) async fn protect(
     let except = resolve_all(node, &request.except).await?;
     let mut vms = filter_unprotected(&inventory, &state);
     vms.iter_mut().for_each(|vm| vm.is_exempt |= except.contains(&vm.uuid));
+    let claimed = claims::unrecorded_claims(context, &Vec::from_iter(vms.iter().map(|vm| vm.uuid))).await;
+    for (claim, vm) in vms.iter_mut().filter_map(|vm| Some((claimed.get(&vm.uuid)?, vm))) {
+        vm.fault = Some(claim.error(std::slice::from_ref(&vm.name)).into());
+    }
     let mut stranded = if request.to.is_some() { stranded_vms(context, &state, &to) } else { Vec::new() };
     stranded.retain(|vm| !except.contains(&vm.uuid));
     // Without `--to`, the operator has not asked for another site, and may use several on purpose.

@@ -18,6 +18,7 @@ use crate::node::network::rpc;
 use crate::node::network::targets::control_target;
 use crate::node::vm_service::vm_locations;
 use crate::vms::context::AgentContext;
+use crate::vms::extension::claims;
 use crate::vms::status::census::{list_member_vms, member_name, resolve};
 use crate::vms::status::reports::remedy_if_down;
 
@@ -92,6 +93,7 @@ pub(crate) async fn set_power(
 
 /// Fails if the stopped VM `local` may be running elsewhere (invariant R18).
 async fn refuse_second_instance(context: &AgentContext, vm: &VmSelector, local: &LocalVm) -> Result<(), Refusal> {
+    claims::refuse_claimed(context, &local.vm).await?;
     let (hosts, silent) = vm_locations::observe(&context.node, local.vm.id, Duration::ZERO).await;
     let name = |host: &_| member_name(&context.node.state(), *host);
     let (code, message, remedy) = match (hosts.runs_on.first().map(name), silent.first().map(name)) {

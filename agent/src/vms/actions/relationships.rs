@@ -29,6 +29,7 @@ use crate::decide::send::disk_size::needs_operator;
 use crate::node::members::levels::check_frequency;
 use crate::node::{Node, members::member_view, network::peers, quorum::confirm, replication::assignment};
 use crate::vms::context::AgentContext;
+use crate::vms::extension::claims;
 use crate::vms::status::census::{
     collect_inventory, committed_names, not_on_any_host_error, not_replicated_error, resolve, resolve_unprotected,
 };
@@ -130,6 +131,7 @@ pub(crate) async fn start_replication(
 ) -> Result<Location, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let id = local.vm.id;
+    claims::refuse_claimed(context, &local.vm).await?;
     let replicated = exclude_disks(&local.vm, &request.exclude)?;
     let images = file_locations::images_on(context, host, id).await;
     let location = match initial_placement::place_replica(context, request, &replicated, &images).await {

@@ -15,7 +15,7 @@ use landfall_proto::model::{Promotion, Replica, SeenDisk, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::{
-    check_extension_step, check_forwarder, extension, forwarding_target, is_chosen, reported_failover,
+    check_extension_step, check_forwarder, committed_claim, extension, forwarding_target, is_chosen, reported_failover,
     superseded_failovers,
 };
 use tokio::time::timeout;
@@ -25,6 +25,7 @@ use crate::codes;
 use crate::node::Node;
 use crate::node::network::{peers, rpc};
 use crate::node::quorum::confirm;
+use crate::node::vm_service::vm_locations;
 use crate::vms::context::AgentContext;
 use crate::vms::join_bounded;
 use crate::vms::peer::release::holder_report;
@@ -155,9 +156,11 @@ async fn answer_claims(
     let is_involved = |vm: &VmId| extension(&state, *vm).is_some_and(|row| row.chain.sites().contains(&from));
     let involved: Vec<VmId> = vms.iter().map(|(vm, _)| *vm).filter(is_involved).collect();
     let mut reports = own_reports(context, &involved).await;
+    let uninvolved = vms.iter().map(|(vm, _)| *vm).filter(|vm| !is_involved(vm));
+    reports.extend(join_bounded(uninvolved.map(|vm| unextended_report(node, &state, from, vm)).collect()).await);
     let complete = |((vm, _), refused): (&(VmId, _), Result<(), Refusal>)| {
         let known = reports.iter().position(|report| report.vm == *vm).map(|position| reports.swap_remove(position));
-        let report = known.unwrap_or_else(|| unextended_report(&state, from, *vm));
+        let report = known.unwrap_or_else(|| ClaimReport::empty(*vm));
         let fault = refused.err().or(report.fault.clone()).map(shorten);
         ClaimReport { is_current: is_current && is_sure(&state, &report), fault, ..report }
     };
@@ -170,13 +173,20 @@ fn is_sure(state: &State, report: &ClaimReport) -> bool {
     report.failover.is_some() || crate::decide::replica_host::folder_origin::has_trace(state, report.vm)
 }
 
-/// Returns the report for the primary site `from` on a replica without a row, as after a restore from a backup.
-fn unextended_report(state: &State, from: &Fqdn, vm: VmId) -> ClaimReport {
+/// Returns the report on a VM without a third site. It is empty unless the VM has come from the site `from`, or is
+/// replicated to it.
+async fn unextended_report(node: &Node, state: &State, from: &Fqdn, vm: VmId) -> ClaimReport {
     let record = state.vm(vm);
     let has_replica = record.replica.is_some_and(|replica| replica.primary == *from);
     let failover = record.promotion.filter(|_| has_replica);
+    let is_related = state.old_copy_at(vm, from).is_some() || record.primary.is_some_and(|primary| primary.to == *from);
+    // The record of an adopted VM outlasts the VM, so only a running one is claimed.
+    let is_running = failover.is_none()
+        && is_related
+        && !vm_locations::recent_survey(node, SURVEY_MAX_AGE).await.locate(vm).runs_on.is_empty();
+    let running = committed_claim(state, vm).filter(|_| is_running);
     ClaimReport {
-        claim: failover.filter(|failover| !failover.state.is_over()).map(|failover| failover.id),
+        claim: failover.filter(|failover| !failover.state.is_over()).map(|failover| failover.id).or(running),
         failover: failover.map(|&Promotion { id, parent, point, .. }| FailoverReport { id, parent, point }),
         is_ending: failover.is_some_and(|failover| failover.state.is_over()),
         has_replica,

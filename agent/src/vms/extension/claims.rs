@@ -1,5 +1,6 @@
 //! Asks each VM's other two sites for their claims. At Home, the leader also repeats the VM's chain in the same request,
-//! and bars the VM for the failovers that the answers report.
+//! and bars the VM for the failovers that the answers report. The same request asks all paired sites about the VMs of
+//! which this site has no record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,17 +8,19 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
+use landfall_api::shapes::doctor::Finding;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::{Chain, ClaimReport, ExtensionAnswer, ExtensionRequest};
-use landfall_proto::model::PromotionId;
+use landfall_proto::internal::{Chain, ClaimReport, ExtensionAnswer, ExtensionRequest, is_selftest};
+use landfall_proto::model::{PromotionId, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
 use landfall_store::internal::{ChainRole, bar_of, chain_role, committed_claim, extension, extensions, other_bars};
+use landfall_store::state::Phase;
 use tokio::time::Instant;
 
 use super::ask_site;
-use crate::decide::vms::claims::{BarChange, SiteView, SiteViews, bar_change, is_conflict};
+use crate::decide::vms::claims::{BarChange, SiteView, SiteViews, UnrecordedClaim, bar_change, is_conflict};
 use crate::failover::split_brain::divergence::commit_peer_step;
 use crate::node::Node;
 use crate::node::network::answers::unexpected_response_error;
@@ -25,6 +28,7 @@ use crate::node::vm_service::vm_locations;
 use crate::node::workers::Wake;
 use crate::vms::context::AgentContext;
 use crate::vms::join_bounded;
+use crate::vms::status::census::collect_inventory;
 
 /// How often the worker looks for a reason to ask.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,7 +88,14 @@ async fn ask_sites(node: &Node, vms: &[VmId], is_asked: impl Fn(VmId, &Fqdn) -> 
             questions.entry(site).or_default().push((vm, sent.clone()));
         }
     }
-    let deadline = if sends_chains { WORKER_TIMEOUT } else { COMMAND_TIMEOUT };
+    ask_each(node, questions, if sends_chains { WORKER_TIMEOUT } else { COMMAND_TIMEOUT }).await
+}
+
+async fn ask_each(
+    node: &Node,
+    questions: BTreeMap<&Fqdn, Vec<(VmId, Option<Chain>)>>,
+    deadline: Duration,
+) -> SiteViews {
     let mut sites = Vec::new();
     for (site, vms) in &questions {
         sites.push(join_bounded(vms.chunks(BATCH_VMS).map(|batch| ask_batch(node, site, batch, deadline)).collect()));
@@ -95,6 +106,40 @@ async fn ask_sites(node: &Node, vms: &[VmId], is_asked: impl Fn(VmId, &Fqdn) -> 
 /// Asks about `vms` now, but only the sites that `is_asked` selects. Does not look for conflicts.
 pub(crate) async fn ask_afresh(node: &Node, vms: &[VmId], is_asked: impl Fn(VmId, &Fqdn) -> bool) -> SiteViews {
     ask_sites(node, vms, is_asked, false).await
+}
+
+/// Asks the paired sites about those of this site's `vms` of which it has no record. The answers bar and stop nothing
+/// (R17). Skips the sites that are known not to answer.
+pub(crate) async fn unrecorded_claims(context: &AgentContext, vms: &[VmId]) -> BTreeMap<VmId, UnrecordedClaim> {
+    let state = context.node.state();
+    // A failback defines its VM here before the other site lets go of it.
+    let is_unrecorded = |vm: &&VmId| {
+        state.vm(**vm).phase() == Phase::Unprotected && state.site.run_of(**vm).is_none() && !is_selftest(**vm)
+    };
+    let asked: Vec<_> = vms.iter().filter(is_unrecorded).map(|vm| (*vm, None)).collect();
+    let sites = state.peers.keys().filter(|site| !context.monitor.is_cut_off(site));
+    let questions = sites.map(|site| (site, asked.clone())).collect();
+    let claim = |((vm, site), view): ((VmId, Fqdn), SiteView)| {
+        let report = view.report.ok().filter(|report| report.claim.is_some())?;
+        Some((vm, UnrecordedClaim { site, is_failover: report.has_replica }))
+    };
+    Box::pin(ask_each(&context.node, questions, COMMAND_TIMEOUT)).await.into_iter().filter_map(claim).collect()
+}
+
+/// Fails if this site has no record of `vm`, and a paired site claims it.
+pub(crate) async fn refuse_claimed(context: &AgentContext, vm: &VmSpec) -> Result<(), Refusal> {
+    let claim = unrecorded_claims(context, &[vm.id]).await.remove(&vm.id);
+    claim.map_or(Ok(()), |claim| Err(claim.error(&[vm.name.to_string()])))
+}
+
+/// Returns a finding for each site that claims VMs which are defined here without a record.
+pub(crate) async fn unrecorded_findings(context: &AgentContext) -> Vec<Finding> {
+    let vms = collect_inventory(&context.node).await.vms;
+    let mut names = BTreeMap::<UnrecordedClaim, Vec<String>>::new();
+    for (vm, claim) in unrecorded_claims(context, &Vec::from_iter(vms.keys().copied())).await {
+        names.entry(claim).or_default().extend(vms.get(&vm).map(|(_, local)| local.vm.name.to_string()));
+    }
+    names.iter().map(|(claim, names)| claim.finding(names)).collect()
 }
 
 /// Asks about all VMs, compares the claims with this site's, and saves the result for [`recent_views`].
