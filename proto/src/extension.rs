@@ -206,7 +206,7 @@ pub struct ClaimReport {
     pub mark: Option<PromotionId>,
     /// Whether Home has chosen the failover of `claim`, at some time.
     pub is_chosen: bool,
-    /// The recent failovers whose data the site knows to be out of date. This changes only advice.
+    /// The recent failovers whose data the site knows to be out of date. This never stops or bars a VM.
     pub superseded: Vec<PromotionId>,
     /// Why the site has refused Home's chain, or why Near cannot forward.
     pub fault: Option<Refusal>,

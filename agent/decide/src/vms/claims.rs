@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::{Finding, Level};
-use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::id::{Fqdn, Root, UnixMillis, VmId};
 use landfall_proto::internal::{ClaimReport, ExtensionStep};
-use landfall_proto::model::{FailoverStep, PromotionId, Rival};
+use landfall_proto::model::{FailoverStep, PointName, PromotionId, Rival};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::{
@@ -39,7 +39,7 @@ pub fn is_conflict(before: Option<PromotionId>, report: &ClaimReport, after: Opt
 /// A change to Home's bars.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BarChange {
-    /// Records a failover.
+    /// Records a failover, or the outage mark that it has left at Far.
     Set(FailoverStep),
     /// Lifts the bar of a site that is not the destination.
     Lift(ExtensionStep),
@@ -55,16 +55,36 @@ pub fn bar_change(before: &State, after: &State, site: &Fqdn, report: &ClaimRepo
         return None;
     }
     let is_other = is_other_replica_site(after, vm, site);
-    match report.failover {
+    let set = |id, parent, point| {
+        let rival = Rival { id, parent, from: site.clone(), point, since: UnixMillis(0), keep: None, yielded: false };
+        BarChange::Set(FailoverStep::Branch(Box::new(rival)))
+    };
+    match (report.failover, report.mark.filter(|mark| is_other && is_unknown_outage(after, vm, *mark))) {
         // The destination's bar is replaced and lifted as with two sites.
-        Some(new) if !report.is_ending && (is_other || bar.is_none()) && is_new_bar(after, vm, site, new.id) => {
-            let (id, parent, point, from) = (new.id, new.parent, new.point, site.clone());
-            let rival = Rival { id, parent, from, point, since: UnixMillis(0), keep: None, yielded: false };
-            Some(BarChange::Set(FailoverStep::Branch(Box::new(rival))))
+        (Some(new), _) if !report.is_ending && (is_other || bar.is_none()) && is_new_bar(after, vm, site, new.id) => {
+            Some(set(new.id, new.parent, new.point))
         }
-        Some(_) => None,
-        None => bar.filter(|_| is_other).map(|id| BarChange::Lift(ExtensionStep::Over(site.clone(), id))),
+        (Some(_), _) => None,
+        // A mark names no point. Only a choice needs one, and takes it from the winner's report.
+        (None, Some(mark)) => {
+            (bar != Some(mark)).then(|| set(mark, after.lineage(vm), PointName { sequence: 0, root: Root([0; 32]) }))
+        }
+        (None, None) => bar.filter(|_| is_other).map(|id| BarChange::Lift(ExtensionStep::Over(site.clone(), id))),
     }
+}
+
+/// Returns true if Home neither knows that the failover of the outage `mark` is over, nor bars `vm` for its destination.
+fn is_unknown_outage(state: &State, vm: VmId, mark: PromotionId) -> bool {
+    let is_unknown_at = |near| bar_of(state, vm, near).is_none() && is_new_bar(state, vm, near, mark);
+    state.vm(vm).peer().is_some_and(is_unknown_at) && !superseded_failovers(state, vm).contains(&mark)
+}
+
+/// Returns `report` without its outage mark if the answer of the VM's destination in `views` says that this failover is
+/// over. Far learns that only with its next point, and a bar would meanwhile keep the VM from starting.
+pub fn without_ended_mark(state: &State, views: &SiteViews, report: &ClaimReport) -> ClaimReport {
+    let near = state.vm(report.vm).peer().and_then(|near| views.get(&(report.vm, near.clone()))?.report.as_ref().ok());
+    let has_ended = |mark: &PromotionId| near.is_some_and(|near| near.is_current && near.superseded.contains(mark));
+    ClaimReport { mark: report.mark.filter(|mark| !has_ended(mark)), ..report.clone() }
 }
 
 /// A paired site's claim on a VM that is defined here without a record, as after `cluster reset`.

@@ -97,6 +97,27 @@ fn claim_is_a_split_brain_only_if_this_site_had_one_and_the_same_claim_around_th
 }
 
 #[test]
+fn outage_mark_bars_home_until_it_is_cleared_or_its_failover_is_known_to_be_over() {
+    let marked = ClaimReport { mark: Some(PromotionId(1)), ..idle() };
+    let mut home = after(&extended_home(), FAR, &marked);
+    assert!(home.is_locked(VM) && home.vm(VM).rival.is_none(), "a mark only blocks starts");
+    assert_eq!(change(&home, FAR, &marked), None);
+    assert!(!after(&home, FAR, &idle()).is_locked(VM));
+    assert_eq!(bar(&after(&home, FAR, &ClaimReport { mark: marked.mark, ..failed_over(2) }), FAR), Some(2));
+
+    let returned = after(&home, NEAR, &failed_over(1));
+    assert_eq!((bar(&returned, FAR), change(&returned, FAR, &marked)), (None, None), "Near's own bar takes its place");
+
+    let ended = SiteViews::from([((VM, name(NEAR)), view(ClaimReport { superseded: vec![PromotionId(1)], ..idle() }))]);
+    assert!(!after(&home, FAR, &without_ended_mark(&home, &ended, &marked)).is_locked(VM));
+    let forgotten = SiteViews::from([((VM, name(NEAR)), view(idle()))]);
+    assert_eq!(without_ended_mark(&home, &forgotten, &marked), marked, "Near may have lost its record");
+
+    apply(&mut home, ExtensionStep::Overrule(None));
+    assert_eq!((home.is_locked(VM), change(&home, FAR, &marked)), (false, None));
+}
+
+#[test]
 fn failover_at_either_replica_site_bars_home_once() {
     for site in [NEAR, FAR] {
         let home = extended_home();

@@ -101,10 +101,13 @@ pub(super) async fn check_other_sites(
     warnings: &mut Vec<String>,
 ) {
     let (node, ids) = (&context.node, vms.iter().map(|vm| vm.uuid).collect::<Vec<_>>());
+    let before = node.state();
     let (mut checks, views) = tokio::join!(
         plan_checks::check_transfers(node, &ids, to),
         claims::ask_afresh(node, &ids, |_, site| site == to)
     );
+    // An operator may just have cleared the outage mark that bars the VM.
+    claims::update_bars(node, &before, &views).await;
     let state = node.state();
     checks.extend(views.iter().map(|((vm, _), view)| (*vm, check_new_destination(&state, *vm, to, view))));
     for (id, check) in checks {

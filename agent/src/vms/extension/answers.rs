@@ -11,12 +11,12 @@ use landfall_proto::level::Form;
 use landfall_proto::message::control::SenderFigures;
 use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{Promotion, Replica, SeenDisk, SiteChange};
+use landfall_proto::model::{Promotion, PromotionId, Replica, SeenDisk, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::{
-    check_extension_step, check_forwarder, committed_claim, extension, forwarding_target, is_chosen, reported_failover,
-    superseded_failovers,
+    check_extension_step, check_forwarder, committed_claim, extension, forwarding_target, is_chosen, marked_failovers,
+    reported_failover, superseded_failovers,
 };
 use tokio::time::timeout;
 
@@ -230,11 +230,17 @@ pub(crate) async fn own_reports(context: &AgentContext, vms: &[VmId]) -> Vec<Cla
         captured_at,
         mark: extension(state, *vm).and_then(|row| row.mark).map(|mark| mark.failover),
         is_chosen: is_chosen(state, *vm),
-        superseded: superseded_failovers(state, *vm),
+        superseded: [superseded_failovers(state, *vm), ended_marks(state, *vm)].concat(),
         fault: forwarder.and_then(|forwarder| forwarder.fault),
         ..ClaimReport::empty(*vm)
     };
     vms.iter().zip(figures).map(report).collect()
+}
+
+/// At Near: returns the failovers of `vm` with which Far may be marked, once this site is a mere replica site again.
+fn ended_marks(state: &State, vm: VmId) -> Vec<PromotionId> {
+    let has_ended = state.replicas.contains(&vm) && !state.has_vm_itself(vm) && reported_failover(state, vm).is_none();
+    if has_ended { marked_failovers(state, vm).to_vec() } else { Vec::new() }
 }
 
 /// Returns when the newest point of this site's replica of `vm` was captured.

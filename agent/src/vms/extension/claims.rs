@@ -20,7 +20,9 @@ use landfall_store::state::Phase;
 use tokio::time::Instant;
 
 use super::ask_site;
-use crate::decide::vms::claims::{BarChange, SiteView, SiteViews, UnrecordedClaim, bar_change, is_conflict};
+use crate::decide::vms::claims::{
+    BarChange, SiteView, SiteViews, UnrecordedClaim, bar_change, is_conflict, without_ended_mark,
+};
 use crate::failover::split_brain::divergence::commit_peer_step;
 use crate::node::Node;
 use crate::node::network::answers::unexpected_response_error;
@@ -185,7 +187,7 @@ pub(crate) async fn recent_views(context: &AgentContext) -> Arc<SiteViews> {
 pub(crate) async fn update_bars(node: &Node, before: &State, views: &SiteViews) {
     let after = node.state();
     let change = |((_, site), view): (&(VmId, Fqdn), &SiteView)| {
-        let report = view.report.as_ref().ok()?;
+        let report = &without_ended_mark(&after, views, view.report.as_ref().ok()?);
         Some(commit_bar(node, report.vm, site.clone(), bar_change(before, &after, site, report)?))
     };
     join_bounded(views.iter().filter_map(change).collect()).await;
@@ -194,7 +196,8 @@ pub(crate) async fn update_bars(node: &Node, before: &State, views: &SiteViews) 
 async fn commit_bar(node: &Node, vm: VmId, site: Fqdn, change: BarChange) {
     let (committed, event) = match change {
         BarChange::Set(step) => {
-            let message = format!("{site} has failed VM {vm} over, so it cannot start here; run `landfall status`");
+            let message =
+                format!("{site} reports a failover of VM {vm}, so it cannot start here; run `landfall status`");
             (commit_peer_step(node, vm, step).await, Happening::critical("failover_branch", message))
         }
         BarChange::Lift(step) => {

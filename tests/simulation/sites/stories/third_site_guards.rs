@@ -95,6 +95,7 @@ fn marked_far_refuses_home_until_an_operator_gives_the_outage_data_up() {
             history.expect_current_at(FAR).await;
             history.lose(NEAR).await;
             history.bring_back(HOME).await;
+            history.expect_barred_at_home();
             let (newest, protect) =
                 (history.newest_root_at(FAR), format!("site protect --to {} --move --yes", cap(FAR)));
             let said = history.world.call(0, &protect).await.stdout;
@@ -108,6 +109,30 @@ fn marked_far_refuses_home_until_an_operator_gives_the_outage_data_up() {
             history.pass(2 * A_WHILE).await;
             assert_ne!(history.newest_root_at(FAR), newest);
             assert_eq!(history.held_at_far().pop(), Some(newest));
+            assert!(!history.hypervisors().hosts[0].bars(history.id(DB)));
+        })
+    });
+}
+
+#[test]
+fn outage_mark_does_not_bar_home_once_its_failover_is_cancelled_or_an_operator_chooses_home() {
+    run_scenario(2, |seed| {
+        extended(2 * seed, async move |history| {
+            history.lose_and_fail_over(HOME, NEAR).await;
+            history.expect_current_at(FAR).await;
+            if seed == 0 {
+                history.cut_link(NEAR, FAR);
+                history.expect(NEAR, "site cancel --yes", 0).await;
+                history.bring_back(HOME).await;
+            } else {
+                history.lose(NEAR).await;
+                history.bring_back(HOME).await;
+                history.expect_barred_at_home();
+                history.expect(HOME, &format!("site resolve --keep {} db --yes", cap(HOME)), 0).await;
+                history.pass(A_WHILE).await;
+            }
+            assert!(history.row_at(FAR).mark.is_some());
+            history.expect(HOME, "vm start db", 0).await;
         })
     });
 }

@@ -57,7 +57,9 @@ impl ThreeSites<'_> {
             self.own.claim.is_some() && views.get(&(vm, (*site).clone())).is_some_and(|view| view.is_conflict)
         };
         let conflict = self.chain.sites().into_iter().find(is_conflict);
-        let site = other_bars(state, vm).first().map(|bar| &bar.from).or(conflict)?;
+        // An outage mark has its own finding.
+        let mark = self.report(&self.chain.far).and_then(|report| report.mark).filter(|_| self.flow() != Flow::Off);
+        let site = other_bars(state, vm).iter().find(|bar| Some(bar.id) != mark).map(|bar| &bar.from).or(conflict)?;
         let message = match conflict {
             Some(site) => format!("both this site and {site} have a version of the VM (split brain)"),
             None => format!("{site} has its own version of the VM (split brain), so the VM cannot start here"),
@@ -114,6 +116,8 @@ impl ThreeSites<'_> {
             ),
             false => format!("the VM was failed over to {near}, which does not answer; {far} has what it wrote there"),
         };
+        let is_barred = other_bars(state, vm).iter().any(|bar| bar.id == mark);
+        let message = if is_barred { format!("{message}, and the VM cannot start here") } else { message };
         let stop = if self.claims(home) { format!("keep the VM shut off at {home} and ") } else { String::new() };
         let remedy = format!(
             "check {near}; if it is lost, {stop}run `landfall site failover {home}` at {far}; or, to give that data up, \
