@@ -145,7 +145,7 @@ landfall_proto::declare_codes! {
     RUN_STALLED = "run_stalled", Stays, "A VM has held up a site operation for more than five minutes.";
     RUN_TOO_LARGE = "run_too_large", Stays, "More VMs are replicated than one site operation can handle.";
     RUNS_FROM_LATER = "runs_from_later", Stays, "The VM is already at this site, with data newer than the requested time.";
-    RUNS_TWICE = "runs_twice", Stays, "The VM is running at both sites (split brain).";
+    RUNS_TWICE = "runs_twice", Stays, "The VM is running at both sites (split brain).", AlertsAtOnce;
     SECOND_VERSION = "second_version", Stays, "Split brain: the VM kept running at its home site through a failover, or ran there for more than a day afterwards. Run `landfall site resolve` to choose a version.";
     SELFTEST_LEFT = "selftest_left", Stays, "The temporary VM of a self-test exists. If no self-test is running, run `landfall site selftest --clean`.";
     SENDER_SILENT = "sender_silent", Stays, "The host that sends the VM's changes is unreachable.";

@@ -186,3 +186,18 @@ fn home_and_near_alert_once_when_the_second_hop_stays_down() {
         .await
     });
 }
+
+#[test]
+fn vm_that_runs_at_both_sites_alerts_without_the_usual_delay() {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed), async |history| {
+            history.cut_link(HOME, AWAY);
+            history.pass(A_WHILE).await;
+            history.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
+            history.repair(1, true).await;
+            let inboxes = history.alerts_during(2 * REAL_MINUTE).await;
+            assert!(inboxes.iter().all(|inbox| has_alert(inbox, "runs_twice")), "{inboxes:#?}");
+        })
+        .await
+    });
+}
