@@ -1,13 +1,14 @@
-//! Judges what the other two sites of a VM with a third site say about it (invariant R25).
+//! Judges what other sites say about a VM that has a third site (invariant R25), or of which this site has no record.
 //!
 //! A site *claims* a VM that runs there, or that it has failed over or adopted. Claims raise alerts and refuse plans, but
 //! they are not committed, and stop nothing.
 
 use std::collections::BTreeMap;
 
-use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::id::{Fqdn, Root, UnixMillis, VmId};
 use landfall_proto::internal::{ClaimReport, ExtensionStep};
-use landfall_proto::model::{FailoverStep, PromotionId, Rival};
+use landfall_proto::model::{FailoverStep, PointName, PromotionId, Rival};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::internal::{
@@ -15,6 +16,7 @@ use landfall_store::internal::{
 };
 
 use crate::codes;
+use crate::site::summarize_names;
 
 /// What another site has answered about one VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +39,7 @@ pub fn is_conflict(before: Option<PromotionId>, report: &ClaimReport, after: Opt
 /// A change to Home's bars.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BarChange {
-    /// Records a failover.
+    /// Records a failover, or the outage mark that it has left at Far.
     Set(FailoverStep),
     /// Lifts the bar of a site that is not the destination.
     Lift(ExtensionStep),
@@ -53,15 +55,76 @@ pub fn bar_change(before: &State, after: &State, site: &Fqdn, report: &ClaimRepo
         return None;
     }
     let is_other = is_other_replica_site(after, vm, site);
-    match report.failover {
+    let set = |id, parent, point| {
+        let rival = Rival { id, parent, from: site.clone(), point, since: UnixMillis(0), keep: None, yielded: false };
+        BarChange::Set(FailoverStep::Branch(Box::new(rival)))
+    };
+    match (report.failover, report.mark.filter(|mark| is_other && is_unknown_outage(after, vm, *mark))) {
         // The destination's bar is replaced and lifted as with two sites.
-        Some(new) if !report.is_ending && (is_other || bar.is_none()) && is_new_bar(after, vm, site, new.id) => {
-            let (id, parent, point, from) = (new.id, new.parent, new.point, site.clone());
-            let rival = Rival { id, parent, from, point, since: UnixMillis(0), keep: None, yielded: false };
-            Some(BarChange::Set(FailoverStep::Branch(Box::new(rival))))
+        (Some(new), _) if !report.is_ending && (is_other || bar.is_none()) && is_new_bar(after, vm, site, new.id) => {
+            Some(set(new.id, new.parent, new.point))
         }
-        Some(_) => None,
-        None => bar.filter(|_| is_other).map(|id| BarChange::Lift(ExtensionStep::Over(site.clone(), id))),
+        (Some(_), _) => None,
+        // A mark names no point. Only a choice needs one, and takes it from the winner's report.
+        (None, Some(mark)) => {
+            (bar != Some(mark)).then(|| set(mark, after.lineage(vm), PointName { sequence: 0, root: Root([0; 32]) }))
+        }
+        (None, None) => bar.filter(|_| is_other).map(|id| BarChange::Lift(ExtensionStep::Over(site.clone(), id))),
+    }
+}
+
+/// Returns true if Home neither knows that the failover of the outage `mark` is over, nor bars `vm` for its destination.
+fn is_unknown_outage(state: &State, vm: VmId, mark: PromotionId) -> bool {
+    let is_unknown_at = |near| bar_of(state, vm, near).is_none() && is_new_bar(state, vm, near, mark);
+    state.vm(vm).peer().is_some_and(is_unknown_at) && !superseded_failovers(state, vm).contains(&mark)
+}
+
+/// Returns `report` without its outage mark if the answer of the VM's destination in `views` says that this failover is
+/// over. Far learns that only with its next point, and a bar would meanwhile keep the VM from starting.
+pub fn without_ended_mark(state: &State, views: &SiteViews, report: &ClaimReport) -> ClaimReport {
+    let near = state.vm(report.vm).peer().and_then(|near| views.get(&(report.vm, near.clone()))?.report.as_ref().ok());
+    let has_ended = |mark: &PromotionId| near.is_some_and(|near| near.is_current && near.superseded.contains(mark));
+    ClaimReport { mark: report.mark.filter(|mark| !has_ended(mark)), ..report.clone() }
+}
+
+/// A paired site's claim on a VM that is defined here without a record, as after `cluster reset`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnrecordedClaim {
+    /// The claiming site.
+    pub site: Fqdn,
+    /// Whether the VM is still in a failover there, which can be cancelled.
+    pub is_failover: bool,
+}
+
+impl UnrecordedClaim {
+    /// Returns the error for starting or replicating the VMs called `names`.
+    pub fn error(&self, names: &[String]) -> Refusal {
+        let (site, vm) = (&self.site, if let [name] = names { name.as_str() } else { "VM" });
+        let message = format!(
+            "{site} has its own version of {}, of which this site has no record, so the disks here may be out of date",
+            summarize_names(names)
+        );
+        let give_up = if self.is_failover { "failover cancel" } else { "vm stop" };
+        let keep = match self.is_failover {
+            true => "run `landfall site failback` there",
+            false => "remove the VM's definition here",
+        };
+        Refusal::new(Class::Refused, codes::CLAIMED_ELSEWHERE, message).field("vm").remedy(format!(
+            "to keep the version at {site}, shut the VM down here and {keep}; to keep the one here, run `landfall \
+             {give_up} {vm}` at {site}"
+        ))
+    }
+
+    /// Returns the `doctor` finding about the VMs called `names`.
+    pub fn finding(&self, names: &[String]) -> Finding {
+        let Refusal { code, message, remedy, .. } = self.error(names);
+        Finding {
+            level: Level::Critical,
+            code,
+            about: self.site.to_string(),
+            message,
+            remedy: remedy.unwrap_or_default(),
+        }
     }
 }
 
