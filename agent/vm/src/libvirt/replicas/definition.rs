@@ -276,6 +276,8 @@ fn format_list<'a>(parts: impl IntoIterator<Item = &'a String>) -> String {
 }
 
 #[cfg(test)]
+mod access_tests;
+#[cfg(test)]
 mod failback_tests;
 #[cfg(test)]
 mod firmware_tests;

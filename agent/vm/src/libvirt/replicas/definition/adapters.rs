@@ -84,11 +84,13 @@ impl Derivation<'_> {
         let (kind, mac) = (adapter.get("type").unwrap_or_default().to_owned(), mac_address(adapter));
         let is_local = self.is_local && self.local_adapters.contains(&mac);
         let keeps_attachment = is_local && self.is_persistent;
-        if !keeps_attachment {
-            self.check_filter(adapter, &mac);
-        }
         if self.is_test() {
             return self.connect_test(adapter, &mac);
+        }
+        let missing_filter = adapter.of_child("filterref", "filter").filter(|name| !self.host.filters.contains(*name));
+        if let Some(filter) = missing_filter.filter(|_| !keeps_attachment) {
+            self.note_missing_filter(&mac, filter);
+            return unplug(adapter);
         }
         let key = match kind.as_str() {
             "bridge" | "network" => kind.as_str(),
@@ -151,9 +153,10 @@ impl Derivation<'_> {
         let source = adapter.ensure("source");
         source.unset(&["bridge", "network", "dev"]);
         source.set(key, local_name);
-        // Open vSwitch bridges need a `virtualport` element, and Linux bridges must not have one.
+        // Open vSwitch bridges need a `virtualport` element, and Linux bridges must not have one. A direct adapter
+        // keeps its port profile, by which the switch restricts it.
         let is_ovs = new_kind == "bridge" && self.host.interfaces.contains(local_name);
-        if !(was_ovs && is_ovs) {
+        if new_kind != "direct" && !(was_ovs && is_ovs) {
             adapter.remove(&["virtualport"]);
             adapter.children.extend(is_ovs.then(|| Element::new("virtualport").with("type", "openvswitch")));
         }
@@ -207,25 +210,27 @@ impl Derivation<'_> {
         }
     }
 
-    fn check_filter(&mut self, adapter: &mut Element, mac: &str) {
-        let Some(filter) = adapter.of_child("filterref", "filter").filter(|name| !self.host.filters.contains(*name))
-        else {
-            return;
-        };
-        let message = format!("this host has no network filter {}, which adapter {} uses", quoted(filter), quoted(mac));
-        let remedy = "export the filter with `virsh nwfilter-dumpxml FILTER` at the primary site, then run `virsh \
+    /// Reports the filter as missing, which refuses a planned failover, and the adapter as disconnected.
+    fn note_missing_filter(&mut self, mac: &str, filter: &str) {
+        let why = format!("this host has no network filter {}", quoted(filter));
+        let fix = "export the filter with `virsh nwfilter-dumpxml FILTER` at the primary site, then run `virsh \
              nwfilter-define FILE` on this host";
-        self.add_missing(codes::FILTER_MISSING, message, remedy);
-        adapter.remove(&["filterref"]);
+        self.add_missing(codes::FILTER_MISSING, format!("{why}, so adapter {} stays disconnected", quoted(mac)), fix);
+        self.note_until_fixed(mac, &why, fix, "its network with that <filterref>");
     }
 
     fn note_inactive(&mut self, mac: &str, network: &str) {
         let network = quoted(network);
-        let message = format!("adapter {} is not connected, because the network {network} is inactive", quoted(mac));
+        let fix = format!("run `virsh net-start {network}` and `virsh net-autostart {network}`");
+        self.note_until_fixed(mac, &format!("the network {network} is inactive"), &fix, "that network");
+    }
+
+    /// Adds a note about an adapter that can be attached to `network` only after `fix`.
+    fn note_until_fixed(&mut self, mac: &str, why: &str, fix: &str, network: &str) {
+        let message = format!("adapter {} is not connected, because {why}", quoted(mac));
         let remedy = format!(
-            "run `virsh net-start {network}` and `virsh net-autostart {network}`. If the VM has already failed over, \
-             also run `virsh edit {}`, attach the adapter to that network and remove its <link state='down'/>. Then \
-             stop and start the VM",
+            "{fix}. If the VM has already failed over, also run `virsh edit {}`, attach the adapter to {network} and \
+             remove its <link state='down'/>. Then stop and start the VM",
             self.wanted.id
         );
         self.add_note(codes::ADAPTER_UNCONNECTED, message, &remedy);

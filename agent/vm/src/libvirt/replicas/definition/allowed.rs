@@ -9,6 +9,9 @@ use super::tree::Element;
 /// The pseudo-attribute that stands for an element's text.
 const TEXT_KEY: &str = "#";
 
+/// The elements that limit who can reach an adapter. It joins a network only if they are copied whole (R27).
+const RESTRICTIONS: [&str; 4] = ["filterref", "vlan", "port", "virtualport"];
+
 /// The allow-list entry for one element path.
 #[derive(Clone, Debug, Default)]
 struct Rule {
@@ -71,7 +74,8 @@ fn copy_children(element: &Element, path: &str, copy: &mut Element, left_out: &m
             continue;
         };
         let mut copied = copy_element(child, &path, rule, left_out);
-        if copied.is_none() && path == "devices/interface" {
+        let is_less_restricted = |copy: &Element| RESTRICTIONS.iter().any(|name| copy.child(name) != child.child(name));
+        if path == "devices/interface" && copied.as_ref().is_none_or(is_less_restricted) {
             // Keep the adapter, but disconnect it.
             let mut unplugged = child.clone();
             unplug(&mut unplugged);

@@ -180,12 +180,12 @@ impl Derivation<'_> {
             return true;
         }
         let message = format!("this host does not support graphics type {}, so the VM uses VNC", quoted(kind));
-        self.add_note(
-            codes::DISPLAY,
-            message,
-            &format!("run `virsh vncdisplay {}` to find the VNC display", self.wanted.id),
-        );
-        *display = Element::new("graphics").with("type", "vnc").with("autoport", "yes");
+        self.add_note(codes::DISPLAY, message, &format!("run `virt-viewer {}` to open the console", self.wanted.id));
+        // VNC cannot take over a SPICE password, which may exceed 8 characters, so a private socket replaces it (R27).
+        let is_equivalent = |listen: &&Element| display.get("passwd").is_none() || listen.is("type", &["none"]);
+        let listen = display.child("listen").filter(is_equivalent).cloned();
+        let listen = listen.unwrap_or_else(|| Element::new("listen").with("type", "socket"));
+        *display = Element::new("graphics").with("type", "vnc").with("autoport", "yes").with_child(listen);
         !std::mem::replace(has_vnc, true) && self.host.displays.contains("vnc")
     }
 

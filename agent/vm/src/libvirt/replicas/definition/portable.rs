@@ -75,11 +75,7 @@ impl Derivation<'_> {
             "serial" | "parallel" | "console" => convert_to_pty(device),
             // libvirt generates a new socket path.
             "channel" if device.is("type", &["unix"]) => device.remove(&["source", "log"]),
-            "graphics" if device.is("type", &["vnc", "spice", "rdp"]) => {
-                device.unset(&["port", "tlsPort", "websocket", "listen", "socket"]);
-                device.set("autoport", "yes");
-                device.remove(&["listen"]);
-            }
+            "graphics" if device.is("type", &["vnc", "spice", "rdp"]) => make_display_portable(device),
             "audio" => {
                 let kind = if device.is("type", &["spice"]) { "spice" } else { "none" };
                 *device = Element::new("audio").with("id", device.get("id").unwrap_or("1")).with("type", kind);
@@ -149,6 +145,20 @@ impl Derivation<'_> {
         backend.all_mut("profile").into_iter().for_each(|profile| profile.unset(&["source"]));
         true
     }
+}
+
+/// Keeps a console without a TCP port private, and limits any other to loopback (R27). The original address does not
+/// exist here, and this host's default may be a public one. libvirt generates the path of a socket.
+fn make_display_portable(display: &mut Element) {
+    let listen = Element::new("listen");
+    let listen = match display.get("socket").map(|_| "socket").or(display.of_child("listen", "type")) {
+        Some(private @ ("none" | "socket")) => listen.with("type", private),
+        _ => listen.with("type", "address").with("address", "127.0.0.1"),
+    };
+    display.unset(&["port", "tlsPort", "websocket", "listen", "socket"]);
+    display.set("autoport", "yes");
+    display.remove(&["listen"]);
+    display.children.push(listen);
 }
 
 fn make_disk_portable(disk: &mut Element) {

@@ -279,7 +279,7 @@ fn unsupported_display_is_replaced_by_a_supported_one() {
     };
     let (result, notes, _) = rewritten(&xml(spice), &wanted(VmRole::FailedOver), &host());
     assert!(!result.contains("spice") && !result.contains("qxl"), "{result}");
-    assert!(result.contains("<graphics type='vnc' autoport='yes'/>") && result.matches("<video>").count() == 1);
+    assert!(result.contains("<graphics type='vnc' autoport='yes'>") && result.matches("<video>").count() == 1);
     assert!(notes.contains(&"display".to_owned()));
     let mut able = host();
     able.displays.insert("spice".to_owned());
