@@ -90,6 +90,8 @@ impl DurableSled {
         let unusable_error =
             |error: io::Error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() };
         fs::create_dir_all(folder).map_err(unusable_error)?;
+        // The state includes VM definitions, with their passwords. Some file systems have no modes.
+        _ = fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o700));
         let lock = lock_folder(folder)?;
         make_room();
         let is_new = is_fresh(folder)?;

@@ -2,6 +2,7 @@
 //! host's kernel therefore never parses a guest's file system.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -49,7 +50,9 @@ pub(crate) async fn list_or_copy(query: &FilesQuestion) -> Result<FoundFiles, Re
         return Ok(parse_listing(&guestfish.run_commands(&format!("ll {from}")).await.map_err(read_error)?));
     };
     fs::create_dir_all(folder).map_err(|error| fault("create", folder, &error))?;
-    let work = tempfile::Builder::new().prefix(".landfall-").tempdir_in(folder);
+    // `guestfish` creates the copy with the umask's mode.
+    let work =
+        tempfile::Builder::new().prefix(".landfall-").permissions(PermissionsExt::from_mode(0o700)).tempdir_in(folder);
     let work = work.map_err(|error| fault("create a directory in", folder, &error))?;
     let copy = work.path().join("copy");
     let to = quote_argument(&copy.to_string_lossy());
@@ -80,8 +83,7 @@ async fn resolve_path(guestfish: &mut Guestfish, path: &str) -> Result<String, S
 fn finish_copy(copy: &Path, destination: &Path) -> Result<FoundFiles, Refusal> {
     let file = fs::File::open(copy).map_err(|error| fault("open", copy, &error))?;
     // The guest's file may be confidential.
-    let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-    file.set_permissions(private).map_err(|error| fault("change", copy, &error))?;
+    file.set_permissions(PermissionsExt::from_mode(0o600)).map_err(|error| fault("change", copy, &error))?;
     durable::sync(&file, copy)?;
     durable::rename(copy, destination)?;
     let bytes = file.metadata().map_or(0, |metadata| metadata.len());

@@ -5,7 +5,6 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use landfall_proto::id::VmId;
@@ -79,11 +78,7 @@ pub fn read_former_name(folder: &Path) -> Option<String> {
 /// Replaces the record in `folder` atomically and durably. Calls for one folder must not overlap.
 pub fn write_record(folder: &Path, record: &ReplicaRecord) -> Result<(), Refusal> {
     let (path, bytes) = (folder.join(NEW_RECORD_FILE), encode_record(record)?);
-    // Unlink first, so that a link under this name is not followed.
-    durable::remove(&path)?;
-    let mut file = durable::create(&path)?;
-    // Some file systems have no modes, and the folder is private anyway.
-    drop(file.set_permissions(PermissionsExt::from_mode(0o600)));
+    let mut file = durable::create_anew(&path)?;
     file.write_all(&bytes).map_err(|error| fault("write", &path, &error))?;
     durable::sync(&file, &path)?;
     durable::rename(&path, &folder.join(RECORD_FILE))?;

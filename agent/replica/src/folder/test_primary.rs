@@ -241,6 +241,10 @@ pub(crate) fn stage(store: &mut ReplicaStore, set: &ChangeSet, extents: &[Extent
 pub(crate) fn export_point(store: &ReplicaStore, sequence: u64) -> Result<Vec<Vec<u8>>, Refusal> {
     let folder = tempfile::tempdir().unwrap();
     let report = store.pin(Some(sequence))?.export(folder.path(), &mut |_| Ok(()))?;
+    for file in &report.files {
+        let mode = std::os::unix::fs::MetadataExt::mode(&file.metadata().unwrap());
+        assert_eq!(mode & 0o077, 0, "other users can read {}", file.display());
+    }
     Ok(report.files.iter().map(|file| std::fs::read(file).unwrap()).collect())
 }
 

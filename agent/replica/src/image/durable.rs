@@ -7,7 +7,7 @@ use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
 use std::num::NonZeroU64;
 use std::ops::Range;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 pub use landfall_proto::atomic_file::folder_of;
@@ -114,10 +114,20 @@ pub fn temporary(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Creates or truncates `path`, and opens it for reading and writing.
+/// Creates or truncates `path`, and opens it for reading and writing. A new file is private, whatever the umask (R27).
 pub fn create(path: &Path) -> Result<File, Refusal> {
+    open_private(path, OpenOptions::new().create(true).truncate(true))
+}
+
+/// Like [`create`], for a directory that others may write to. Never reuses a file, with its owner and mode, or a link.
+pub fn create_anew(path: &Path) -> Result<File, Refusal> {
+    none_if_missing("remove", path, fs::remove_file(path))?;
+    open_private(path, OpenOptions::new().create_new(true))
+}
+
+fn open_private(path: &Path, options: &mut OpenOptions) -> Result<File, Refusal> {
     step_of("create", path)
-        .and_then(|()| OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path))
+        .and_then(|()| options.read(true).write(true).mode(0o600).open(path))
         .map_err(|error| fault("create", path, &error))
 }
 

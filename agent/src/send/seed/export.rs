@@ -195,7 +195,7 @@ impl SeedWriter {
 
     fn copy_disk(&self, disk: &DiskSpec, method: &ReadMethod) -> Result<(), Refusal> {
         let path = self.temporary_path(&disk.target);
-        let file = durable::create(&path)?;
+        let file = durable::create_anew(&path)?;
         file.set_len(disk.bytes).map_err(|error| fault("write", &path, &error))?;
         let (content, writer) = (method.open()?, self.indexes()?.begin(&disk.target, disk.bytes)?);
         scan(&content, 0, Baseline::Zeroes, writer, self.clock.as_ref(), &mut self.open_sink(disk)?)?;
@@ -309,6 +309,8 @@ fn write_extent(file: &File, extent: &Extent) -> std::io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use landfall_kit::content::{StepClock, random_bytes};
     use landfall_proto::id::UnixMillis;
     use landfall_proto::message::site::ExportFigures;
@@ -342,7 +344,12 @@ mod tests {
             export: exports.register(vm, figures).unwrap(),
             clock: Arc::new(StepClock::default()),
         };
+        // An interrupted export has left a file that everybody can read.
+        let image = writing.temporary_path(&disk.target);
+        fs::create_dir(&writing.folder).and_then(|()| fs::write(&image, "")).unwrap();
+        fs::set_permissions(&image, PermissionsExt::from_mode(0o644)).unwrap();
         writing.copy_all_disks().unwrap();
+        assert_eq!(image.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(exports.progress(vm)[0].done_bytes, disk.bytes);
         for byte in [7, 0, 0, 9] {
             content[100_000..200_000].fill(byte);

@@ -1,6 +1,7 @@
 //! Screenshots of the VMs that a run starts. Each is stored on the host that took it, in `screens/<run>/<uuid>.png`.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -32,13 +33,19 @@ fn screenshot_path(node: &Node, run: PromotionId, vm: VmId) -> PathBuf {
 pub(in crate::site) async fn capture(node: &Node, run: PromotionId, vm: VmId, running_id: VmId) {
     let file = screenshot_path(node, run, vm);
     let folder = file.parent().map(Path::to_owned).unwrap_or_default();
-    let has_dir = blocking(move || {
-        Ok(folder.exists() || prune_old_runs(&folder).and_then(|()| fs::create_dir_all(&folder)).is_ok())
-    })
-    .await;
+    let has_dir = blocking(move || Ok(prepare_run_dir(&folder).is_ok())).await;
     if let (Ok(true), Ok(service)) = (has_dir, node.vms.service()) {
         drop(service.guest(running_id, &GuestQuestion { screenshot: Some(file), ..GuestQuestion::default() }).await);
     }
+}
+
+/// Creates the directory of a run. Its parent is private, because `virsh` writes screenshots with the umask's mode.
+fn prepare_run_dir(folder: &Path) -> std::io::Result<()> {
+    if !folder.exists() {
+        prune_old_runs(folder)?;
+        fs::create_dir_all(folder)?;
+    }
+    fs::set_permissions(folder.parent().unwrap_or(folder), PermissionsExt::from_mode(0o700))
 }
 
 /// Deletes the oldest run directories next to `new_dir` until the rest fit into the size limit.

@@ -112,7 +112,7 @@ impl Branch {
 /// Writes the content of `image` to `path` as a sparse raw file, and syncs it.
 fn copy_as_raw(image: &Image, path: &Path, progress: Progress<'_>) -> Result<(), Refusal> {
     let source = Source::open(image)?;
-    let file = durable::create(path)?;
+    let file = durable::create_anew(path)?;
     file.set_len(image.bytes).map_err(|error| fault("write", path, &error))?;
     let mut buffer = vec![0; COPY_CHUNK_BYTES as usize];
     let mut offset = 0;

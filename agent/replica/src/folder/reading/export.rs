@@ -139,7 +139,7 @@ impl PinnedPoint {
 
     /// Verifies one disk while writing it to `path`, and syncs the file. Returns the data bytes written.
     fn write_disk(&self, entry: &DiskEntry, path: &Path, progress: Progress<'_>) -> Result<u64, Refusal> {
-        let image = durable::create(path)?;
+        let image = durable::create_anew(path)?;
         image.set_len(entry.bytes).map_err(|error| fault("write", path, &error))?;
         let mut written = 0;
         self.read_disk(entry, &mut |offset, data| {
