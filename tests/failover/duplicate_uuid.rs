@@ -23,7 +23,7 @@ fn vm_with_a_duplicate_uuid_takes_over_a_replica_only_after_the_first_is_paused(
     let before = r1.cli(["vm", "show", WORK]);
     let failure = q.first().try_cli(enable).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "other_primary"), "{failure}");
-    assert!(failure.message.contains(p.cap()), "{failure}");
+    assert!(!failure.to_string().contains(p.cap()), "one site learns of another: {failure}");
     let remedy = failure.remedy.unwrap();
     assert!(remedy.contains("UUID") && remedy.contains("--take-over"), "{remedy}");
     assert_eq!(q.first().cli(["vm", "show", WORK])["state"], "disabled", "nothing is left behind there");
@@ -40,7 +40,7 @@ fn vm_with_a_duplicate_uuid_takes_over_a_replica_only_after_the_first_is_paused(
         |more: &[&'static str]| q.first().try_cli(enable.iter().chain(&["--take-over"]).chain(more).copied());
     let failure = takes_over(&["--recovery-points", "4"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "primary_still_sends"), "{failure}");
-    assert!(failure.message.contains(p.cap()) && failure.remedy.unwrap().contains("landfall vm pause"));
+    assert!(!failure.message.contains(p.cap()) && failure.remedy.unwrap().contains("landfall vm pause"));
     r1.pause_replica(WORK, p1);
     let failure = takes_over(&["--recovery-points", "3"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (3, "fewer_points"), "{failure}");
@@ -53,7 +53,8 @@ fn vm_with_a_duplicate_uuid_takes_over_a_replica_only_after_the_first_is_paused(
     // Until its sender tries again, it is critical because of the pause.
     eventually(LONG, "the first site to be notified", || {
         let shown = p1.cli(["vm", "show", WORK]);
-        let is_told = shown["health"] == "critical" && shown["health_reasons"].to_string().contains(Q_CAP);
+        assert!(!shown.to_string().contains(Q_CAP), "one site learns of another: {shown}");
+        let is_told = shown["health"] == "critical" && shown["health_reasons"].to_string().contains("another site");
         if is_told { Ok(()) } else { Err(shown.to_string()) }
     });
 

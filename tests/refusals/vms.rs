@@ -30,7 +30,7 @@ fn wait_for_fault(node: &Node, vm: &str) {
 
 fn pair_in_trust_group(r: &Cluster, p: &Cluster, group: &str) {
     pair(p, r);
-    r.first().cli(["authorization", "add", p.cap(), "--trust-group", group]);
+    r.first().cli(["authorization", "add", p.cap(), "--trust-group", group, "--trusted"]);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn wrong_trust_group(r: &Cluster) {
     let before = r.first().cli(["vm", "show", "good"]);
     let failure =
         refused(q.first(), ["vm", "enable", "good", "--to", r.cap()], (3, "wrong_trust_group", "trust_group"));
-    assert!(failure.message.contains("T1") && failure.message.contains("T2"), "{failure}");
+    assert!(!failure.message.contains("T1") && failure.message.contains("T2"), "{failure}");
     let after = r.first().cli(["vm", "show", "good"]);
     for field in ["connection_point", "trust_group", "epoch", "replica_host"] {
         assert_eq!(after[field], before[field], "{field}");

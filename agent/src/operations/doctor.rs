@@ -143,7 +143,7 @@ fn take_selftests(state: &State, vms: &mut Vec<VmStatus>) -> Vec<Finding> {
 }
 
 /// Returns the name of `vm`, and its warnings and errors.
-fn health_problems(vm: &VmStatus) -> (String, Vec<HealthDetail>) {
+pub(super) fn health_problems(vm: &VmStatus) -> (String, Vec<HealthDetail>) {
     let is_problem = |detail: &&HealthDetail| matches!(detail.severity, Health::Warning | Health::Critical);
     (vm.name.clone(), vm.health_details.iter().filter(is_problem).cloned().collect())
 }

@@ -4,13 +4,17 @@ use std::time::Duration;
 
 use landfall_api::shapes::run::{RunSelector, RunState};
 use landfall_proto::Refusal;
+use landfall_proto::id::Fqdn;
 use landfall_proto::model::{SiteChange, SiteRun};
+use landfall_store::State;
+use landfall_store::internal::known_sites;
 
 use super::doctor;
 use crate::Agent;
 use crate::decide::site::run_view::run_state;
 use crate::site::commands;
 use crate::vms::context::AgentContext;
+use crate::vms::status::{self, notes};
 
 /// How often the leader checks for a finished run whose findings are not yet recorded.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -39,14 +43,36 @@ pub async fn record_findings(agent: Agent) {
     }
 }
 
+/// Returns the recorded `findings` that a report for `peer` may show. It is handed to that site's owner, so it must not
+/// name another site (R27). Findings about this site's hosts and storage can do so.
+pub(super) fn findings_for(state: &State, peer: &Fqdn, findings: &[(String, String)]) -> Vec<(String, String)> {
+    let (shows_all, prefix) = (!has_other_sites(state, peer), format!("{peer} "));
+    findings.iter().filter(|(name, _)| shows_all || name.starts_with(&prefix)).cloned().collect()
+}
+
+fn has_other_sites(state: &State, peer: &Fqdn) -> bool {
+    known_sites(state).iter().any(|site| *site != peer)
+}
+
 /// Runs the checks now, and records their findings for `run`.
 pub(super) async fn record_run_findings(context: &AgentContext, run: u64) -> Result<Vec<(String, String)>, Refusal> {
-    let report = doctor::run_checks(context, None).await?;
+    let (report, state) = (doctor::run_checks(context, None).await?, context.node.state());
+    let findings = report.causes.into_iter().chain(report.advice);
+    let mut findings: Vec<_> = findings.map(|found| (found.about, found.code, found.message)).collect();
+    if let Some(peer) = state.site.runs.get(&run).map(|run| &run.peer).filter(|peer| has_other_sites(&state, peer)) {
+        // `doctor` refers to a VM by its name, which another site may use too.
+        findings.retain(|(about, ..)| about == peer.as_str());
+        let (vms, notes) = tokio::join!(Box::pin(status::list(context)), notes::collect(&context.node, None));
+        for vm in vms.iter().filter(|vm| state.vm(vm.uuid).peer() == Some(peer)) {
+            let details = doctor::health_problems(vm).1.into_iter().map(|detail| (detail.code, detail.message));
+            let notes = notes.iter().filter(|(_, note)| note.vm == vm.uuid);
+            let problems = details.chain(notes.map(|(_, note)| (note.code.clone(), note.message.clone())));
+            findings.extend(problems.map(|(code, message)| (format!("{peer} / {}", vm.name), code, message)));
+        }
+    }
     let truncate = |text: String| text.chars().take(FINDING_CHARS_MAX).collect::<String>();
-    let findings = report.causes.into_iter().chain(report.advice).take(FINDINGS_MAX);
-    let findings: Vec<_> = findings
-        .map(|finding| (truncate(format!("{} ({})", finding.about, finding.code)), truncate(finding.message)))
-        .collect();
+    let entry = |(about, code, message)| (truncate(format!("{about} ({code})")), truncate(message));
+    let findings: Vec<_> = findings.into_iter().take(FINDINGS_MAX).map(entry).collect();
     // Ignore a failed commit, so that the report is available even without a quorum.
     drop(context.node.proposer.commit_change(SiteChange::Findings(run, findings.clone())).await);
     Ok(findings)

@@ -47,7 +47,7 @@ use landfall_proto::model::SiteChange;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::launching::Starter;
 
-use super::run_findings::{has_result, record_run_findings};
+use super::run_findings::{findings_for, has_result, record_run_findings};
 use super::storage;
 use crate::decide::operations::setting_declarations;
 use crate::decide::site::report::Report;
@@ -226,8 +226,8 @@ impl SiteOperations for Agent {
             downtime_seconds: landfall_store::internal::downtime_seconds(&state, id),
             screenshots: &screenshots,
             steps: &Vec::from_iter(state.site.steps_of(id)),
-            findings: &findings,
-            previous_findings: previous_findings.unwrap_or_default(),
+            findings: &findings_for(&state, &run.peer, &findings),
+            previous_findings: &findings_for(&state, &run.peer, previous_findings.unwrap_or_default()),
         };
         Ok(RunReport { id, html: report.html() })
     }

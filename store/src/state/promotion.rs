@@ -325,7 +325,7 @@ impl State {
         }
         let replica = self.require_replica(vm)?;
         if replica.primary != *from {
-            let message = format!("the replica of {} belongs to {}, not to {from}", replica.vm.name, replica.primary);
+            let message = format!("the replica of {vm} does not belong to {from}");
             return Err(Refusal::new(Class::Refused, codes::WRONG_PRIMARY, message).field("vm"));
         }
         self.check_handover_record_limit(vm, from)?;

@@ -90,14 +90,11 @@ impl State {
         if replica.primary == *primary || permit.trust_group == replica.trust_group {
             return Ok(());
         }
-        let message = format!(
-            "the replica of {} is in trust group {}, but {primary} is authorized for {}",
-            replica.vm.name, replica.trust_group, permit.trust_group
-        );
+        let (vm, group) = (replica.vm.id, &permit.trust_group);
+        let message = format!("the replica of {vm} is not in trust group {group}, for which {primary} is authorized");
         Err(Refusal::new(Class::Refused, Code::WrongTrustGroup.word(), message).field("trust_group").remedy(format!(
-            "the replica belongs to {}; if the VM at {primary} is a different VM, give it a new UUID; if it is \
-             the same VM, run `landfall vm disable {}` at {} first",
-            replica.primary, replica.vm.id, replica.primary
+            "if the VM at {primary} is a different VM, give it a new UUID; if it is the same VM, run `landfall vm \
+             disable {vm}` at its former site first"
         )))
     }
 
@@ -108,17 +105,17 @@ impl State {
             return Ok(());
         };
         Self::check_trust(replica, primary, &self.permit(primary)?)?;
-        // The error is shown at the requesting site, which may run an older version.
-        let (here, owner) = (self.site_name(), &replica.primary);
-        let message = format!("{here} already has a replica with this UUID from {owner}: {}", replica.vm.name);
+        // The requesting site may run an older version, and must not learn the other site's name (R27).
+        let here = self.site_name();
+        let message = format!("{here} already has a replica with the UUID {vm} from another site");
         let supports_take_over =
             self.peers.get(primary).is_some_and(|peer| peer.list.level.0 >= feature::FIXED_PRIMARY);
         let moved_remedy = match supports_take_over {
             true => "add `--take-over` to reuse the replica and its recovery points".to_owned(),
-            false => format!("run `landfall vm disable {vm}` there first, or at {here} if {owner} is gone"),
+            false => format!("run `landfall vm disable {vm}` there first, or at {here} if that site is gone"),
         };
         Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message).field("vm").remedy(format!(
-            "if the VM at {primary} is a different VM, give it a new UUID; if it was moved from {owner}, {moved_remedy}"
+            "if the VM at {primary} is a different VM, give it a new UUID; if it was moved from that site, {moved_remedy}"
         )))
     }
 
@@ -272,7 +269,7 @@ impl State {
         {
             Self::check_trust(replica, primary, &self.permit(primary)?)?;
             // The VM has a new primary site, so the former one may not remove the replica.
-            let message = format!("the replica of {} now belongs to {}", replica.vm.name, replica.primary);
+            let message = format!("the replica of {vm} now belongs to another site");
             return Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message)
                 .field("primary")
                 .remedy("manage the VM's replication at that site"));

@@ -144,7 +144,8 @@ fn in_an_upgraded_cluster_a_replica_changes_primary_site_only_by_explicit_takeov
         let refusal = bench.run(wish).unwrap_err();
         assert_eq!((refusal.code.as_str(), refusal.field.as_deref()), ("other_primary", Some("vm")));
         let (message, remedy) = (refusal.message, refusal.remedy.unwrap());
-        assert!(message.contains("p-broker-cap.contoso.com") && message.contains("VM 1"), "{message}");
+        let said = format!("{message}; {remedy}");
+        assert!(!said.contains("p-broker-cap.contoso.com") && !said.contains("VM 1"), "it names another site: {said}");
         assert!(remedy.contains("UUID") && remedy.contains(&format!("landfall vm disable {}", vm(1).id)), "{remedy}");
     }
     let respecify = Command::Respecify { vm: Box::new(vm(1)), primary: cap('q') };

@@ -41,8 +41,8 @@ pub fn check_takeover(
     {
         return Ok(());
     }
-    let (current_primary, vm) = (&replica.primary, replica.vm.id);
-    let message = format!("{current_primary} still replicates a VM with this UUID to {here}: {}", replica.vm.name);
+    let vm = replica.vm.id;
+    let message = format!("another site still replicates a VM with the UUID {vm} to {here}");
     Err(Refusal::new(Class::Refused, codes::PRIMARY_STILL_SENDS, message).field("take_over").remedy(format!(
         "if yours is a different VM, give it a new UUID; if the VM has moved, run `landfall vm pause {vm}` at \
          {here}, repeat this command, and run `landfall vm resume {vm}` at {here}"

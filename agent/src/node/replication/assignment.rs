@@ -21,7 +21,7 @@ pub fn replica_visible_to<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Res
     if replica.primary == *primary {
         return Ok(replica);
     }
-    // A VM may move between sites of one trust group, so any of them may learn who owns the replica.
+    // A VM may move between sites of one trust group, so any of them may locate the replica.
     match state.permit(primary) {
         Ok(entry) if entry.trust_group == replica.trust_group => Ok(replica),
         _ => Err(not_found()),
@@ -34,11 +34,10 @@ pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
     if replica.primary == *primary {
         return Ok(replica);
     }
-    let message = format!("the primary site of {} is now {}, not {primary}", replica.vm.name, replica.primary);
+    let message = format!("the replica of {vm} now belongs to another site, not to {primary}");
     Err(Refusal::new(Class::Refused, Code::OtherPrimary.word(), message).field("primary").remedy(format!(
         "run `landfall vm disable {vm}` at {primary}; or, to replicate the VM from {primary} again, run that \
-         command at {} instead",
-        replica.primary
+         command at the site that replicates it now"
     )))
 }
 

@@ -8,6 +8,7 @@ mod exclusions;
 mod failback_rounds;
 mod half_written;
 mod home_images;
+mod hubs;
 mod migrations;
 mod moves_and_lost_hosts;
 mod old_copies;
