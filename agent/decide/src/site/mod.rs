@@ -32,6 +32,7 @@ use crate::failover::network::{emulated_adapter_warnings, readdress_problem};
 use crate::operations::causes::refusing_peer_remedy;
 use crate::send::disk_size::stall_advice;
 use crate::site::run_view::{format_vm_count, goal_noun, run_state};
+use crate::vms::namesake;
 use crate::vms::versions::choice_advice;
 
 /// How late a scheduled drill may still start. Any later, it would use memory during the working day.
@@ -95,22 +96,24 @@ pub fn run_limit_remedy(limit: usize) -> &'static str {
 /// Returns why an operation as of `time` skips a VM that was deleted at its primary site.
 ///
 /// Ransomware also deletes VMs, so the deletion must look deliberate: the VM was replaced, or has been gone for a day.
-pub fn deleted_vm_error(state: &State, replica: &Replica, time: UnixMillis, day_ms: u64) -> Option<Refusal> {
+/// A VM that `is_late` can be replaced too, since a reinstalled site does not report it as missing.
+pub fn deleted_vm_error(
+    state: &State,
+    replica: &Replica,
+    time: UnixMillis,
+    day_ms: u64,
+    is_late: bool,
+) -> Option<Refusal> {
     let vm = replica.vm.id;
-    let since = state.gone_since(vm).filter(|since| *since <= time)?;
-    let replaces_vm = |other: &Replica| {
-        let is_later = (replica.created_at..=time).contains(&other.created_at) && other.acknowledged;
-        other.primary == replica.primary
-            && other.vm.name == replica.vm.name
-            && state.gone_since(other.vm.id).is_none()
-            && is_later
-    };
-    let why = match state.replicas.values().any(replaces_vm) {
-        true => "a newer VM with the same name has replaced this one".to_owned(),
-        false if time.0 - since.0 >= day_ms => {
+    let gone_since = state.gone_since(vm).filter(|since| *since <= time);
+    // Two hosts may have unrelated VMs of one name, so a namesake alone proves nothing (R23).
+    let replacement = namesake::describe_at(state, replica, time).filter(|_| is_late || gone_since.is_some());
+    let why = match (replacement, gone_since) {
+        (Some(fact), _) => format!("this copy is outdated, and {fact}"),
+        (None, Some(since)) if time.0 - since.0 >= day_ms => {
             format!("the VM has been missing from its primary site since {:.10}", Utc(since).to_string())
         }
-        false => return None,
+        _ => return None,
     };
     let start = format!("run `landfall failover unplanned {vm}` to start it anyway");
     Some(
@@ -388,7 +391,7 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
     }
     for peer in site.peers.iter().filter(|peer| peer.received > 0) {
         let cap = &peer.cap;
-        if state.resolved_settings().keep_days > 0 && (runs_commands || state.is_trusted(cap)) {
+        if state.resolved_settings().keep_days > 0 && state.is_trusted(cap) {
             let remedy = match runs_commands {
                 true => {
                     "store that site's replicas on libvirt hosts, which never run a primary site's commands".to_owned()

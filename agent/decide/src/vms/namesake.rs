@@ -1,11 +1,11 @@
 //! Notices a *namesake*: another VM with the same name at a VM's primary site, as when a host was reinstalled and the
 //! VM was defined again with a new UUID. A failover of the old UUID would then start an outdated copy of a running VM.
 //!
-//! Two hosts may also have unrelated VMs of one name. A name is not an identity (invariant R23), so a namesake changes
-//! only the advice.
+//! Two hosts may also have unrelated VMs of one name. A name is not an identity (invariant R23), so a site failover
+//! skips the old UUID only if it is also missing or late.
 
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::VmSpec;
+use landfall_proto::model::{Replica, VmSpec};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
 
@@ -63,6 +63,13 @@ fn describe(namesake: Namesake, primary_site: &str) -> String {
         }
         Namesake::Reported => format!("{primary_site} has an unreplicated VM with the same name"),
     }
+}
+
+/// Describes the namesake of `replica`, unless that is known to have appeared after `time`.
+pub(crate) fn describe_at(state: &State, replica: &Replica, time: UnixMillis) -> Option<String> {
+    let namesake = find(state, &state.vm(replica.vm.id))?;
+    let is_later = matches!(namesake, Namesake::Replicated(id) if state.replicas.get(&id)?.created_at > time);
+    (!is_later).then(|| describe(namesake, replica.primary.as_str()))
 }
 
 /// Returns what to do about `vm`, which seems to be down. The commands use UUIDs, because the name is ambiguous.
@@ -123,6 +130,7 @@ mod tests {
     use landfall_proto::model::{Command, Found, Proposal, SiteChange};
 
     use super::*;
+    use crate::site::deleted_vm_error;
     use crate::vms::next_step::Observed;
     use crate::vms::two_sites_tests::{Sites, VM, commit, name};
     use crate::vms::view::{Reports, View, build_view};
@@ -162,6 +170,12 @@ mod tests {
 
         assert!(failover_warning(&away, VM).unwrap().contains(&format!("failover unplanned {NEW}")));
         assert_eq!(failover_warning(&away, NEW), None);
+        let is_skipped = |vm, time, is_late| {
+            deleted_vm_error(&away, away.vm(vm).replica.unwrap(), UnixMillis(time), u64::MAX, is_late).is_some()
+        };
+        assert!(is_skipped(VM, 2, true) && !is_skipped(NEW, 2, true));
+        assert!(!is_skipped(VM, 2, false), "both VMs may be in use");
+        assert!(!is_skipped(VM, 1, true), "the newer VM did not exist yet");
         assert!(!warns(&view(&away, VM, Observed::default())), "both VMs may be in use");
         let shown = view(&away, VM, down());
         assert!(warns(&shown));

@@ -15,7 +15,7 @@ use landfall_proto::model::{Goal, Progress, Replica, RunStep, RunVm, SiteRun, Vm
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{awaits_start, may_have_journal};
+use landfall_store::internal::{awaits_start, extension, may_have_journal};
 
 use super::storage_faults::{lacks_readable_points, row_without_points};
 use crate::codes;
@@ -24,6 +24,7 @@ use crate::decide::replica_host::{arrival_times, reported_restores};
 use crate::decide::site;
 use crate::decide::site::capacity;
 use crate::decide::site::run::repeated_commands::{EXCEPTED, may_rewind};
+use crate::decide::vms::health_rules::{age_if_late, forwarding_interval};
 use crate::decide::vms::namesake;
 use crate::decide::vms::verb::newer_data_error;
 use crate::failover::admission::Start;
@@ -271,8 +272,8 @@ fn truncate_to_limit(state: &State, rows: &mut Vec<RunVm>) -> Option<String> {
 async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Replica, selection: &Selection) -> RunVm {
     let (vm, before, mut row) = (state.vm(replica.vm.id), run.options.before, selection.row(state, &replica.vm));
     let refused = |code, why: String| Refusal::new(Class::Refused, code, why);
-    let deleted_error =
-        site::deleted_vm_error(state, replica, before.unwrap_or(run.begun_at), context.node.config.testing.day_ms());
+    let (time, day_ms) = (before.unwrap_or(run.begun_at), context.node.config.testing.day_ms());
+    let deleted_error = |is_late| site::deleted_vm_error(state, replica, time, day_ms, is_late);
     match (vm.promotion, state.site.ended.get(&vm.id)) {
         _ if row.progress.step == RunStep::LeftOut => {}
         (Some(_), _) if run.goal == Goal::Drill && before.is_none() && !state.makes_own_points(vm.id) => {
@@ -291,7 +292,9 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
             );
             leave_out(&mut row, why.remedy("add --before to start the VM from a retained recovery point"));
         }
-        _ if deleted_error.is_some() => deleted_error.into_iter().for_each(|why| leave_out(&mut row, why)),
+        _ if deleted_error(false).is_some() => {
+            deleted_error(false).into_iter().for_each(|why| leave_out(&mut row, why))
+        }
         _ if !replica.acknowledged => leave_out(&mut row, no_point_error(None)),
         // If the replica host does not answer, the VM remains in the run and waits for the host.
         _ => match find_point(context, state, replica, before, max_start_point(state, run, vm.id)).await {
@@ -301,7 +304,12 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
                     Err(why) => (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why)),
                 }
             }
-            Ok(Some(point)) => set_point_or_skip(context, state, &mut row, &point),
+            Ok(Some(point)) => {
+                match deleted_error(before.is_none() && is_late(context, state, replica, &point, time)) {
+                    Some(why) => leave_out(&mut row, why),
+                    None => set_point_or_skip(context, state, &mut row, &point),
+                }
+            }
             Ok(None) => leave_out(&mut row, no_point_error(before)),
             Err(why) if why.code == codes::OTHER_LINEAGE => {
                 let remedy = format!(
@@ -318,6 +326,14 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
         },
     }
     row
+}
+
+/// Returns true if the newest `point` of `replica` is late `now`, or was already when its site became unreachable.
+fn is_late(context: &AgentContext, state: &State, replica: &Replica, point: &Point, now: UnixMillis) -> bool {
+    let last_contact = context.monitor.unreachable_since(&replica.primary).unwrap_or(now);
+    let interval = Duration::from_secs(u32::from(replica.frequency).into());
+    let interval = if extension(state, replica.vm.id).is_some() { forwarding_interval(interval) } else { interval };
+    age_if_late(arrival_times::capture_time(state, replica.vm.id, point), interval, last_contact).is_some()
 }
 
 /// Returns the highest point number from which `run` may start `vm`, if limited. A site failover never uses the points

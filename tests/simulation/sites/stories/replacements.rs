@@ -30,10 +30,11 @@ fn both_sites_warn_when_vm_is_recreated_with_a_new_uuid() {
                 assert!(shown["health_details"].to_string().contains("vm_namesake"), "{shown}");
                 assert!(shown["next"].is_object() && shown["next"]["action"].is_null(), "{shown}");
             }
-            for line in [format!("failover unplanned {old}"), format!("site failover {}", cap(0))] {
-                let plan = history.world.call(1, &format!("{line} --dry-run -o json")).await;
-                assert!(plan.stdout.contains("may be an outdated copy"), "{plan:?}");
-            }
+            let plan = history.world.call(1, &format!("failover unplanned {old} --dry-run -o json")).await;
+            assert!(plan.stdout.contains("may be an outdated copy"), "{plan:?}");
+            let plan = history.world.call(1, &format!("site failover {} --dry-run -o json", cap(0))).await;
+            assert!(plan.stdout.contains("left out: this copy is outdated"), "{plan:?}");
+            assert!(plan.stdout.contains(&format!("`landfall failover unplanned {old}`")), "{plan:?}");
 
             let shown = history.world.read(0, &format!("vm show {old}")).await;
             for command in &quoted_commands(shown["next"]["sentence"].as_str().unwrap())[..2] {
