@@ -50,7 +50,7 @@ pub fn run_state(run: &SiteRun) -> RunState {
     match run {
         SiteRun { ended_at: None, .. } if !is_kept => RunState::Running,
         SiteRun { cancelled: true, fault: None, .. } => RunState::Cancelled,
-        _ if run.has_failed() || has_proven_nothing(run) => RunState::Failed,
+        _ if run.has_failed() || has_proven_nothing(run) || unprotected_error(run).is_some() => RunState::Failed,
         _ => RunState::Succeeded,
     }
 }
@@ -91,12 +91,9 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         fault: run.fault.clone().map(Into::into),
     };
     if status.state == RunState::Failed && !run.has_failed() {
-        let nothing = Refusal::new(Class::Failed, codes::NOTHING_PROVEN, "no VM was confirmed to boot");
-        status.fault = Some(
-            nothing
-                .remedy("install the QEMU guest agent, or set a port to probe with `landfall vm set VM --port PORT`")
-                .into(),
-        );
+        let nothing = Refusal::new(Class::Failed, codes::NOTHING_PROVEN, "no VM was confirmed to boot")
+            .remedy("install the QEMU guest agent, or set a port to probe with `landfall vm set VM --port PORT`");
+        status.fault = Some(unprotected_error(run).unwrap_or(nothing).into());
     }
     status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
         Some(row) => restore_summary(run, row, status.state, state.primaries.get(&row.vm), &choices_of(state, run)),
@@ -154,6 +151,13 @@ pub(super) fn stays_here(run: &SiteRun, row: &RunVm) -> bool {
 fn is_left_unprotected(progress: &Progress) -> bool {
     progress.step == RunStep::Done
         && obstacles::plain_obstacle(progress).is_some_and(|obstacle| obstacle.code == codes::DISK_FULL)
+}
+
+/// Returns the error of a move or failback that has left a VM unprotected.
+fn unprotected_error(run: &SiteRun) -> Option<Refusal> {
+    let row = run.vms.iter().find(|row| run.goal.has_two_halves() && is_left_unprotected(&row.progress))?;
+    let full = obstacles::plain_obstacle(&row.progress)?;
+    Some(Refusal { message: format!("{} has moved, but is not protected: {}", row.name, full.message), ..full })
 }
 
 /// Returns the time until the last VM was ready. For a guest that never responded, its start time is used, because the

@@ -145,7 +145,7 @@ fn failback_hands_vms_over_only_once_both_sites_confirm_shutdown_before_the_dead
 }
 
 #[test]
-fn failback_from_site_with_full_storage_succeeds_and_reports_the_vm_as_unprotected() {
+fn failback_from_site_with_full_storage_moves_the_vm_but_fails_because_it_is_unprotected() {
     let [home, away] = Sites::new().states;
     let full = Refusal::new(Class::Failed, codes::DISK_FULL, "the storage is full").remedy("add storage");
     let signs = [(VM, Signs { running: Some(true), fault: Some(full.clone()), ..Signs::default() })].into();
@@ -169,13 +169,14 @@ fn failback_from_site_with_full_storage_succeeds_and_reports_the_vm_as_unprotect
     for (state, half) in [(&home, arrived), (&away, left)] {
         assert_eq!(at(state, &half, &PeerRun::Missing, MINUTE), [RunAction::End]);
         let status = run_status(state, Some(1), &SiteRun { ended_at: Some(UnixMillis(MINUTE)), ..half }, None);
-        assert_eq!(status.state, RunState::Succeeded);
+        assert_eq!(status.state, RunState::Failed);
         assert_eq!(
             status.summary,
             "1 VM moved to home.test. Replication of vm has not resumed, because a disk is full."
         );
         assert_eq!(status.vms[0].notes, ["the VM is not protected yet, because the storage is full; add storage"]);
-        assert!(status.fault.is_none() && status.vms[0].fault.is_none() && status.vms[0].obstacle.is_none());
+        assert!(status.vms[0].fault.is_none() && status.vms[0].obstacle.is_none());
+        assert_eq!(status.fault.unwrap().code, codes::DISK_FULL);
     }
 
     // This VM was at home already, so protecting it was all that the run had to do.
