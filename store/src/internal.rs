@@ -25,7 +25,7 @@ pub use crate::state::extension::{
 };
 pub use crate::state::imports::{
     Imported, UNKNOWN_HOME, awaits_start, imported, imported_until, is_definition_trusted, is_live, known_sites,
-    mapping_rules, may_have_journal, rewind_of, site_name,
+    mapping_rules, may_have_journal, rewind_of, site_name, untrusted_sender,
 };
 pub use crate::state::last_images::{LastImages, images_to_resume, last_images, serves_disks};
 pub use crate::state::new_images::images_to_follow;

@@ -143,7 +143,7 @@ fn replication_can_be_enabled_right_after_pairing_with_a_site_that_accepts_no_co
     let (r, p) = (replicas().spec(spec).start(), primaries(&["p1"]).start());
     let (r1, p1) = (r.first(), p.first());
     r1.cli(["settings", "set", "replication_enabled=true", "copies=1"]);
-    r1.cli(["authorization", "add", P_CAP]);
+    r1.authorize(P_CAP);
     put(&workload(WORK), p1);
     r1.cli(["peer", "accept", p1.invite().as_str()]);
     enable(p1, WORK);

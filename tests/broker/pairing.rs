@@ -26,7 +26,11 @@ fn pairing_with_an_authorizing_code_allows_replication_and_diagnostics_flag_miss
 
     p1.cli(["peer", "accept", code, "--authorize"]);
     assert!(!doctor()["advice"].to_string().contains("no_way_home"));
-    p1.cli(["failover", "planned", WORK, "--yes", "--timeout", "55s"]);
+    let planned = ["failover", "planned", WORK, "--yes", "--timeout", "55s"];
+    let refused = p1.try_cli(planned).unwrap_err();
+    assert_eq!(refused.code, "not_trusted", "an authorization alone must not run the site's commands: {refused}");
+    r1.cli(["authorization", "add", P_CAP, "--trusted"]);
+    p1.cli(planned);
     r1.cli(["failover", "reverse", WORK, "--timeout", "55s"]);
 
     // A second run preserves the operator's changes to an entry.

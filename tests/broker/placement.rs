@@ -26,7 +26,7 @@ fn replication_needs_authorization_and_new_replicas_avoid_hosts_whose_vm_service
     let vm = workload(WORK);
     put(&vm, p.first());
     unauthorized_is_refused(&p, &r);
-    r.first().cli(["authorization", "add", P_CAP, "--storage", "default", "--trust-group", "T1"]);
+    r.first().cli(["authorization", "add", P_CAP, "--trust-group", "T1", "--trusted"]);
     placed_and_registered(&p, &r, vm.uuid());
     let stopped = stopped_service_is_seen_and_avoided(&p, &r);
     wait_names_the_stopped_service(&r, &stopped);
@@ -149,7 +149,7 @@ fn removing_the_entry_stops_replication(p: &Cluster, r: &Cluster) {
         );
     }
     let (last, allowed) = (newest(r.first(), WORK).unwrap(), Instant::now());
-    r.first().cli(["authorization", "add", P_CAP, "--storage", "default", "--trust-group", "T1"]);
+    r.first().cli(["authorization", "add", P_CAP, "--trust-group", "T1", "--trusted"]);
     let point = eventually(LONG, "replication to continue", || match newest(r.first(), WORK) {
         Ok(point) if point > last => Ok(point),
         other => Err(format!("{other:?}")),

@@ -30,6 +30,6 @@ fn granting_and_revoking_trust_in_a_site_does_not_interrupt_replication() {
     r1.cli(["settings", "set", "allowed_from_any_server=true", "default_storage_location=default"]);
     r1.cli(["authorization", "remove", p.cap(), "--yes"]);
     let said = r1.call(["authorization", "add", p.cap(), "--trusted", "-o", "table"]).stdout;
-    assert!(said.contains("kind directory holds") && said.contains("root here"), "{said}");
+    assert!(said.contains("root here"), "{said}");
     assert_eq!(r1.cli(["authorization", "list"])[0]["trusted"], true);
 }

@@ -63,7 +63,7 @@ fn fail_over_and_back(branch: &Cluster, hub: &Cluster, routes: [&str; 2]) {
     pair(branch, hub);
     for (node, other) in [(b1, hub), (h1, branch)] {
         node.cli(["settings", "set", "replication_enabled=true", "copies=1"]);
-        node.cli(["authorization", "add", other.cap(), "--storage", "default"]);
+        node.authorize(other.cap());
     }
     let guest = vec![LANDFALL, "guest", "write", "--offset", "1048576", "--length", "131072", "--disk", "vda.raw"];
     VmFolder::new(VM).disk("vda", 4 << 20, 1).command(guest).create_in(&b1.vm_path()).unwrap();

@@ -32,8 +32,8 @@ for name in p1 r1; do
   at $name landfall settings set replication_enabled=true >/dev/null
 done
 at p1 landfall peer accept --wait "$(at r1 landfall peer invite -o json | field code)"
-at r1 landfall authorization add p1-cap.example.com --storage default
-at p1 landfall authorization add r1-cap.example.com --storage default
+at r1 landfall authorization add p1-cap.example.com --trusted
+at p1 landfall authorization add r1-cap.example.com --trusted
 
 step "a guest is protected"
 vm=$work/p1/var/lib/landfall/vms/web

@@ -117,7 +117,7 @@ fn each_failback_step_prints_the_command_for_the_next_step() {
     let (r, p, _) = replicated(&["r1"]);
     let (r1, p1) = (r.first(), p.first());
     shows(p1, "settings set replication_enabled=true");
-    assert!(shows(p1, "authorization add Cluster-R").starts_with(R_CAP));
+    assert!(shows(p1, "authorization add Cluster-R --trusted").starts_with(R_CAP));
     let confirmed = |node: &Node, line: &str| run_with_input(node, line, "): ", &format!("{WORK}\n"));
     let advised = |node: &Node, line: &str, words: &str| {
         named(&eventually(LONG, words, || has(shows(node, line), &[words])), words)

@@ -31,7 +31,7 @@ fn sites() -> [Cluster; 2] {
 fn protect<const N: usize>(p: &Cluster, r: &Cluster, vms: [&str; N]) -> [PathBuf; N] {
     [p, r].into_iter().for_each(start);
     pair(p, r);
-    p.first().cli(["authorization", "add", r.cap(), "--storage", "default"]);
+    p.first().authorize(r.cap());
     for site in [p, r] {
         site.first().cli(["settings", "set", "replication_enabled=true"]);
     }

@@ -45,6 +45,8 @@ fn upgraded(old: &Path, order: &[&str]) {
     let r = r.specs(["r1", "r2", "r3"].map(quick)).witness("rw").start();
     let p = Cluster::of(old, "Cluster-P", "p.example.test").spec(quick("p1")).start();
     replicate(&p, &r);
+    // Older versions ran the commands of any authorized site.
+    r.first().cli(["authorization", "add", p.cap()]);
     let level = settled_level(r.first());
     let (last, before) = order.split_last().unwrap();
     for node in before {
@@ -72,6 +74,12 @@ fn upgraded(old: &Path, order: &[&str]) {
         if all { Ok(()) } else { Err(status.to_string()) }
     });
     assert!(back.cli(["authorization", "list"])[0]["trusted"].is_null(), "what was stored before is not trusted");
+    for command in [["site", "status"].as_slice(), &["doctor"]] {
+        eventually(LONG, "the advice to trust the primary site", || {
+            let said = back.call(command.iter().copied()).stdout;
+            if said.contains(&TRUST.join(" ")) { Ok(()) } else { Err(said) }
+        });
+    }
     assert_eq!(back.cli(TRUST)["trusted"], true);
     // The primary's cluster still runs the older program.
     wait_for_new_points(r.first());

@@ -59,7 +59,6 @@ landfall_proto::declare_codes! {
     FAILED_OVER_STOPPED = "failed_over_stopped", Stays, "The VM is failed over to this site, but is not running.";
     FAILOVER_ROOM_LOW = "failover_room_low", Stays, "The VMs that are failed over will soon run out of disk space.";
     NOT_IMPORTED = "not_imported", Stays, "A host has replicas from an earlier installation. Run `landfall storage import`.";
-    NOT_TRUSTED = "not_trusted", Stays, "The imported VM is started by a command, which runs only with `--trusted`.";
     FILES_LEFT = "files_left", Stays, "A host still has files of a replica whose replication has ended.";
     FORWARDING_LATE = "forwarding_late", Stays, "Forwarding to the third site fails, or is behind schedule.", Alerts;
     FORWARDING_SUSPENDED = "forwarding_suspended", Stays, "Nothing is forwarded to the third site until the VM is back at its home site.";

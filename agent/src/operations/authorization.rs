@@ -63,7 +63,7 @@ pub async fn change(
         (None, Some(_)) => "a list of networks",
         (None, None) => "trusting a primary site",
     };
-    crate::node::members::levels::require_level(node, what, feature::ALLOWANCES)?;
+    super::pairing::await_level(node, what, feature::ALLOWANCES).await?;
     let state = node.state();
     // Check only a new storage location, so that trust can be withdrawn even if the old location is gone.
     if update.storage.is_some() || !state.authorization.contains(&primary) {

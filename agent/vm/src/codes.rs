@@ -77,6 +77,7 @@ landfall_proto::declare_codes! {
     NOT_FAILED_OVER = "not_failed_over", Stays, "The VM is not failed over on this host.";
     NOT_FROZEN = "not_frozen", Stays, "The VM could not be frozen.";
     NOT_ONE_INSTANT = "not_one_instant", Stays, "The disks could not be read at the same point in time.";
+    NOT_TRUSTED = "not_trusted", Stays, "The VM is started by a command from another site or from imported storage, which runs only with `--trusted`.";
     NOT_RETIRED = "not_retired", Stays, "The VM's previous directory cannot be found.";
     NTFS_UNSUPPORTED = "ntfs_unsupported", Stays, "guestfish on this host does not support NTFS.";
     NVDIMM = "nvdimm", Stays, "The VM has an NVDIMM, whose content is not stored on a disk.";

@@ -84,19 +84,28 @@ pub fn mapping_rules(state: &State, vm: VmId, peer: &Fqdn) -> Vec<MappingRule> {
 /// Returns true if the definition from which `replica` starts is trusted. An imported point is not covered by the trust
 /// in its home site, because a folder can name any site.
 pub fn is_definition_trusted(state: &State, replica: &Replica) -> bool {
-    let (vm, record) = (replica.vm.id, state.vm(replica.vm.id));
+    match imported(state, replica.vm.id) {
+        Some(import) if start_point(state, replica.vm.id).is_none_or(|point| point <= import.newest) => {
+            import.is_trusted
+        }
+        _ => untrusted_sender(state, replica).is_none(),
+    }
+}
+
+/// Returns an untrusted site among those that supply the definition of `replica`: its primary site and, at a third site,
+/// the one that forwards it.
+pub fn untrusted_sender<'a>(state: &'a State, replica: &'a Replica) -> Option<&'a Fqdn> {
+    let vm = replica.vm.id;
+    let row = super::extension::extension(state, vm).filter(|row| row.may_be_forwarded(start_point(state, vm)));
+    [&replica.primary].into_iter().chain(row.map(|row| &row.chain.near)).find(|site| !state.is_trusted(site))
+}
+
+/// Returns the number of the point from which `vm` has started here, or else of its newest point.
+fn start_point(state: &State, vm: VmId) -> Option<u64> {
+    let record = state.vm(vm);
     let start = record.promotion.map(|failover| failover.point).or(record.test.map(|test| test.point));
     let newest = || state.site.dates_of(vm)?.iter().map(|(point, _)| point.sequence).max();
-    let point = start.map(|point| point.sequence).or_else(newest);
-    match imported(state, vm) {
-        Some(import) if point.is_none_or(|point| point <= import.newest) => import.is_trusted,
-        // At a third site, the definition has passed through the site that forwards it.
-        _ => {
-            let row = super::extension::extension(state, vm).filter(|row| row.may_be_forwarded(point));
-            let forwarder = row.map(|row| &row.chain.near);
-            state.is_trusted(&replica.primary) && forwarder.is_none_or(|near| state.is_trusted(near))
-        }
-    }
+    start.map(|point| point.sequence).or_else(newest)
 }
 
 /// Returns the other sites that this one knows: its peers, and the unpaired sites whose replicas it has.

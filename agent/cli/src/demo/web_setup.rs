@@ -80,7 +80,7 @@ async fn create_sites(scenario: &Scenario) -> Result<(), Refusal> {
     clusters::create_site(scenario, "Home", HOME_CAP, "p1", &[]).await?;
     clusters::create_site(scenario, "Away", AWAY_CAP, "r1", &[("r2", false), ("rw", true)]).await?;
     clusters::pair(scenario).await?;
-    clusters::authorize_both(scenario).await?;
+    clusters::authorize_both(scenario, &["--trusted"]).await?;
     tokio::try_join!(clusters::wait_for_hosts(scenario, "p1", 1, 1), clusters::wait_for_hosts(scenario, "r1", 3, 2))?;
     Ok(())
 }

@@ -24,8 +24,7 @@ use landfall_api::shapes::settings::Settings;
 pub(crate) enum Verb {
     /// List the primaries (other sites or standalone servers) that may replicate to this site.
     List,
-    /// Allow a primary site to replicate to this site, or replace its entry. Existing replicas are not moved. During a
-    /// test or failover, hosts of kind `directory` run commands supplied by the primary; libvirt hosts never do.
+    /// Allow a primary site to replicate to this site, or replace its entry. Existing replicas are not moved.
     Add {
         /// Name of a paired site, CAP of any site, or FQDN of a standalone server. A value that contains a dot is
         /// treated as a CAP or FQDN, and its first label may be *. Example: Home, or *.example.com
@@ -38,9 +37,10 @@ pub(crate) enum Verb {
         /// Example: --trust-group tenant-a
         #[arg(long, value_name = "NAME")]
         trust_group: Option<TrustGroup>,
-        /// Allow the paths, programs and devices in the primary's libvirt definitions. This gives the primary root
-        /// access to this site's hosts, so use it only if you own both sites. The storage location and trust group are
-        /// unchanged unless specified. Also works with allowed_from_any_server. Default: off.
+        /// Allow the paths, programs and devices in the primary's VM definitions. Hosts of kind `directory` need this
+        /// to start its VMs. It gives the primary root access to this site's hosts, so use it only if you own both
+        /// sites. The storage location and trust group are unchanged unless specified. Also works with
+        /// allowed_from_any_server. Default: off.
         #[arg(long)]
         trusted: bool,
         /// Revoke --trusted. The storage location and trust group are unchanged unless specified. Default: off.
@@ -99,7 +99,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
                 Summary::new(format!("{primary} may replicate to this site (storage: {storage})."))
                     .and(quota)
                     .and(networks_notice)
-                    .and([COMMANDS_NOTICE, trust_notice(status.trusted)])
+                    .and([trust_notice(status.trusted)])
                     .each("Next: ", setup_steps)
             })
         }
@@ -164,9 +164,6 @@ impl ToText for RemovalPreview {
     }
 }
 
-const COMMANDS_NOTICE: &str = "If a host of kind directory holds the replica, a failover runs commands supplied by this primary on that \
-     host. libvirt hosts never run such commands.";
-
 fn trust_notice(trusted: bool) -> &'static str {
     match trusted {
         true => {
@@ -174,8 +171,8 @@ fn trust_notice(trusted: bool) -> &'static str {
              effectively makes it root here."
         }
         false => {
-            "Paths, programs and devices in this primary's VM definitions are ignored. Add --trusted to allow \
-             them, which effectively makes that site root here."
+            "Paths, programs and devices in this primary's VM definitions are ignored, and hosts of kind directory \
+             do not start its VMs. Add --trusted to allow them, which effectively makes that site root here."
         }
     }
 }
@@ -191,7 +188,7 @@ fn format_networks(status: &AuthorizationStatus) -> String {
 
 impl ToText for AuthorizationStatus {
     fn text(&self, style: &Style) -> String {
-        format!("{}{COMMANDS_NOTICE}\n{}\n", vec![self.clone()].text(style), trust_notice(self.trusted))
+        format!("{}{}\n", vec![self.clone()].text(style), trust_notice(self.trusted))
     }
 }
 

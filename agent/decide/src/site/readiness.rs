@@ -12,7 +12,8 @@ use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::message::reading::Note;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::forwarding_target;
+use landfall_store::internal::{forwarding_target, is_definition_trusted, untrusted_sender};
+use landfall_vm::launching::Starter;
 
 use super::run_view::format_vm_count;
 use super::summarize_names;
@@ -182,6 +183,9 @@ impl ReadinessInputs<'_> {
         let vms = self.vms_in_direction(peer, receives);
         vms.first()?;
         let mut problems = ReadinessProblems { peer, reasons: Vec::new() };
+        if receives {
+            self.check_trust(&mut problems, &vms);
+        }
         self.check_replication(&mut problems, &vms, receives);
         if receives {
             self.check_local_resources(&mut problems, &vms);
@@ -254,6 +258,26 @@ impl ReadinessInputs<'_> {
             "a critical error affects",
             names(is_broken),
             doctor,
+        );
+    }
+
+    /// Adds a reason if hosts refuse VMs whose start commands come from an untrusted site.
+    fn check_trust(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus]) {
+        let untrusted_site = |vm: &VmStatus| {
+            let replica = self.state.replicas.get(&vm.uuid)?;
+            let is_refused = matches!(Starter::of(&replica.vm.launch.command), Starter::Program(_))
+                && vm.health_details.iter().any(|detail| detail.code == codes::REPLICA_FAULT)
+                && !is_definition_trusted(self.state, replica);
+            untrusted_sender(self.state, replica).filter(|_| is_refused)
+        };
+        let Some(site) = vms.iter().find_map(|vm| untrusted_site(vm)) else { return };
+        problems.add_for_vms(
+            (Level::Critical, codes::NOT_TRUSTED),
+            &format!("{site} is not trusted to run the start commands of"),
+            vms.iter().filter(|vm| untrusted_site(vm) == Some(site)).map(|vm| &vm.name),
+            &format!(
+                "if its administrators may have root access here, run `landfall authorization add {site} --trusted`"
+            ),
         );
     }
 

@@ -1,7 +1,7 @@
 //! Starts a VM from a recovery point on its replica host, for a real or test failover.
 //!
-//! A host of kind `directory` executes the launch command that the primary site supplies: authorizing a site permits
-//! that. A host of kind `libvirt` never does.
+//! A host of kind `directory` executes the launch command that the primary site supplies, if that site is trusted.
+//! A host of kind `libvirt` never does.
 //!
 //! A failed-over VM stays on its host until an operator restarts it on another. An unreachable host may only be
 //! partitioned, so an automatic restart could cause split brain.

@@ -5,7 +5,8 @@ use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, HOME_DEFINITION_MAX, HomeDefinition, Replica};
 use landfall_proto::{Refusal, feature};
-use landfall_store::internal::is_definition_trusted;
+use landfall_store::internal::{is_definition_trusted, untrusted_sender};
+use landfall_vm::launching::Starter;
 use landfall_vm::retired::retired_definition;
 use landfall_vm::service::Terms;
 
@@ -17,7 +18,10 @@ impl LocalVms {
         let (state, archived) = (self.node.state(), self.archived_definition(replica.vm.id).await?);
         let mut terms = Terms::default();
         terms.primary = Some(replica.primary.clone());
-        terms.trusted = is_definition_trusted(&state, replica);
+        // An untrusted import has its start command from the primary site, never from the folder.
+        let is_program = matches!(Starter::of(&replica.vm.launch.command), Starter::Program(_));
+        terms.trusted =
+            is_definition_trusted(&state, replica) || is_program && untrusted_sender(&state, replica).is_none();
         terms.left_by = state.left_by(replica.vm.id).map(|id| id.to_string());
         terms.networks = state.allowance(&replica.primary).networks;
         if let Some(definition) = archived.as_ref().or(state.home_definition(replica.vm.id)) {

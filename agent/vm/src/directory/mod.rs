@@ -290,6 +290,15 @@ impl VmService for Directory {
 
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         if terms.own_disks.is_empty() {
+            // The agent registers a failed-over VM again after a restart, which a loss of trust must not prevent.
+            let command = registration.run.as_ref().map_or(&[][..], |run| &run.command);
+            let runs_command = |vm: Arc<Vm>| {
+                let core = vm.core.lock();
+                core.file.role == VmRole::FailedOver && core.file.command == command
+            };
+            if !self.find_vm(registration.vm.id).is_ok_and(runs_command) {
+                program::check_trusted(command, terms)?;
+            }
             return self.register(registration).await;
         }
         let (inner, registration, terms) = (self.inner.clone(), registration.clone(), terms.clone());
@@ -362,7 +371,8 @@ impl VmService for Directory {
     }
 
     async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
-        Verdict::of_check(self.can_run(vm, &candidate.command).await)
+        let can_run = self.can_run(vm, &candidate.command).await;
+        Verdict::of_check(program::check_trusted(&candidate.command, &candidate.terms).and(can_run))
     }
 
     async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {

@@ -1,4 +1,4 @@
-//! Resolves a VM's program in the same way as the launcher, and checks that the program is executable.
+//! Resolves a VM's program in the same way as the launcher, and checks that the program may and can run.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use crate::codes;
 use crate::launching;
 use crate::launching::Starter;
+use crate::service::Terms;
 
 /// The search path that execvp(3) uses if `PATH` is unset.
 const DEFAULT_SEARCH_PATH: &str = "/bin:/usr/bin";
@@ -20,6 +21,19 @@ const DEFAULT_SEARCH_PATH: &str = "/bin:/usr/bin";
 pub(super) fn resolve_path(folder: &Path, program: &str) -> PathBuf {
     // Normalize the path, so that messages do not contain `/./`.
     if program.contains('/') { folder.join(program).components().collect() } else { PathBuf::from(program) }
+}
+
+/// Fails if `command` is a program that an untrusted site has supplied. It would run with this service's privileges.
+pub(super) fn check_trusted(command: &[String], terms: &Terms) -> Result<(), Refusal> {
+    if terms.trusted || !matches!(Starter::of(command), Starter::Program(_)) {
+        return Ok(());
+    }
+    let primary = terms.primary.as_ref().map_or("PRIMARY", |primary| primary.as_str());
+    let message = format!("the VM is started by a command from {primary}, which is not trusted to run programs here");
+    Err(Refusal::new(Class::Refused, codes::NOT_TRUSTED, message).field("command").remedy(format!(
+        "if its administrators may have root access to this site's hosts, run `landfall authorization add {primary} \
+         --trusted`; a third site must also trust the site that forwards the VM"
+    )))
 }
 
 /// Checks that `command` of the VM in `folder` can be executed on `node`. `search_path` is the service's `PATH`.

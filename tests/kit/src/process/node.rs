@@ -28,7 +28,7 @@ const LOG_LINES_SHOWN: usize = 60;
 /// A node of a running test.
 #[derive(Debug)]
 pub struct Node {
-    spec: NodeSpec,
+    pub(super) spec: NodeSpec,
     binary: Mutex<PathBuf>,
     folder: PathBuf,
     family: Family,

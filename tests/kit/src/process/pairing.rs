@@ -1,7 +1,14 @@
 //! Pairs clusters.
 
+use std::time::{Duration, Instant};
+
 use super::cluster::Cluster;
 use super::node::Node;
+
+/// How long a new site of an older version may take to reach the level that `--trusted` needs.
+const LEVEL_WAIT: Duration = Duration::from_secs(10);
+/// The exit code of a version that does not know an option.
+const USAGE_ERROR: i32 = 2;
 
 /// Pairs the cluster of primaries `p` with the cluster of replicas `r`, as the quick start does by hand: an invitation
 /// at `r`, accepted at `p`, and at `r` an authorization of `p`'s broker for the storage location `default`.
@@ -13,7 +20,7 @@ use super::node::Node;
 pub fn pair(p: &Cluster, r: &Cluster) {
     let code = r.first().invite();
     p.first().cli(["peer", "accept", code.as_str()]);
-    r.first().cli(["authorization", "add", p.cap(), "--storage", "default"]);
+    r.first().authorize(p.cap());
 }
 
 /// As [`pair`], and then enables replication at `r`.
@@ -58,6 +65,23 @@ impl Node {
     #[track_caller]
     pub fn accept_replicas_from(&self, cap: &str) {
         self.cli(["settings", "set", "replication_enabled=true"]);
-        self.cli(["authorization", "add", cap, "--storage", "default"]);
+        self.authorize(cap);
+    }
+
+    /// Authorizes the site `cap` for the storage location `default`. Unless this is a libvirt host, also trusts it to
+    /// supply start commands, if the site's version can.
+    #[track_caller]
+    pub fn authorize(&self, cap: &str) {
+        let add = ["authorization", "add", cap, "--storage", "default"];
+        let kind = self.spec.config.get("vm_service").and_then(|service| service.get("kind")?.as_str());
+        let deadline = Instant::now() + LEVEL_WAIT;
+        while kind != Some("libvirt") && Instant::now() < deadline {
+            match self.try_cli(add.into_iter().chain(["--trusted"])) {
+                Ok(_) => return,
+                Err(failure) if failure.exit == USAGE_ERROR => break,
+                Err(_) => {}
+            }
+        }
+        self.cli(add);
     }
 }

@@ -94,7 +94,7 @@ fn clusters_are_formed_and_paired_with_the_quick_start_commands() {
             "r1: token create --witness -o json",
             "rw: cluster join TOKEN -o json",
             "r1: peer invite -o json",
-            "r1: authorization add p.test --storage default -o json",
+            "r1: authorization add p.test --storage default --trusted -o json",
         ]
     );
     assert_eq!(

@@ -104,7 +104,7 @@ impl Lab {
         clusters::create_site(scenario, "Home", HOME_CAP, "p1", &others).await?;
         clusters::create_site(scenario, "Away", AWAY_CAP, "r1", &[]).await?;
         clusters::pair(scenario).await?;
-        clusters::authorize_both(scenario).await?;
+        clusters::authorize_both(scenario, &[]).await?;
         self.ping(scenario, "p1", HOME_ADDRESS).await
     }
 

@@ -27,7 +27,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     check(list_authorizations(scenario, "r1").await?.is_empty(), || {
         "the authorization table has an entry before one was added".to_owned()
     })?;
-    let _: Authorization = scenario.run("r1", &["authorization", "add", HOME_CAP, "--storage", "default"]).await?;
+    scenario.output.explain("The demo's VMs are started by commands, which only a trusted site may supply.");
+    let _: Authorization = scenario.run("r1", &["authorization", "add", HOME_CAP, "--trusted"]).await?;
     let entry = until("the entry at r2", APPLY_TIMEOUT, async || {
         let table = list_authorizations(scenario, "r2").await?;
         match table.as_slice() {

@@ -34,11 +34,11 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Lets each site keep replicas of the other.
-pub async fn authorize_both(scenario: &Scenario) -> Result<(), Refusal> {
+/// Lets each site keep replicas of the other, with these `options` of `authorization add`.
+pub async fn authorize_both(scenario: &Scenario, options: &[&str]) -> Result<(), Refusal> {
     for (node, peer_cap) in [("r1", HOME_CAP), ("p1", AWAY_CAP)] {
         scenario.run::<serde_json::Value>(node, &["settings", "set", "replication_enabled=true"]).await?;
-        scenario.run::<serde_json::Value>(node, &["authorization", "add", peer_cap, "--storage", "default"]).await?;
+        scenario.run::<serde_json::Value>(node, &[&["authorization", "add", peer_cap], options].concat()).await?;
     }
     Ok(())
 }

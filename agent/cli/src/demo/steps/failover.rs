@@ -85,7 +85,7 @@ pub async fn lose_primary(scenario: &Scenario) -> Result<(), Refusal> {
 /// Fails the VM back: reverses replication, runs a planned failover, and reverses replication again.
 pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
     let _: Value = scenario.run(COMMAND_HOST, &["settings", "set", "replication_enabled=true"]).await?;
-    let _: Value = scenario.run(COMMAND_HOST, &["authorization", "add", AWAY_CAP, "--storage", "default"]).await?;
+    let _: Value = scenario.run(COMMAND_HOST, &["authorization", "add", AWAY_CAP, "--trusted"]).await?;
     let disk_bytes: u64 = scenario.show("r1").await?.disks.iter().map(|disk| disk.bytes).sum();
     let _: FailoverStatus =
         scenario.run("r1", &["failover", "reverse", WORKLOAD, "--timeout", COMMAND_TIMEOUT]).await?;

@@ -25,7 +25,7 @@ pub async fn protect_site(scenario: &Scenario) -> Result<(), Refusal> {
     let size = vms::ServiceSize { memory_mib: 64, disk_mib: 1, pause_ms: 200 };
     EXTRA_VMS.iter().try_for_each(|(name, _)| vms::create_service_vm(&p2.vms(), name, size))?;
     scenario.output.explain("Two more VMs start: dns and db. Each site may keep replicas of the other.");
-    clusters::authorize_both(scenario).await?;
+    clusters::authorize_both(scenario, &["--trusted"]).await?;
     protect(scenario, 1 + EXTRA_VMS.len(), &EXTRA_VMS).await
 }
 

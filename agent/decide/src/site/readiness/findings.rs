@@ -60,7 +60,7 @@ impl ReadinessInputs<'_> {
                     .then(|| format!("there is no recovery point of {}", summarize_names(&names)));
             }
             // Each affected VM has a finding of its own.
-            codes::POINT_LATE | codes::PRIMARY_REFUSES => true,
+            codes::POINT_LATE | codes::PRIMARY_REFUSES | codes::NOT_TRUSTED => true,
             codes::VM_CRITICAL => vms.iter().any(|vm| is_broken(vm) || is_late(vm)),
             codes::VM_UNPROTECTED => !receives && self.site.protection.is_some(),
             codes::ROOM_SHORT if receives => {

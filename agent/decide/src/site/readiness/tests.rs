@@ -181,7 +181,7 @@ fn every_reason_a_site_is_not_ready_for_failover_raises_one_alert_at_each_site()
         (codes::PRIMARY_REFUSES, codes::PRIMARY_REFUSES, |site| {
             site.add_detail(codes::PRIMARY_REFUSES, Health::Warning)
         }),
-        (codes::VM_CRITICAL, codes::REPLICA_FAULT, |site| site.add_detail(codes::REPLICA_FAULT, Health::Critical)),
+        (codes::VM_CRITICAL, codes::POINT_DAMAGED, |site| site.add_detail(codes::POINT_DAMAGED, Health::Critical)),
         (codes::SITE_TOO_SMALL, codes::SITE_TOO_SMALL, |site| {
             site.status.peers[0].without_memory.push("web".to_owned())
         }),
@@ -266,4 +266,13 @@ fn a_healthy_month_with_link_breaks_reboots_and_new_vms_sends_no_alert() {
         });
         assert!(sent.is_empty(), "{sent:?}");
     }
+}
+
+#[test]
+fn verdict_gives_the_command_that_trusts_a_site_whose_start_commands_are_refused() {
+    let site = Site::new(true, |site| site.add_detail(codes::REPLICA_FAULT, Health::Critical));
+    let verdict = site.verdict();
+    assert_eq!(verdict.verdict, Verdict::NotReady);
+    assert!(verdict.reasons[0].remedy.contains("`landfall authorization add home.test --trusted`"), "{verdict:?}");
+    assert_eq!(site.alerts_in_an_hour(), [[codes::REPLICA_FAULT]]);
 }

@@ -6,6 +6,7 @@ use landfall_proto::id::{Epoch, Revision};
 use landfall_proto::model::{Adapter, AdapterKind, DiskSpec, PromotionId, VmSpec};
 
 use super::*;
+use crate::admission::Freshness;
 use crate::service::{Startup, StartupImage};
 
 fn registration(number: u128, epoch: u64) -> Registration {
@@ -127,6 +128,31 @@ fn run_over(folder: &Path, test: bool) -> Option<Startup> {
     let command = vec!["sh".to_owned(), "-c".to_owned(), script.to_owned()];
     let images = vec![StartupImage { target: "vda".parse().unwrap(), path: image }];
     Some(Startup { test, command, images, seed: Some(folder.join("seed.img")) })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_from_another_site_is_accepted_only_if_that_site_is_trusted() {
+    let (path, storage) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let service = Directory::open(options("r1", path.path())).await.unwrap();
+    let terms = |trusted| Terms { primary: Some(registration(7, 5).primary), trusted, ..Terms::default() };
+    let run = |test| Registration { run: run_over(storage.path(), test), ..registration(7, 5) };
+    service.register_with(&registration(7, 5), &terms(false)).await.unwrap();
+    for test in [true, false] {
+        let refusal = service.register_with(&run(test), &terms(false)).await.unwrap_err();
+        assert!(refusal.to_string().contains("authorization add p-broker-cap.contoso.com --trusted"), "{refusal}");
+    }
+    for trusted in [false, true] {
+        let candidate = Candidate::new(vec!["sh".to_owned()], terms(trusted), storage.path().into(), Freshness::Now);
+        let obstacle = service.admit(vm_id(7), &candidate).await.unwrap().obstacle;
+        assert_eq!(obstacle.map(|why| why.code), (!trusted).then(|| "not_trusted".to_owned()));
+    }
+
+    // A VM that is already failed over keeps its command, but gets no other.
+    let mut failed_over = run(false);
+    service.register_with(&failed_over, &terms(true)).await.unwrap();
+    service.register_with(&failed_over, &terms(false)).await.unwrap();
+    failed_over.run.as_mut().unwrap().command.push("more".to_owned());
+    assert_eq!(service.register_with(&failed_over, &terms(false)).await.unwrap_err().code, "not_trusted");
 }
 
 #[tokio::test(flavor = "multi_thread")]
