@@ -87,8 +87,7 @@ impl Derivation<'_> {
         if self.is_test() {
             return self.connect_test(adapter, &mac);
         }
-        let missing_filter = adapter.of_child("filterref", "filter").filter(|name| !self.host.filters.contains(*name));
-        if let Some(filter) = missing_filter.filter(|_| !keeps_attachment) {
+        if let Some(filter) = self.missing_filter(adapter).filter(|_| !keeps_attachment) {
             self.note_missing_filter(&mac, filter);
             return unplug(adapter);
         }
@@ -208,6 +207,10 @@ impl Derivation<'_> {
             _ if host.bridges.contains(name) || is_ovs && host.interfaces.contains(name) => Some(("bridge", "bridge")),
             _ => host.networks.contains(name).then_some(("network", "network")),
         }
+    }
+
+    fn missing_filter<'e>(&self, adapter: &'e Element) -> Option<&'e str> {
+        adapter.of_child("filterref", "filter").filter(|name| !self.host.filters.contains(*name))
     }
 
     /// Reports the filter as missing, which refuses a planned failover, and the adapter as disconnected.
