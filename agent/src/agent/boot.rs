@@ -11,12 +11,12 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::tls::Identity;
 use landfall_proto::trust::{self, Trust};
 use landfall_vm::config::NodeFile;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::membership::enrolment::{IdentityFiles, STORE_FOLDER};
 use crate::cluster::membership::trust_view::restore_trust;
 use crate::decide::cluster::renewal;
-use crate::failover::split_brain::boot::{Bar, RETRY_PAUSE, bar_taken_vms};
+use crate::failover::split_brain::boot::{Bar, BootCheck, RETRY_PAUSE};
 use crate::seams::Seams;
 
 /// How long the replica sites may take to answer. `landfall-boot.service` ends the process a little later.
@@ -60,9 +60,7 @@ pub async fn ask_before_autostart(file: &NodeFile, seams: &Seams, bar: Bar<'_>) 
             calls => break calls?,
         }
     };
-    if timeout_at(deadline, bar_taken_vms(&calls, &state, &config.data_dir, bar)).await.is_err() {
-        tracing::warn!("a replica site does not answer, so VMs start here even if it has failed them over");
-    }
+    BootCheck { calls: calls.clone(), state: &state, data_dir: &config.data_dir, bar }.bar_taken_vms(deadline).await;
     tokio::join!(calls.endpoint(Alpn::Control).shut_down(), calls.endpoint(Alpn::Data).shut_down());
     Ok(())
 }

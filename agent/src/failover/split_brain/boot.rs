@@ -13,14 +13,18 @@ use landfall_proto::Refusal;
 use landfall_proto::atomic_file::{self, AfterPowerCut};
 use landfall_proto::calls::Calls;
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::internal::{ExtensionAnswer, ExtensionRequest};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlAnswer;
+use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{FailoverStep, Peer, Rival};
 use landfall_replica::image::durable::{self, fault};
 use landfall_store::State;
-use landfall_store::internal::{is_new_bar, is_other_replica_site};
-use tokio::time::sleep;
+use landfall_store::internal::{extension, is_new_bar, is_other_replica_site};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::divergence::{commit_peer_step, new_rival};
+use crate::decide::vms::claims::{BarChange, bar_change};
 use crate::node::network::peers::{self, PEER_DEADLINE};
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::rpc};
@@ -29,60 +33,90 @@ use crate::node::{Node, network::rpc};
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How many VMs a site is asked about at a time.
 const CONCURRENCY: usize = 32;
+/// How long a third site may take to report its outage marks.
+const MARKS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The questions of a booting host.
+pub(crate) struct BootCheck<'a> {
+    pub(crate) calls: Calls,
+    /// The state after all of this host's log entries.
+    pub(crate) state: &'a State,
+    pub(crate) data_dir: &'a Path,
+    pub(crate) bar: Bar<'a>,
+}
 
 /// Blocks the start of a VM on this host. Performs blocking I/O.
 pub type Bar<'a> = &'a (dyn Fn(VmId) -> Result<(), Refusal> + Sync);
 
-/// Returns the VMs that `site` may have failed over.
-fn vms_at(state: &State, site: &Fqdn) -> Vec<VmId> {
-    let is_at_site = |vm: &VmId| state.vm(*vm).peer() == Some(site) || is_other_replica_site(state, *vm, site);
-    state.primaries.keys().copied().filter(is_at_site).collect()
-}
+impl BootCheck<'_> {
+    /// Bars each VM that the state or one of its replica sites says is taken. Gives up at `deadline`.
+    pub(crate) async fn bar_taken_vms(&self, deadline: Instant) {
+        let state = self.state;
+        let is_barred = |vm: &VmId| state.is_locked(*vm) && (self.bar)(*vm).is_ok();
+        let vms: Vec<VmId> = state.primaries.keys().copied().filter(|vm| !is_barred(vm)).collect();
+        let ask_site = async |peer: &Peer| {
+            let site = &peer.list.cap;
+            let is_at_site = |vm: &VmId| state.vm(*vm).peer() == Some(site) || is_other_replica_site(state, *vm, site);
+            let mut open = vms.iter().copied().filter(is_at_site).collect();
+            if timeout_at(deadline - MARKS_TIMEOUT, self.ask_until_answered(peer, &mut open)).await.is_err() {
+                tracing::warn!("{site} does not answer, so VMs may start here even if it has failed them over");
+                _ = timeout_at(deadline, join_all(open.into_iter().map(|vm| self.ask_for_mark(vm, site)))).await;
+            }
+        };
+        join_all(state.peers.values().map(ask_site)).await;
+    }
 
-/// Bars each VM that `state` or one of its replica sites says is taken. Returns when all have answered, which may be never.
-pub(crate) async fn bar_taken_vms(calls: &Calls, state: &State, data_dir: &Path, bar: Bar<'_>) {
-    let ask_site = async |peer: &Peer| {
-        let (site, mut open) = (&peer.list.cap, BTreeSet::from_iter(vms_at(state, &peer.list.cap)));
-        open.retain(|vm| !(state.is_locked(*vm) && bar(*vm).is_ok()));
+    async fn ask_until_answered(&self, peer: &Peer, open: &mut BTreeSet<VmId>) {
+        let (state, site) = (self.state, &peer.list.cap);
+        let ask = async |vm| (vm, peers::try_ask_peer(&self.calls, peer, &rpc::branches(vm), PEER_DEADLINE).await);
         while !open.is_empty() {
-            let ask = async |vm| (vm, peers::try_ask_peer(calls, peer, &rpc::branches(vm), PEER_DEADLINE).await);
             let mut answers = stream::iter(open.clone()).map(ask).buffer_unordered(CONCURRENCY);
             while let Some((vm, Ok(answer))) = answers.next().await {
                 open.remove(&vm);
-                if let Err(refusal) = answer.and_then(|answer| apply(state, (site, vm), answer, data_dir, bar)) {
-                    tracing::warn!(%vm, %site, %refusal, "the VM may start although it is unknown whether it is failed over");
+                match answer {
+                    Ok(ControlAnswer::Branch(Some((id, parent, point)))) if is_new_bar(state, vm, site, id) => {
+                        self.bar(vm, site, Some(&new_rival(site, id, parent, point)));
+                    }
+                    // This host was off when its site handed the VM over. A suspect site's word is not enough (R17).
+                    Ok(ControlAnswer::HandOff(_)) if !state.is_recovered(vm) && state.vm(vm).rival.is_none() => {
+                        self.bar(vm, site, None);
+                    }
+                    Ok(_) => {}
+                    Err(refusal) => tracing::warn!(%vm, %refusal, "{site} does not say whether it has taken the VM"),
                 }
             }
             if !open.is_empty() {
                 sleep(RETRY_PAUSE).await;
             }
         }
-    };
-    join_all(state.peers.values().map(ask_site)).await;
-}
+    }
 
-fn apply(
-    state: &State,
-    (site, vm): (&Fqdn, VmId),
-    answer: ControlAnswer,
-    data_dir: &Path,
-    bar: Bar<'_>,
-) -> Result<(), Refusal> {
-    let rival = match answer {
-        ControlAnswer::Branch(Some((id, parent, point))) if is_new_bar(state, vm, site, id) => {
-            Some(new_rival(site, id, parent, point))
+    /// Bars `vm` if its third site has an outage mark. Only the `silent` site could tell that this failover is over.
+    async fn ask_for_mark(&self, vm: VmId, silent: &Fqdn) -> Option<()> {
+        let far = Some(&extension(self.state, vm)?.chain.far).filter(|far| *far != silent)?;
+        let question = rpc::site(SiteRequest::Extension(Form, ExtensionRequest::Claims(vec![(vm, None)])));
+        let answer = peers::try_ask_peer(&self.calls, self.state.peers.get(far)?, &question, MARKS_TIMEOUT).await;
+        if let SiteAnswer::Extension(_, ExtensionAnswer::Claims(reports)) = answer.ok()?.ok()?
+            && let Some(report) = reports.iter().find(|report| report.vm == vm)
+            && let BarChange::Set(FailoverStep::Branch(rival)) = bar_change(self.state, self.state, far, report)?
+        {
+            self.bar(vm, far, Some(&rival));
         }
-        // This host was off when its site handed the VM over. A suspect site's word is not enough for that (R17).
-        ControlAnswer::HandOff(_) if !state.is_recovered(vm) && state.vm(vm).rival.is_none() => None,
-        _ => return Ok(()),
-    };
-    bar(vm)?;
-    tracing::warn!(%vm, "{site} has taken the VM, so it may not start here; run `landfall status`");
-    let (Some(rival), path) = (rival, saved_path(data_dir, vm)) else { return Ok(()) };
-    let write = |bytes: Vec<u8>| {
-        atomic_file::replace([&path, &durable::temporary(&path)], &bytes, 0o600, AfterPowerCut::New, |_| Ok(()))
-    };
-    serde_json::to_vec(&rival).map_err(Into::into).and_then(write).map_err(|error| fault("write", &path, &error))
+        Some(())
+    }
+
+    /// Bars `vm`, and saves the `rival` that the agent must commit.
+    fn bar(&self, vm: VmId, site: &Fqdn, rival: Option<&Rival>) {
+        let path = saved_path(self.data_dir, vm);
+        let save = |rival| {
+            let paths = [path.as_path(), &durable::temporary(&path)];
+            atomic_file::replace(paths, &serde_json::to_vec(rival)?, 0o600, AfterPowerCut::New, |_| Ok(()))
+        };
+        match (self.bar)(vm).and_then(|()| rival.map_or(Ok(()), save).map_err(|error| fault("write", &path, &error))) {
+            Ok(()) => tracing::warn!(%vm, "{site} has newer data, so the VM may not start here; run `landfall status`"),
+            Err(refusal) => tracing::error!(%vm, %refusal, "{site} has newer data, but the VM may start here"),
+        }
+    }
 }
 
 fn saved_path(data_dir: &Path, vm: VmId) -> PathBuf {

@@ -94,6 +94,8 @@ fn marked_far_refuses_home_until_an_operator_gives_the_outage_data_up() {
             history.lose_and_fail_over(HOME, NEAR).await;
             history.expect_current_at(FAR).await;
             history.lose(NEAR).await;
+            history.world.power_on(0).await;
+            history.expect_barred_at_home();
             history.bring_back(HOME).await;
             history.expect_barred_at_home();
             let (newest, protect) =
