@@ -128,7 +128,7 @@ fn reinstalled_host_imports_existing_replicas_and_fails_over_and_back_with_every
 
     assert_eq!(import(&r)["failed_over"], false);
     let plan = r.first().cli(["site", "failover", "Home", "--dry-run"]);
-    assert!(plan["warnings"].to_string().contains("cannot ask it whether these VMs are running"), "{plan}");
+    assert!(plan["warnings"].to_string().contains("cannot ask it what is running there"), "{plan}");
     run_cli(r.first(), "site failover Home --yes");
     assert_runs_with_writes(away, 1..=2);
     write(&site, away, 3);

@@ -130,8 +130,9 @@ fn each_failback_step_prints_the_command_for_the_next_step() {
     has(shows(r1, &named(&started, "complete")), &["is final", "does not answer"]).unwrap();
     p1.start_and_wait();
     at_step(p1, "branched");
-    advised(r1, &format!("failover status {WORK}"), "--keep here");
-    let resolved = confirmed(p1, &advised(p1, "status", "--keep there"));
+    // The advice changes once the old copy has outlasted the failover by some seconds, so wait for that.
+    advised(r1, &format!("failover status {WORK}"), &format!("site resolve --keep {R_CAP}"));
+    let resolved = confirmed(p1, &format!("failover resolve {WORK} --keep there --wait"));
     has(resolved, &["The other site keeps", &format!("the other site ({R_CAP})")]).unwrap();
     has(shows(p1, "status"), &["0 sent"]).unwrap();
     let reversed = shows(r1, &advised(r1, &format!("failover status {WORK}"), "failover reverse"));

@@ -28,7 +28,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         "the authorization table has an entry before one was added".to_owned()
     })?;
     scenario.output.explain("The demo's VMs are started by commands, which only a trusted site may supply.");
-    let _: Authorization = scenario.run("r1", &["authorization", "add", HOME_CAP, "--trusted"]).await?;
+    let _: serde_json::Value = scenario.run("r1", &["authorization", "add", HOME_CAP, "--trusted"]).await?;
     let entry = until("the entry at r2", APPLY_TIMEOUT, async || {
         let table = list_authorizations(scenario, "r2").await?;
         match table.as_slice() {
