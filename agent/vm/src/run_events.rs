@@ -1,7 +1,7 @@
 //! The starts and stops that libvirt's hook records, also while Landfall is down.
 //!
-//! Each is an empty file named `BOOT_UPTIME_VM_OPERATION`, whose modification time is the event's. The hook thus needs
-//! no program besides the shell, and the reader never sees half an event.
+//! Each is an empty file named `BOOT_UPTIME_VM_OPERATION`, whose modification time is the event's. The reader thus never
+//! sees half an event.
 
 use std::fs;
 use std::path::Path;
@@ -25,13 +25,25 @@ pub struct HostTime {
     pub wall: UnixMillis,
 }
 
-/// A start or a stop of a VM.
+/// What has happened to a VM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RunEventKind {
+    /// It has stopped.
+    Stopped,
+    /// It has started.
+    Started,
+    /// It is about to start, and one of its image files was last written at the event's wall time. That start destroys
+    /// this evidence of how long a run lasted that ended in a power cut.
+    Written,
+}
+
+/// Evidence of when a VM ran.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunEvent {
     /// The VM.
     pub vm: VmId,
-    /// False for a stop.
-    pub is_start: bool,
+    /// What has happened.
+    pub kind: RunEventKind,
     /// When it happened.
     pub at: HostTime,
 }
@@ -55,5 +67,10 @@ fn read(file: &fs::DirEntry) -> Option<RunEvent> {
         uptime: Duration::try_from_secs_f64(uptime.parse().ok()?).ok()?,
         wall: UnixMillis(wall.as_millis().try_into().ok()?),
     };
-    Some(RunEvent { vm: vm.parse().ok()?, is_start: operation == "started", at })
+    let kind = match operation {
+        "started" => RunEventKind::Started,
+        "stopped" => RunEventKind::Stopped,
+        _ => RunEventKind::Written,
+    };
+    Some(RunEvent { vm: vm.parse().ok()?, kind, at })
 }

@@ -22,7 +22,7 @@ use landfall_vm::admission::{Candidate, Verdict};
 use landfall_vm::instant::{Abilities, Asked, Instant, Note};
 use landfall_vm::launching::{self, MACHINE_DISK};
 use landfall_vm::retired;
-use landfall_vm::run_events::{HostTime, RunEvent};
+use landfall_vm::run_events::{HostTime, RunEvent, RunEventKind};
 use landfall_vm::service::{
     FreezeId, Frozen, Image, Registration, SettingsView, Startup, StorageReport, Terms, Thawed, VmReport, VmRole,
     VmService, VmState,
@@ -167,7 +167,8 @@ impl VmService for Service {
         let events = std::mem::take(&mut self.reach().ok()?.hosts[self.host].run_events);
         let to_event = |(vm, is_start, boot, uptime, at): (VmId, bool, u64, _, tokio::time::Instant)| {
             let wall = UnixMillis(self.clock.wall().0.saturating_sub(at.elapsed().as_millis() as u64));
-            RunEvent { vm, is_start, at: HostTime { boot_id: boot.to_string(), uptime, wall } }
+            let kind = if is_start { RunEventKind::Started } else { RunEventKind::Stopped };
+            RunEvent { vm, kind, at: HostTime { boot_id: boot.to_string(), uptime, wall } }
         };
         Some(events.into_iter().map(to_event).collect())
     }

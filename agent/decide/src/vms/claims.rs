@@ -111,7 +111,7 @@ impl UnrecordedClaim {
         };
         Refusal::new(Class::Refused, codes::CLAIMED_ELSEWHERE, message).field("vm").remedy(format!(
             "to keep the version at {site}, shut the VM down here and {keep}; to keep the one here, run `landfall \
-             {give_up} {vm}` at {site}"
+             {give_up} {vm}` at {site}, and then `landfall vm enable {vm} --to {site}` here"
         ))
     }
 

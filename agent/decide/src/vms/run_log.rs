@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::internal::{FailoverTime, VersionActivity};
-use landfall_vm::run_events::{HostTime, RunEvent};
+use landfall_vm::run_events::{HostTime, RunEvent, RunEventKind};
 use serde::{Deserialize, Serialize};
 
 /// The most periods that are retained for one VM. A VM that restarts daily is a second version long before that.
@@ -100,12 +100,15 @@ impl RunLog {
         gap_millis: u64,
     ) -> bool {
         let (is_first, has_events) = (self.observed_at == UnixMillis(0), events.is_some());
-        let mut events = events.unwrap_or_default();
+        let (mut writes, mut events): (Vec<_>, Vec<_>) =
+            events.into_iter().flatten().partition(|event| event.kind == RunEventKind::Written);
         let rank = |event: &RunEvent| (event.at.boot_id != self.boot_id, event.at.boot_id == now.boot_id);
-        events.sort_by_cached_key(|event| (rank(event), event.at.boot_id.clone(), event.at.uptime, event.is_start));
+        events.sort_by_cached_key(|event| (rank(event), event.at.boot_id.clone(), event.at.uptime, event.kind));
         events.iter().for_each(|event| self.record_event(event));
 
         let is_same_boot = self.follow_host(now);
+        writes.sort_by_key(|write| write.at.wall);
+        writes.iter().rev().for_each(|write| self.record_last_write(write.vm, write.at.wall));
         let pause = now.wall.0.saturating_sub(self.observed_at.0);
         let is_continuous = self.is_observing && is_same_boot && pause <= CONTINUOUS_MILLIS;
         if is_first || (is_same_boot && !has_events && pause > gap_millis) {
@@ -136,10 +139,11 @@ impl RunLog {
             log.open_run = Some(run);
             has_started |= !continues;
         }
-        has_started || !were_open.is_empty() || !events.is_empty()
+        has_started || !were_open.is_empty() || !events.is_empty() || !writes.is_empty()
     }
 
-    fn record_event(&mut self, RunEvent { vm, is_start, at }: &RunEvent) {
+    fn record_event(&mut self, RunEvent { vm, kind, at }: &RunEvent) {
+        let is_start = *kind == RunEventKind::Started;
         if self.follow_host(at) && at.wall.0 + CONTINUOUS_MILLIS < self.observed_at.0 {
             return;
         }
@@ -148,7 +152,7 @@ impl RunLog {
         open.for_each(|period| period.to = period.to.max(at.wall));
         self.observed_at = at.wall;
         let log = self.vms.entry(*vm).or_default();
-        if *is_start && log.open_run.is_none() {
+        if is_start && log.open_run.is_none() {
             log.begin(at.wall, self.booted_at, true);
         }
         // The next observation has the run's number.
@@ -193,7 +197,10 @@ impl RunLog {
     pub fn record_last_write(&mut self, vm: VmId, time: UnixMillis) {
         // A write just before the observation may be Landfall's own.
         let is_guests = |period: &&mut Period| period.ended_by.is_some_and(|by| time.0 + CONTINUOUS_MILLIS < by.0);
-        if let Some(period) = self.vms.get_mut(&vm).and_then(|log| log.periods.last_mut()).filter(is_guests) {
+        let periods = self.vms.get_mut(&vm).map_or(&mut [][..], |log| &mut log.periods);
+        // The VM may have started again since, or have written nothing in its last run.
+        let mut unstopped = periods.iter_mut().rev().take(2).filter(|period| period.ended_by.is_some());
+        if let Some(period) = unstopped.next().filter(is_guests) {
             let counters = period.counters.filter(|_| time <= period.to);
             *period = Period { to: period.to.max(time), ended_by: None, counters, ..*period };
         }

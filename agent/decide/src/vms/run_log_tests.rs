@@ -17,7 +17,8 @@ fn host_time(second: u64, boot_id: &str) -> HostTime {
 }
 
 fn event(vm: VmId, is_start: bool, second: u64, boot_id: &str) -> RunEvent {
-    RunEvent { vm, is_start, at: host_time(second, boot_id) }
+    let kind = if is_start { RunEventKind::Started } else { RunEventKind::Stopped };
+    RunEvent { vm, kind, at: host_time(second, boot_id) }
 }
 
 /// Observes the VM once a second. It was last replicated at second 50.
@@ -158,6 +159,19 @@ fn period_without_a_stop_ends_at_the_last_event_of_its_boot() {
     let events = vec![event(other, true, 5000, "second"), event(other, false, 2500, "first")];
     let activity = activity_after(events, host_time(9000, "second"), None);
     assert_eq!((activity.ran_through, activity.ran_millis), (true, 500_000));
+}
+
+#[test]
+fn image_times_from_before_an_autostart_show_that_the_vm_ran_until_a_power_cut() {
+    let written = |second| {
+        let at = HostTime { wall: at(second), ..host_time(5000, "second") };
+        RunEvent { vm: VM, kind: RunEventKind::Written, at }
+    };
+    let events = vec![written(1000), written(3000), event(VM, true, 5000, "second")];
+    assert!(activity_after(events, host_time(5010, "second"), Some(1)).ran_through);
+    let events = vec![written(1000), event(VM, true, 5000, "second")];
+    let activity = activity_after(events, host_time(5010, "second"), Some(1));
+    assert_eq!((activity.ran_through, activity.has_gaps), (false, false));
 }
 
 #[test]

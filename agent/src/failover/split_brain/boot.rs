@@ -33,8 +33,8 @@ use crate::node::{Node, network::rpc};
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How many VMs a site is asked about at a time.
 const CONCURRENCY: usize = 32;
-/// How long a third site may take to report its outage marks.
-const MARKS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the other sites may take to answer instead of a silent replica site.
+const THIRD_SITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The questions of a booting host.
 pub(crate) struct BootCheck<'a> {
@@ -58,9 +58,10 @@ impl BootCheck<'_> {
             let site = &peer.list.cap;
             let is_at_site = |vm: &VmId| state.vm(*vm).peer() == Some(site) || is_other_replica_site(state, *vm, site);
             let mut open = vms.iter().copied().filter(is_at_site).collect();
-            if timeout_at(deadline - MARKS_TIMEOUT, self.ask_until_answered(peer, &mut open)).await.is_err() {
+            if timeout_at(deadline - THIRD_SITE_TIMEOUT, self.ask_until_answered(peer, &mut open)).await.is_err() {
                 tracing::warn!("{site} does not answer, so VMs may start here even if it has failed them over");
-                _ = timeout_at(deadline, join_all(open.into_iter().map(|vm| self.ask_for_mark(vm, site)))).await;
+                let ask_others = async |vm| tokio::join!(self.ask_for_mark(vm, site), self.ask_third_sites(vm));
+                _ = timeout_at(deadline, join_all(open.into_iter().map(ask_others))).await;
             }
         };
         join_all(state.peers.values().map(ask_site)).await;
@@ -91,11 +92,27 @@ impl BootCheck<'_> {
         }
     }
 
+    /// Bars `vm` if it has moved on from its silent replica site to another one of the same trust group.
+    async fn ask_third_sites(&self, vm: VmId) {
+        let ask = async |peer: &Peer| {
+            let (state, site) = (self.state, &peer.list.cap);
+            let answer = peers::try_ask_peer(&self.calls, peer, &rpc::branches(vm), THIRD_SITE_TIMEOUT).await;
+            if let Ok(Ok(ControlAnswer::Branch(Some((id, parent, point))))) = answer
+                && is_new_bar(state, vm, site, id)
+                && parent == state.lineage(vm)
+            {
+                self.bar(vm, site, Some(&new_rival(site, id, parent, point)));
+            }
+        };
+        join_all(self.state.peers.values().filter(|peer| self.state.may_have_branch(vm, &peer.list.cap)).map(ask))
+            .await;
+    }
+
     /// Bars `vm` if its third site has an outage mark. Only the `silent` site could tell that this failover is over.
     async fn ask_for_mark(&self, vm: VmId, silent: &Fqdn) -> Option<()> {
         let far = Some(&extension(self.state, vm)?.chain.far).filter(|far| *far != silent)?;
         let question = rpc::site(SiteRequest::Extension(Form, ExtensionRequest::Claims(vec![(vm, None)])));
-        let answer = peers::try_ask_peer(&self.calls, self.state.peers.get(far)?, &question, MARKS_TIMEOUT).await;
+        let answer = peers::try_ask_peer(&self.calls, self.state.peers.get(far)?, &question, THIRD_SITE_TIMEOUT).await;
         if let SiteAnswer::Extension(_, ExtensionAnswer::Claims(reports)) = answer.ok()?.ok()?
             && let Some(report) = reports.iter().find(|report| report.vm == vm)
             && let BarChange::Set(FailoverStep::Branch(rival)) = bar_change(self.state, self.state, far, report)?

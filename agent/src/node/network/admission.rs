@@ -48,7 +48,10 @@ pub fn authorize(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> 
     let state = node.state();
     let is_involved = |(vm, cap)| match verb {
         Verb::Branch | Verb::Runs | Verb::Rights if is_other_replica_site(&state, vm, cap) => true,
-        Verb::Branches => state.old_copy_at(vm, cap).is_some(),
+        Verb::Branches => {
+            state.old_copy_at(vm, cap).is_some()
+                || state.old_copies().any(|(other, old)| other == vm && old.site == *cap)
+        }
         Verb::Moved | Verb::Resumed if forwarding_target(&state, vm) == Some(cap) => true,
         // After a second failover, the VM runs at a third site, to which this site has never replicated it.
         Verb::Branch => state.may_have_branch(vm, cap) || state.may_claim_branch(vm, cap),

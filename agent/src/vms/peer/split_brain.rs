@@ -234,11 +234,17 @@ pub fn handle_branch_query(context: &AgentContext, from: &Fqdn, vm: VmId) -> Con
     let is_here = (state.has_vm_itself(vm) || state.is_detached(vm))
         && record.promotion.is_none_or(|promotion| !promotion.state.is_over());
     let is_replicated_back = record.primary.is_some_and(|primary| primary.to == *from);
-    match state.old_copy_at(vm, from).filter(|_| !is_replicated_back) {
-        _ if !is_here || record.is_released() => ControlAnswer::Branch(None),
+    // The VM may have moved on to a site that `from` does not know of.
+    let has_moved_on = !is_here && record.peer() != Some(from);
+    let old_copy = match has_moved_on {
+        true => state.old_copies().find(|(other, old)| *other == vm && old.site == *from).map(|(_, old)| old.clone()),
+        false => state.old_copy_at(vm, from).filter(|_| is_here && !is_replicated_back),
+    };
+    match old_copy {
         Some(old) if old.back.branch => ControlAnswer::Branch(Some((old.back.id, old.parent, old.back.point))),
-        None if !is_replicated_back => ControlAnswer::Branch(None),
-        _ => ControlAnswer::HandOff(HandOff::Taken),
+        Some(_) => ControlAnswer::HandOff(HandOff::Taken),
+        None if is_replicated_back && !record.is_released() => ControlAnswer::HandOff(HandOff::Taken),
+        None => ControlAnswer::Branch(None),
     }
 }
 

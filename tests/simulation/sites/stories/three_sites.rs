@@ -125,7 +125,8 @@ fn original_site_does_not_give_up_a_vm_to_a_third_site_while_an_unreachable_host
             let db = history.id(DB);
             let has_it = |host: &usize| history.hypervisors().hosts[*host].domains.contains_key(&db);
             let silent = history.world.hosts_of(0).into_iter().find(has_it).unwrap();
-            history.power_on_site(0, true).await;
+            history.hypervisors().hosts[silent].domains.entry(db).and_modify(|old| old.definition.autostart = true);
+            history.return_before_link().await;
             assert!(history.hypervisors().hosts[silent].runs(db));
             let mut definition = history.hypervisors().hosts[silent].domains[&db].definition.clone();
             definition.autostart = false;
@@ -179,6 +180,20 @@ fn original_site_still_cannot_start_its_stale_vm_after_a_third_site_cancels_its_
             history.expect(1, "site failback --yes", 0).await;
             history.end().await;
             assert_eq!(history.world.nodes[history.host_of_db()].site, 0);
+        })
+    });
+}
+
+#[test]
+fn booting_home_keeps_off_a_vm_that_has_moved_on_to_a_third_site() {
+    run_scenario(2, |seed| {
+        away_from_home(seed, [ONE_HOST; 3], async move |history| {
+            match seed % 2 {
+                0 => history.fail_over(1, 1).await,
+                _ => history.lose_to(1, 2).await,
+            }
+            history.power_on_site(0, true).await;
+            assert_eq!(history.hypervisors().running(history.id(DB)), [2]);
         })
     });
 }

@@ -228,14 +228,14 @@ fn hook_script(locks: &Path) -> String {
 # Written by Landfall. Keeps libvirt from starting a VM of which another site has the right to run it.
 locks='{locks}'
 case $2 in prepare | started | stopped) ;; *) exit 0 ;; esac
-# Never fails, because libvirt would then kill the VM that has just started.
+# record OPERATION [FILE]: a failure is ignored, because libvirt would kill the VM.
 record() {{
-  events=${{locks%/*}}/{EVENTS_DIR} operation=$1
+  events=${{locks%/*}}/{EVENTS_DIR} operation=$1 reference=$2
   set -- "$events"/*
   [ $# -lt {EVENTS_MAX} ] && read -r boot </proc/sys/kernel/random/boot_id && read -r uptime _ </proc/uptime &&
-    true >"$events/${{boot}}_${{uptime}}_${{vm}}_$operation"
-  exit 0
-}}
+    touch ${{reference:+-r "$reference"}} "$events/${{boot}}_${{uptime}}_${{vm}}_$operation"
+}} 2>/dev/null
+disks=0 is_disk=
 vm=
 while IFS= read -r line; do
   case $line in
@@ -244,7 +244,7 @@ while IFS= read -r line; do
     line=${{line#*<uuid>}}
     vm=${{line%%</uuid>*}}
     case $vm in {helper}*) exit 0 ;; esac
-    [ "$2" = prepare ] || record "$2"
+    [ "$2" = prepare ] || {{ record "$2"; exit 0; }}
     if [ -e "$locks/$vm" ]; then
       while IFS= read -r line; do
         case $line in *'<landfall:role '*part=?failed-over*)
@@ -257,7 +257,14 @@ while IFS= read -r line; do
       exit 1
     fi
     ;;
+  *'<disk '*"device='disk'"*) is_disk=yes disks=$((disks + 1)) ;;
+  *'</disk>'*) is_disk= ;;
   *'<source '*)
+    case $is_disk$line in yes*" file='/"*)
+      file=${{line#*" file='"}}
+      record "written$disks" "${{file%%"'"*}}"
+    esac
+    is_disk=
     for list in "$locks"/*.reserved; do
       [ -e "$list" ] || continue
       while IFS= read -r source; do
@@ -318,6 +325,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
+    use crate::run_events::RunEventKind::{Started, Stopped, Written};
 
     const VM: &str = "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2";
     const SOURCE: &str = "file='/vms/web.qcow2'";
@@ -327,7 +335,8 @@ mod tests {
         let id = name.strip_prefix("landfall-helper-").map_or(VM.parse().unwrap(), |n| helper_id(n.parse().unwrap()));
         let xml = format!(
             "<domain type='kvm'>\n  <name>{name}</name>\n  <uuid>{id}</uuid>\n  <title>&lt;uuid&gt;</title>\n  \
-             <source {SOURCE}/>\n</domain>\n"
+             <source {SOURCE}/>\n<disk type='file' device='disk'>\n<source file='/bin/sh' index='1'/>\n\
+             <source file='/etc/passwd'/>\n</disk>\n</domain>\n"
         );
         let mut child = Command::new(&hook.file)
             .args([name, operation, "begin", "-"])
@@ -390,8 +399,10 @@ mod tests {
         for operation in ["prepare", "start", "started", "stopped", "release"] {
             assert!(run_hook(&hook, "web", operation).0 && run_hook(&hook, "landfall-helper-1", operation).0);
         }
-        let events = crate::run_events::take(&folder).unwrap();
-        assert_eq!([true, false].map(|is_start| events.iter().filter(|one| one.is_start == is_start).count()), [1, 1]);
+        let mut events = crate::run_events::take(&folder).unwrap();
+        events.sort_by_key(|event| event.kind);
+        assert_eq!(Vec::from_iter(events.iter().map(|event| event.kind)), [Stopped, Started, Written]);
+        assert_eq!(events[2].at.wall.0 / 1000, fs::metadata("/bin/sh").unwrap().mtime().unsigned_abs());
         for event in events {
             assert_eq!((event.vm, event.at.boot_id), (VM.parse().unwrap(), crate::VmService::boot_id(&service)));
             assert!((before..=crate::VmService::uptime(&service)).contains(&event.at.uptime));
