@@ -131,7 +131,8 @@ fn each_failback_step_prints_the_command_for_the_next_step() {
     p1.start_and_wait();
     at_step(p1, "branched");
     // The advice changes once the old copy has outlasted the failover by some seconds, so wait for that.
-    advised(r1, &format!("failover status {WORK}"), &format!("site resolve --keep {R_CAP}"));
+    let choice = format!("site resolve --keep {R_CAP}");
+    eventually(LONG, &choice, || has(shows(r1, &format!("failover status {WORK}")), &[&choice]));
     let resolved = confirmed(p1, &format!("failover resolve {WORK} --keep there --wait"));
     has(resolved, &["The other site keeps", &format!("the other site ({R_CAP})")]).unwrap();
     has(shows(p1, "status"), &["0 sent"]).unwrap();

@@ -112,6 +112,8 @@ fn clock_that_jumps_across_a_reboot_deletes_no_point_or_branch() {
         run_history(sites(seed, ONE_HOST), async |history| {
             let retained = history.retain_points().await;
             history.after_an_outage().await;
+            // With days this short, the old copies have run for more than an hour.
+            history.expect(HOME, &format!("site resolve --keep {} --yes", cap(AWAY)), 0).await;
             history.expect(AWAY, "site failback --yes", 0).await;
             history.pass(A_WHILE).await;
             let branches = history.world.read(REPLICA_HOST, "failover status db").await["branches"].clone();

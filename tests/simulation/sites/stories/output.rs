@@ -59,6 +59,8 @@ fn tutorial_output_matches_snapshot() {
             story += &history.show(AWAY, &["status"]).await;
 
             story += "\n(Home is back.)\n";
+            // It boots before its link is up.
+            history.hypervisors().power_on(HOME);
             history.repair(1, true).await;
             history.pass(2 * MINUTE).await;
             story += &history.show(HOME, &["status"]).await;

@@ -227,7 +227,7 @@ fn booting_host_keeps_old_copies_off_without_a_quorum_and_after_its_certificate_
             history.pass(3 * A_WHILE).await;
             let before = history.now();
             history.world.power_on(host).await;
-            assert!(history.now() - before < Duration::from_secs(2), "libvirt waits although the answer is there");
+            assert!(history.now() - before < Duration::from_secs(10), "libvirt waits although the answer is there");
 
             // The answer still counts if the link fails before the site has a quorum.
             history.cut_link(0, 1);

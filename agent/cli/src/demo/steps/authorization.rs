@@ -7,7 +7,7 @@ use landfall_proto::{Class, Refusal};
 use super::placement::ENABLE;
 use crate::demo::scenario::{HOME_CAP, Scenario};
 use crate::demo::until::{check, until};
-use landfall_api::shapes::authorization::Authorization;
+use landfall_api::shapes::authorization::{Authorization, AuthorizationStatus};
 use landfall_api::shapes::settings::Settings;
 
 /// The timeout for a new authorization to reach another host of the site.
@@ -28,7 +28,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
         "the authorization table has an entry before one was added".to_owned()
     })?;
     scenario.output.explain("The demo's VMs are started by commands, which only a trusted site may supply.");
-    let _: serde_json::Value = scenario.run("r1", &["authorization", "add", HOME_CAP, "--trusted"]).await?;
+    let _: AuthorizationStatus = scenario.run("r1", &["authorization", "add", HOME_CAP, "--trusted"]).await?;
     let entry = until("the entry at r2", APPLY_TIMEOUT, async || {
         let table = list_authorizations(scenario, "r2").await?;
         match table.as_slice() {
@@ -46,5 +46,6 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 
 /// Returns the authorization table as reported by `node`.
 pub async fn list_authorizations(scenario: &Scenario, node: &str) -> Result<Vec<Authorization>, Refusal> {
-    scenario.nodes.node_named(node)?.get("/v1/authorizations").await
+    let table: Vec<AuthorizationStatus> = scenario.nodes.node_named(node)?.get("/v1/authorizations").await?;
+    Ok(table.into_iter().map(|status| status.entry).collect())
 }
