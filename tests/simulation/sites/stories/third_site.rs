@@ -179,7 +179,9 @@ fn overruled_site_that_was_silent_bars_home_again_when_it_returns() {
     run_scenario(1, |seed| {
         extended(seed, async |history| {
             history.fail_over_at_both().await;
-            history.bring_back(HOME).await;
+            history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);
+            history.world.power_on(0).await;
+            history.pass(A_WHILE / 2).await;
             history.lose(NEAR).await;
             let said = history.resolve_at(HOME, FAR).await;
             assert!(said.contains(&format!("{} does not answer", cap(NEAR))), "{said}");
