@@ -171,7 +171,7 @@ pub fn bar_guests(file: &Path) -> Result<(), Vec<Refusal>> {
     let file = NodeFile::load(file).map_err(|faults| config_errors(&faults))?;
     let is_libvirt = |service: &&VmServiceConfig| matches!(service.kind, VmServiceKind::Libvirt(_));
     let Some(service) = file.config.vm_service.as_ref().filter(is_libvirt) else { return Ok(()) };
-    let bar = |vm| landfall_vm::internal::add_bar(&service.path, vm);
+    let bar = |vm| landfall_vm::attach::add_libvirt_bar(&service.path, vm);
     let ask = async { crate::agent::ask_before_autostart(&file, &Seams::machine(), &bar).await };
     build_runtime()?.block_on(ask).map_err(|refusal| vec![refusal])
 }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::membership::enrolment::{IdentityFiles, STORE_FOLDER};
 use crate::cluster::membership::trust_view::restore_trust;
 use crate::decide::cluster::renewal;
-use crate::failover::split_brain::boot::{Bar, BootCheck, RETRY_PAUSE};
+use crate::failover::hosts::boot::{Bar, BootCheck, RETRY_PAUSE};
 use crate::seams::Seams;
 
 /// How long the replica sites may take to answer. `landfall-boot.service` ends the process a little later.

@@ -45,7 +45,7 @@ mod context;
 mod departure;
 mod dispatch;
 pub mod failed_over;
-mod hosts;
+pub(crate) mod hosts;
 mod own_disks;
 mod reversal;
 pub mod split_brain;

@@ -23,12 +23,6 @@ pub(crate) fn locks_folder(vm_path: &Path) -> PathBuf {
     vm_path.join(PRIVATE_FOLDER).join(REPLICAS_FOLDER).join(LOCKS_DIR)
 }
 
-/// Blocks the start of `vm` for the `libvirt` service at `vm_path`, without needing that service or libvirt to run.
-/// Performs blocking I/O.
-pub fn add_bar(vm_path: &Path, vm: VmId) -> Result<(), Refusal> {
-    crate::libvirt::replicas::add_lock(locks_folder(vm_path), vm)
-}
-
 /// Returns true if the service at `vm_path` blocks the start of `vm`, or reserves its images. Performs blocking I/O.
 pub fn has_bar(vm_path: &Path, vm: VmId) -> Result<bool, Refusal> {
     let folder = locks_folder(vm_path);

@@ -137,19 +137,19 @@ fn vm_uptime_history_is_bounded_in_size() {
 }
 
 /// Returns what the VM of [`stored_log`] has done since second 2000, if Landfall returns at `now` to these `events`.
-fn activity_after(events: Vec<RunEvent>, now: HostTime, run: Option<u64>) -> VersionActivity {
+fn activity_after(events: Vec<RunEvent>, now: &HostTime, run: Option<u64>) -> VersionActivity {
     let mut log = stored_log();
-    log.observe(&now, &[ObservedVm { vm: VM, run, replicated_at: None }], Some(events), GAP_MILLIS);
+    log.observe(now, &[ObservedVm { vm: VM, run, replicated_at: None }], Some(events), GAP_MILLIS);
     log.activity(VM, FailoverTime::At(at(2000)))
 }
 
 #[test]
 fn events_show_that_a_vm_ran_through_a_failover_and_was_restarted_while_landfall_was_down() {
     let events = vec![event(VM, true, 3100, "first"), event(VM, false, 3000, "first")];
-    let activity = activity_after(events, host_time(4000, "first"), Some(7));
+    let activity = activity_after(events, &host_time(4000, "first"), Some(7));
     assert_eq!((activity.ran_through, activity.ran_millis, activity.was_started.0), (true, 1_900_000, true));
 
-    let activity = activity_after(vec![event(VM, false, 1000, "first")], host_time(4000, "first"), None);
+    let activity = activity_after(vec![event(VM, false, 1000, "first")], &host_time(4000, "first"), None);
     assert_eq!((activity.ran_millis, activity.has_gaps), (0, false));
 }
 
@@ -157,7 +157,7 @@ fn events_show_that_a_vm_ran_through_a_failover_and_was_restarted_while_landfall
 fn period_without_a_stop_ends_at_the_last_event_of_its_boot() {
     let other = VmId(uuid::Uuid::from_u128(2));
     let events = vec![event(other, true, 5000, "second"), event(other, false, 2500, "first")];
-    let activity = activity_after(events, host_time(9000, "second"), None);
+    let activity = activity_after(events, &host_time(9000, "second"), None);
     assert_eq!((activity.ran_through, activity.ran_millis), (true, 500_000));
 }
 
@@ -168,9 +168,9 @@ fn image_times_from_before_an_autostart_show_that_the_vm_ran_until_a_power_cut()
         RunEvent { vm: VM, kind: RunEventKind::Written, at }
     };
     let events = vec![written(1000), written(3000), event(VM, true, 5000, "second")];
-    assert!(activity_after(events, host_time(5010, "second"), Some(1)).ran_through);
+    assert!(activity_after(events, &host_time(5010, "second"), Some(1)).ran_through);
     let events = vec![written(1000), event(VM, true, 5000, "second")];
-    let activity = activity_after(events, host_time(5010, "second"), Some(1));
+    let activity = activity_after(events, &host_time(5010, "second"), Some(1));
     assert_eq!((activity.ran_through, activity.has_gaps), (false, false));
 }
 
@@ -178,7 +178,7 @@ fn image_times_from_before_an_autostart_show_that_the_vm_ran_until_a_power_cut()
 fn only_a_start_soon_after_the_boot_counts_as_the_boots_own() {
     for (second, was_started) in [(5000, false), (5700, true)] {
         let events = vec![event(VM, true, second, "second"), event(VM, false, second + 60, "second")];
-        let activity = activity_after(events, host_time(9000, "second"), None);
+        let activity = activity_after(events, &host_time(9000, "second"), None);
         assert_eq!((activity.ran_millis, activity.was_started.0), (60_000, was_started));
     }
 }

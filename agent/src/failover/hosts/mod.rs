@@ -1,9 +1,11 @@
 //! Keeps each host from running VMs that it has no right to run (rule R18 in ARCHITECTURE.md).
 //!
+//! - `boot` asks the other sites before a host starts its VMs;
 //! - `locks` sets bars (start blocks) on VMs, and `shutdown` shuts a VM down and confirms that it is off;
 //! - `pending_starts` restarts a VM after an incomplete operation, and `intended_stop` records that it should stay off;
 //! - `runs`, `terms`, `network` and `seed_image` describe how a failover or failback starts a VM.
 
+pub(crate) mod boot;
 pub(super) mod intended_stop;
 pub(super) mod locks;
 pub(super) mod network;

@@ -13,11 +13,9 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
-use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::control::ControlAnswer;
-use landfall_proto::model::{
-    Command, FailoverStep, HandOff, HistoryStep, PointName, Promotion, PromotionId, Rival, Side, UnknownRight,
-};
+use landfall_proto::model::{Command, FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side, UnknownRight};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Code, Refusal, feature};
 use landfall_store::State;
@@ -29,7 +27,7 @@ use crate::decide::failover::next_task::RunProgress;
 use crate::decide::vms::verb::history_command;
 use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::failed_over::{FailedOverVms, takeover};
-use crate::failover::hosts::LocalVms;
+use crate::failover::hosts::{LocalVms, boot::new_rival};
 use crate::node::{Node, network::peers, network::rpc};
 use crate::send::senders::Senders;
 
@@ -214,11 +212,6 @@ pub(crate) async fn commit_peer_step(node: &Node, vm: VmId, step: FailoverStep) 
         }
     };
     node.proposer.commit(command).await.map(drop)
-}
-
-/// Returns the record of the branch `id` at the site `from`. The commit sets its time.
-pub(crate) fn new_rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Rival {
-    Rival { id, parent, from: from.clone(), point, since: UnixMillis(0), keep: None, yielded: false }
 }
 
 /// Returns true if the failover `promotion` created a branch (it had no handover) and is not being ended.

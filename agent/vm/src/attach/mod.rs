@@ -28,7 +28,7 @@ mod tests;
 
 pub use crate::vm_path::service_socket;
 pub use link::{AgentLink, Feed, Link};
-pub use process::{missing, run, run_from, shut_down_guests};
+pub use process::{add_libvirt_bar, missing, run, run_from, shut_down_guests};
 pub use remote::Remote;
 pub use serve::{listen, serve};
 pub use socket_link::SocketLink;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use landfall_proto::id::VmId;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 
@@ -54,6 +55,12 @@ pub fn shut_down_guests(config: &NodeConfig, clock: &dyn Clock) {
     if let Some(service) = config.vm_service.as_ref().filter(|service| service.kind == VmServiceKind::Directory) {
         directory::shutdown::with_host(&service.path, clock);
     }
+}
+
+/// Blocks the start of `vm` for the `libvirt` service at `vm_path`, without needing that service or libvirt to run.
+/// Performs blocking I/O.
+pub fn add_libvirt_bar(vm_path: &Path, vm: VmId) -> Result<(), Refusal> {
+    libvirt::replicas::add_lock(crate::internal::locks_folder(vm_path), vm)
 }
 
 async fn run_configured_service(

@@ -6,8 +6,8 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::Command;
 
 use crate::decide::failover::hosts::is_barred;
+use crate::failover::hosts::boot;
 use crate::failover::own_disks::restore::Restores;
-use crate::failover::split_brain::boot;
 use crate::node::replication::half_written::is_half_written;
 
 impl Restores {

@@ -12,18 +12,17 @@ use futures_util::{StreamExt, stream};
 use landfall_proto::Refusal;
 use landfall_proto::atomic_file::{self, AfterPowerCut};
 use landfall_proto::calls::Calls;
-use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::{ExtensionAnswer, ExtensionRequest};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
-use landfall_proto::model::{FailoverStep, Peer, Rival};
+use landfall_proto::model::{Command, FailoverStep, Peer, PointName, PromotionId, Rival};
 use landfall_replica::image::durable::{self, fault};
 use landfall_store::State;
 use landfall_store::internal::{extension, is_new_bar, is_other_replica_site};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::divergence::{commit_peer_step, new_rival};
 use crate::decide::vms::claims::{BarChange, bar_change};
 use crate::node::network::peers::{self, PEER_DEADLINE};
 use crate::node::workers::blocking::blocking;
@@ -136,6 +135,11 @@ impl BootCheck<'_> {
     }
 }
 
+/// Returns the record of the branch `id` at the site `from`. The commit sets its time.
+pub(crate) fn new_rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Rival {
+    Rival { id, parent, from: from.clone(), point, since: UnixMillis(0), keep: None, yielded: false }
+}
+
 fn saved_path(data_dir: &Path, vm: VmId) -> PathBuf {
     data_dir.join(format!("failed-over-{vm}.json"))
 }
@@ -148,7 +152,8 @@ pub(in crate::failover) async fn commit_saved(node: &Node, vm: VmId) -> Result<(
     // The state machine refuses a failover that has ended since, and the other site reports the end of any other.
     if let Ok(rival) = serde_json::from_slice::<Rival>(&bytes)
         && is_new_bar(&node.state(), vm, &rival.from, rival.id)
-        && let Err(refusal) = commit_peer_step(node, vm, FailoverStep::Branch(Box::new(rival))).await
+        && let Err(refusal) =
+            node.proposer.commit(Command::Failover { vm, step: Box::new(FailoverStep::Branch(Box::new(rival))) }).await
         && refusal.is_retryable()
     {
         return Err(refusal);
