@@ -204,7 +204,7 @@ impl Membership {
             failover_progress: Arc::default(),
             exports: Default::default(),
             zeroes: Default::default(),
-            file_size_limits: Default::default(),
+            probed_storage: Default::default(),
             tasks: tasks.spawner(),
             supervisor: setup.supervisor,
             started_at: Instant::now(),
@@ -265,7 +265,7 @@ impl Membership {
         let node = &self.control.node;
         freshness.start(node);
         node.start_loop("zeroes", node, crate::node::replication::zeroes::keep);
-        crate::node::files::largest_files::start_worker(node);
+        crate::node::files::storage_probe::start_worker(node);
         crate::node::retention_clock::start_worker(node);
         crate::vms::versions::recording::start(&self.control);
         node.tasks.spawn(start_workers_when_caught_up(self.control.clone(), receiver));

@@ -243,6 +243,8 @@ bugs! {
     PartOverwritesPoint,
     /// Initial data is written straight into a base image without a record of where.
     TailsNotRecorded,
+    /// A replica's folder keeps its hidden name if a crash interrupts its replacement by a copy.
+    ReplacedFolderNotRestored,
     /// A site ignores the claims of a VM's other sites.
     ClaimIgnored,
     /// A chain is active before Near has a new point.

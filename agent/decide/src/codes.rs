@@ -161,6 +161,10 @@ landfall_proto::declare_codes! {
     STOOD_STILL = "stood_still", Stays, "The VM was paused for a long time while its changes were captured.";
     STORAGE_FAULT = "storage_fault", Stays, "A storage location is unusable.";
     STORAGE_FULL = "storage_full", Stays, "A storage location is full.";
+    STORAGE_LIMITED = "storage_limited", Stays, "A storage location lacks features that save time or space.";
+    STORAGE_SHARED = "storage_shared", Stays, "Two hosts use the same directory as a storage location.";
+    STORAGE_SQUASHED = "storage_squashed", Stays, "The server of a storage location maps root to another user.";
+    STORAGE_UNSUITABLE = "storage_unsuitable", Stays, "A storage location lacks a feature that replicas or a setting need.", Alerts;
     STORAGE_LOW = "storage_low", Stays, "A storage location will soon be full.", Alerts;
     TAKEN_BACK = "taken_back", Stays, "Another command ended the VM's failover.";
     TEST_FORGOTTEN = "test_forgotten", Stays, "A test failover has been running for more than a day.";

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::decide::cluster::duplicate_keys::DuplicateKey;
 use crate::decide::cluster::flapping::QuarantineReport;
 use crate::decide::cluster::rollback::LogLoss;
+use crate::decide::replica_host::storage_limits::StorageLimits;
 use crate::decide::site::capacity::NodeCapacity;
 
 /// Longer status documents are ignored. A normal one has a few hundred bytes.
@@ -61,6 +62,9 @@ pub struct Facts {
     /// The maximum file size at each storage location.
     #[serde(default)]
     pub largest_files: BTreeMap<StorageName, u64>,
+    /// The other limits of the storage locations that have any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub storage_limits: BTreeMap<StorageName, StorageLimits>,
 }
 
 /// The state of the floating IP address of the site's client access point (CAP) on one node.

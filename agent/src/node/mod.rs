@@ -132,8 +132,8 @@ pub struct Handles {
     pub failover_progress: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
     /// The progress of precomputing the hashes of all-zero disk regions.
     pub zeroes: replication::zeroes::Coverage,
-    /// The maximum file size at each storage location.
-    pub file_size_limits: Arc<Mutex<BTreeMap<landfall_proto::id::StorageName, u64>>>,
+    /// The limits of each storage location.
+    pub probed_storage: files::storage_probe::ProbedStorage,
     /// The exports and seeds that are running on this node.
     pub exports: replication::exports::Exports,
     /// Spawns background tasks, which are aborted when this node leaves or recovers its cluster.

@@ -82,9 +82,11 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     facts.vm_service_findings.extend([run_space, claimed].into_iter().flatten().flatten());
     facts.vm_service_findings.extend(stale_tests::findings(&state, facts.now, node.config.testing.day_ms()));
     facts.vm_service_findings.extend(unusual_change::findings(&state, node.retention_clock.now()));
-    let mut advice =
-        [add_site_findings(node, &state, site.as_ref().ok(), &mut facts), estimates.unwrap_or_default(), branches]
-            .concat();
+    let (storage_advice, storage_problems): (Vec<_>, Vec<_>) =
+        storage::limits::findings(node, &state).into_iter().partition(|finding| finding.level == Level::Ok);
+    facts.vm_service_findings.extend(storage_problems);
+    let site_advice = add_site_findings(node, &state, site.as_ref().ok(), &mut facts);
+    let mut advice = [site_advice, estimates.unwrap_or_default(), branches, storage_advice].concat();
     advice.extend(vms.iter_mut().flat_map(|vms| take_selftests(&state, vms)));
     match leftovers {
         Ok(Ok(leftovers)) => facts.leftovers = leftovers,

@@ -70,6 +70,12 @@ pub fn settings_show(node: &Node) -> Settings {
 pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> Result<Settings, Refusal> {
     let by = format!("{caller} at {}", node.name);
     let changes = settings::zone::named(typed_settings::normalize(request.settings))?;
+    if changes.contains_key("rewind") || changes.contains_key("default_storage_location") {
+        // The commit reports invalid values.
+        node.state()
+            .with_settings(&changes)
+            .map_or(Ok(()), |changed| super::storage::limits::check_rewind(node, &changed))?;
+    }
     let command = Command::Set { changes, expect: request.expect, by };
     require_level(node, "this setting", settings::level_of(&command))?;
     let (outcome, _) = node.proposer.commit(command).await?;

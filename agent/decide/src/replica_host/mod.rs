@@ -18,5 +18,6 @@ pub mod replaced_points;
 pub mod reported_restores;
 pub mod reserve;
 pub mod retention_loss;
+pub mod storage_limits;
 pub mod take_over;
 pub mod unusual_change;

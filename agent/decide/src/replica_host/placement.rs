@@ -12,6 +12,7 @@ use landfall_replica::image::tree::size_text;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha20Rng;
 
+use super::storage_limits::StorageLimits;
 use crate::codes;
 
 /// A node's state in the cluster.
@@ -36,6 +37,8 @@ pub struct StorageSpace {
     pub promised_bytes: u64,
     /// The maximum file size that the file system supports, if known.
     pub max_file_size: Option<u64>,
+    /// The file system's other limits.
+    pub limits: StorageLimits,
     /// Why the location is unusable, if it is.
     pub fault: Option<String>,
 }
@@ -270,6 +273,9 @@ pub fn rejection_reason(candidate: &Candidate, request: &PlacementRequest) -> Op
     };
     if let Some(fault) = &location.fault {
         return Some(format!("storage '{}': {fault}", location.name));
+    }
+    if let Err(why) = location.limits.check_usable() {
+        return Some(format!("storage '{}': {}", location.name, why.message));
     }
     if let Some(why) = location.file_size_problem(request.largest_disk) {
         return Some(why);

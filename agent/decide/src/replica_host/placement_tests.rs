@@ -23,6 +23,7 @@ pub(crate) fn candidate(id: u64) -> Candidate {
             free_bytes: 1 << 40,
             promised_bytes: 0,
             max_file_size: None,
+            limits: Default::default(),
             fault: None,
         }],
     }

@@ -150,6 +150,7 @@ mod tests {
             free_bytes: gibibytes << 30,
             promised_bytes: 0,
             max_file_size: None,
+            limits: Default::default(),
             fault: None,
         };
         Candidate {

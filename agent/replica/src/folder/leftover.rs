@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 
+use super::branches::branch::list_names;
+pub use super::copying::replacement::settle_replacements;
 use super::layout::{Layout, MANIFEST};
 use super::manifest::Manifest;
 use super::pins::FolderLock;
@@ -30,6 +32,10 @@ pub(super) fn hidden_sibling(folder: &Path, vm: VmId, suffix: &str) -> PathBuf {
 /// Returns the manifest in `folder`, or `None` if there is no valid manifest of `vm`.
 pub fn manifest_of(folder: &Path, vm: VmId) -> Option<Manifest> {
     Manifest::load(&folder.join(MANIFEST)).ok().flatten().filter(|manifest| manifest.vm == vm)
+}
+
+pub(super) fn has_points(folder: &Path, vm: VmId) -> bool {
+    manifest_of(folder, vm).is_some_and(|manifest| !manifest.points.is_empty())
 }
 
 /// Renames the replica `folder` for deletion and returns the new path, to be passed to [`remove`].
@@ -74,17 +80,13 @@ pub fn remove(folder: &Path) -> Result<u64, Refusal> {
 
 /// Deletes every folder named `.<vm><suffix>` in `location`, if that exists, and returns the bytes freed.
 pub fn clear(location: &Path, suffix: &str) -> Result<u64, Refusal> {
-    let Some(entries) = none_if_missing("list", location, fs::read_dir(location))? else { return Ok(0) };
-    let mut freed = 0;
-    for entry in entries {
-        let entry = entry.map_err(|error| fault("list", location, &error))?;
-        let name = entry.file_name().into_string().unwrap_or_default();
-        let vm = name.strip_prefix('.').and_then(|rest| rest.strip_suffix(suffix));
-        if vm.is_some_and(|vm| vm.parse::<VmId>().is_ok()) {
-            freed += remove(&entry.path())?;
-        }
-    }
-    Ok(freed)
+    hidden_in(location, suffix)?.iter().map(|(_, folder)| remove(folder)).sum()
+}
+
+/// Returns the folders named `.<vm><suffix>` in `location`, if that exists, each with its VM.
+pub(super) fn hidden_in(location: &Path, suffix: &str) -> Result<Vec<(VmId, PathBuf)>, Refusal> {
+    let vm_of = |name: &str| name.strip_prefix('.')?.strip_suffix(suffix)?.parse().ok();
+    Ok(list_names(location)?.iter().filter_map(|name| Some((vm_of(name)?, location.join(name)))).collect())
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Opens a store, which completes the work that a crash interrupted, and destroys it.
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,21 +8,22 @@ use landfall_proto::id::VmId;
 use landfall_proto::refusal::Class;
 
 use super::branches::{Branches, branch, run};
+use super::copying::replacement;
 use super::core::Core;
 use super::damage::Verifier;
 use super::identity::FolderIdentity;
 use super::intake::direct::DirectWrites;
 use super::intake::{Intake, Staging};
-use super::layout::{APPLYING, MANIFEST};
-use super::manifest;
+use super::layout::APPLYING;
 use super::merging::MergeQueue;
 use super::open_check::{check_acknowledged, list_folder, make_folder};
 use super::pins::{Nothing, Wants};
 use super::store::ReplicaStore;
 use super::trail::recording::{Journal, reconcile_journal};
+use super::{leftover, manifest};
 use crate::codes;
 use crate::image::change_set::ChangeSetReader;
-use crate::image::durable::{self, fault};
+use crate::image::durable;
 
 impl ReplicaStore {
     /// Opens or creates the replica of `vm` in `folder`, and completes any interrupted commit and retention. Staged
@@ -34,6 +34,7 @@ impl ReplicaStore {
 
     /// Like [`ReplicaStore::open`], but keeps the points that `wants` holds.
     pub fn open_wanted(folder: &Path, vm: VmId, wants: Arc<dyn Wants>) -> Result<Self, Refusal> {
+        replacement::settle(folder, vm)?;
         make_folder(folder)?;
         // The folder must be durable before any data is acknowledged, even if the caller created it.
         durable::sync_folder(durable::folder_of(folder))?;
@@ -52,6 +53,7 @@ impl ReplicaStore {
 
     /// Like [`ReplicaStore::open_wanted`], for a replica that has acknowledged data. See [`check_acknowledged`].
     pub fn open_acknowledged(folder: &Path, vm: VmId, wants: Arc<dyn Wants>) -> Result<Self, Refusal> {
+        replacement::settle(folder, vm)?;
         check_acknowledged(folder)?;
         Self::open_wanted(folder, vm, wants)
     }
@@ -115,12 +117,10 @@ impl ReplicaStore {
             )
             .remedy("stop the export, copy or test that is using the recovery point, or wait for it to finish"));
         }
-        let folder = self.layout().folder().to_owned();
-        // Remove the manifest first, so that no partly deleted point remains listed.
-        durable::remove(&self.layout().path(MANIFEST))?;
-        durable::sync_folder(&folder)?;
-        fs::remove_dir_all(&folder).map_err(|error| fault("remove", &folder, &error))?;
-        durable::sync_folder(durable::folder_of(&folder))
+        let aside = leftover::rename_for_removal(self.folder(), self.manifest().vm)?;
+        // NFS cannot delete a directory in which a file is open.
+        drop(self);
+        leftover::remove(&aside).map(drop)
     }
 }
 

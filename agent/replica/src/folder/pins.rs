@@ -37,7 +37,7 @@ impl FolderLock {
                 let message = format!("the replica in {folder} is locked by another process");
                 Err(Refusal::new(Class::Failed, Code::ReplicaInUse.word(), message)
                     .field("path")
-                    .remedy("stop the other agent on this host"))
+                    .remedy("stop the other agent on this host; if it runs on another host, give each host its own storage directory"))
             }
             Err(error) => Err(fault("lock", &path, &error.into())),
         }

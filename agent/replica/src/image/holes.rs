@@ -1,21 +1,23 @@
 //! Finds and punches holes in sparse files. All functions perform blocking I/O.
+//!
+//! Both only save time and space. On NFS 3, a sparse file reports no holes and cannot get new ones.
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
 use landfall_proto::Refusal;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 
+use super::clusters::read_up_to;
 use super::durable::fault;
 use super::source::Stretch;
+use super::tree::{LEAF_BYTES, is_zero};
 
-/// Maximum size of one write of zeroes, on file systems that cannot punch holes.
-const ZERO_WRITE_BYTES: u64 = 1 << 20;
-/// Number of bytes to copy at a time.
+/// Number of bytes to copy or zero at a time.
 const COPY_BUFFER_BYTES: usize = 1 << 20;
 
 /// Returns the offset of the first data at or after `offset`, or `u64::MAX` if there is none. Without `SEEK_DATA`
@@ -40,18 +42,54 @@ pub(crate) fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64
     }
 }
 
-/// Zeroes `length` bytes at `offset`, and deallocates them if the file system supports it.
-pub(crate) fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
+/// Returns true if `file` has holes that its file system does not report.
+pub(crate) fn has_hidden_holes(file: &File) -> bool {
+    let is_all_data = |bytes| matches!(next_data(file, 0), Ok(Some(data)) if data.start == 0 && data.end >= bytes);
+    file.metadata().is_ok_and(|metadata| 512 * metadata.blocks() < metadata.len() && is_all_data(metadata.len()))
+}
+
+/// Deallocates `length` bytes at `offset`. Returns false if the file system cannot do that.
+pub(crate) fn try_punch(file: &File, offset: u64, length: u64) -> io::Result<bool> {
     match fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length) {
-        Err(Errno::OPNOTSUPP) => {
-            let zeroes = vec![0; length.min(ZERO_WRITE_BYTES) as usize];
-            let mut steps = (0..length).step_by(ZERO_WRITE_BYTES as usize);
-            steps.try_for_each(|at| {
-                file.write_all_at(&zeroes[..(length - at).min(ZERO_WRITE_BYTES) as usize], offset + at)
-            })
-        }
-        other => Ok(other?),
+        Err(Errno::OPNOTSUPP) => Ok(false),
+        result => Ok(result.map(|()| true)?),
     }
+}
+
+/// Zeroes `length` bytes at `offset`, and deallocates them if the file system supports it. `file` must be readable.
+pub(crate) fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
+    if try_punch(file, offset, length)? {
+        return Ok(());
+    }
+    let mut buffer = vec![0; length.min(COPY_BUFFER_BYTES as u64) as usize];
+    for at in (offset..offset + length).step_by(COPY_BUFFER_BYTES) {
+        let piece = &mut buffer[..(offset + length - at).min(COPY_BUFFER_BYTES as u64) as usize];
+        let bytes_read = read_up_to(file, at, piece)?;
+        // Writing zeroes over a hole would allocate it.
+        for run in data_runs(&piece[..bytes_read]) {
+            piece[run.clone()].fill(0);
+            file.write_all_at(&piece[run.clone()], at + run.start as u64)?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes `data` at `offset` of a new file, and leaves holes where whole leaves (64 KiB) are zero.
+pub(crate) fn write_sparse(file: &File, data: &[u8], offset: u64) -> io::Result<()> {
+    data_runs(data).into_iter().try_for_each(|run| file.write_all_at(&data[run.clone()], offset + run.start as u64))
+}
+
+/// Returns the ranges of `data` that remain without its all-zero leaves.
+fn data_runs(data: &[u8]) -> Vec<Range<usize>> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    let leaves = (0..).step_by(LEAF_BYTES as usize).zip(data.chunks(LEAF_BYTES as usize));
+    for (start, leaf) in leaves.filter(|(_, leaf)| !is_zero(leaf)) {
+        match runs.last_mut() {
+            Some(last) if last.end == start => last.end += leaf.len(),
+            _ => runs.push(start..start + leaf.len()),
+        }
+    }
+    runs
 }
 
 /// Returns the stretch of data or hole that starts at `offset`, limited to `max` bytes.
@@ -91,7 +129,7 @@ pub(super) fn copy_sparse_with(
             let piece = &mut buffer[..(done - at).min(COPY_BUFFER_BYTES as u64) as usize];
             reserve(piece.len() as u64)?;
             source.read_exact_at(piece, at).map_err(read_error)?;
-            copy.write_all_at(piece, at).map_err(write_error)?;
+            write_sparse(&copy, piece, at).map_err(write_error)?;
         }
     }
     super::durable::sync(&copy, to)

@@ -93,6 +93,16 @@ impl IndexWriter {
         self.push_all(&[hash], hash)
     }
 
+    /// Like [`IndexWriter::push`] for a node of zeroes, for which a thin index leaves a hole.
+    pub(super) fn push_zero(&mut self, hash: Hash) -> Result<(), Refusal> {
+        if self.version != V4_THIN {
+            return self.push(hash);
+        }
+        self.merger.push(hash);
+        self.skip_bytes += entry_bytes(self.version);
+        Ok(())
+    }
+
     /// Appends the `hashes` of an aligned subtree that merge to `subtree_hash`. Their count must be a power of two.
     pub fn push_all(&mut self, hashes: &[Hash], subtree_hash: Hash) -> Result<(), Refusal> {
         if self.version != V5_COMPACT {

@@ -127,6 +127,26 @@ impl SummaryHashes {
     }
 }
 
+/// Returns an offset from which the disk with these `leaves` has only zeroes. Reads little, even if the file system
+/// reports no holes.
+pub(crate) fn zero_from(leaves: &HashIndex) -> Result<u64, Refusal> {
+    let (mut sums, mut end) = (SummaryHashes::open(leaves), regions::count(leaves.disk_bytes()));
+    let after_regions = leaves.read_stored(end * REGION_LEAVES, REGION_LEAVES)?;
+    if (end * REGION_LEAVES..).zip(after_regions).any(|(leaf, hash)| !leaves.matches_data(leaf, hash, None)) {
+        return Ok(leaves.disk_bytes());
+    }
+    while end > 0 && leaves.zero_regions(end - 1)? > 0 {
+        let section = (end - 1) / regions::SECTION_REGIONS;
+        let hash = sums
+            .as_mut()
+            .filter(|_| end.is_multiple_of(regions::SECTION_REGIONS))
+            .and_then(|sums| sums.section(section));
+        end -=
+            if hash.is_some_and(|hash| hash == zeroes::section_hash(section)) { regions::SECTION_REGIONS } else { 1 };
+    }
+    Ok(end * REGION_BYTES)
+}
+
 /// Writes leaf hashes page by page to `O`.
 pub struct LeafWriter<O = LeafFile> {
     output: O,
@@ -155,7 +175,8 @@ impl LeafWriter {
             durable::rename(spare, &temporary)?;
             durable::sync_folder(durable::folder_of(path))?;
             durable::set_read_only(&temporary, false)?;
-            File::options().write(true).open(&temporary).map_err(|error| fault("open", &temporary, &error))?
+            let reused = File::options().read(true).write(true).open(&temporary);
+            reused.map_err(|error| fault("open", &temporary, &error))?
         } else {
             durable::create(&temporary)?
         };

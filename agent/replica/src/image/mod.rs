@@ -52,6 +52,7 @@ mod nbd_handshake;
 mod nbd_reply;
 mod part;
 pub(crate) mod pieces;
+pub mod probe;
 pub mod qcow2;
 pub mod qemu;
 pub(crate) mod question;

@@ -126,13 +126,13 @@ pub const fn index_bytes(disk_bytes: u64, data_bytes: u64) -> u64 {
     TABLE_OFFSET + table_bytes(disk_bytes) + data_bytes.div_ceil(BLOCK_BYTES) * HASH_BYTES
 }
 
-/// Returns an offset from which a replica host's `index` records only zeroes. Skips the index's holes, and reads the
-/// hashes of a few regions.
-pub(crate) fn data_end(index: &HashIndex) -> Result<u64, Refusal> {
+/// Returns an offset from which a replica host's `index` records only zeroes, given that it does from `zero_from`.
+/// Skips the index's holes, and reads the hashes of a few regions.
+pub(crate) fn data_end(index: &HashIndex, zero_from: u64) -> Result<u64, Refusal> {
     /// Zeroes that are stored as data are no holes. Even an empty base image has some.
     const REGIONS_READ_MAX: usize = 64;
-    // Start with the blocks after the last full region. All regions after `region` are known to be zero.
-    let mut region = count(index.disk_bytes());
+    // All regions after `region` are known to be zero. The blocks after the last full region count as one more.
+    let mut region = count(index.disk_bytes()).min(zero_from / REGION_BYTES);
     for _ in 0..REGIONS_READ_MAX {
         let first = region * REGION_BLOCKS;
         let hashes = index.read_stored(first, REGION_BLOCKS)?;

@@ -109,13 +109,6 @@ pub fn balance(folder: &Path) -> Result<Balance, Refusal> {
     Account::for_folder(folder)?.balance(folder)
 }
 
-/// Returns the maximum file size in `folder`, such as 16 TiB on ext4, by probing how far lseek(2) can seek.
-pub fn largest_file(folder: &Path) -> Result<u64, Refusal> {
-    let file = tempfile::tempfile_in(folder).map_err(|error| fault("create a file in", folder, &error))?;
-    let fits = |bytes: &u64| rustix::fs::seek(&file, rustix::fs::SeekFrom::Start(*bytes)).is_ok();
-    Ok((0..63).rev().fold(0, |size, bit| Some(size | (1 << bit)).filter(fits).unwrap_or(size)))
-}
-
 /// Returns the free space in `folder`, minus all reservations and the reserve for the agent's state.
 pub fn available(folder: &Path) -> Result<u64, Refusal> {
     Ok(balance(folder)?.available())

@@ -109,7 +109,9 @@ pub fn scan(
                 PieceDiff::Hole(hash) => writer.push_hole(hash)?,
                 PieceDiff::Hashed(hashed) => {
                     changed_bytes += coalescer.push_changed(&region, &hashed)?;
-                    hashed.blocks.into_iter().try_for_each(|hash| writer.push(hash))?;
+                    // Without `SEEK_HOLE`, holes arrive as data.
+                    let push = if region.data.is_none_or(is_zero) { IndexWriter::push_zero } else { IndexWriter::push };
+                    hashed.blocks.into_iter().try_for_each(|hash| push(&mut writer, hash))?;
                 }
             }
         }

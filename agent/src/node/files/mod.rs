@@ -1,5 +1,5 @@
 //! This host's own folders and the limits of its storage.
 
-pub mod largest_files;
 pub mod storage;
+pub mod storage_probe;
 pub(crate) mod work_dir;

@@ -63,6 +63,7 @@ pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
                     .map(|storage| StorageSpace {
                         promised_bytes: promised_bytes(state.replicas.values(), vm, member.id, &storage.name),
                         max_file_size: facts.largest_files.get(&storage.name).copied(),
+                        limits: facts.storage_limits.get(&storage.name).cloned().unwrap_or_default(),
                         name: storage.name,
                         // Gossip omits the total size, so use the free space as a lower bound.
                         free_bytes: storage

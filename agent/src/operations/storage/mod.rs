@@ -1,6 +1,7 @@
 //! Implements the `storage` commands, which act on the replica files of the site's hosts.
 
 mod import;
+pub(super) mod limits;
 mod listing;
 mod rebuild;
 mod removal;

@@ -67,6 +67,8 @@ impl IncomingTransfer<'_> {
     pub(super) async fn run(&self) -> Result<(), Refusal> {
         let Self { node, replicas, replica, .. } = self;
         let vm = replica.vm.id;
+        // In a directory that the source uses too, the copy would replace the original.
+        node.probed_storage.limits_of(&replica.storage).check_usable()?;
         if self.purpose == Purpose::Join {
             replicas.space.check_reserve(replica, 1)?;
         }

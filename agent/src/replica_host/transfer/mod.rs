@@ -79,7 +79,8 @@ pub async fn start(replicas: Replicas) {
 async fn remove_stale_imports(node: &Node) {
     for location in &node.config.storage {
         let path = location.path.clone();
-        if let Err(refusal) = blocking(move || leftover::clear(&path, leftover::IMPORT)).await {
+        let clean_up = move || leftover::settle_replacements(&path).and(leftover::clear(&path, leftover::IMPORT));
+        if let Err(refusal) = blocking(clean_up).await {
             tracing::warn!(location = %location.name, %refusal, "failed to clean up an incomplete copy of a replica");
         }
     }

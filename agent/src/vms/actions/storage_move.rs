@@ -66,12 +66,17 @@ pub async fn move_storage(node: &Node, vm: &VmSelector, request: VmStorageMove) 
     Ok(moved)
 }
 
-/// Fails if a host with a copy reports that it lacks the location `to`. Returns a warning for each other such host.
+/// Fails if a host with a copy lacks the location `to` or cannot use it. Returns a warning for each other such host.
 fn check_hosts(node: &Node, replica: &Replica, to: &StorageName) -> Result<Vec<String>, Refusal> {
     let mut warnings = Vec::new();
     // A host that has reported no location is down or starting. It checks for itself when it moves its copy.
     for host in member_view::placement_candidates(node, replica.vm.id) {
-        if host.locations.is_empty() || host.locations.iter().any(|location| location.name == *to) {
+        let target = host.locations.iter().find(|location| location.name == *to);
+        if let Some(target) = target.filter(|_| replica.is_kept_at(host.member) && *to != replica.storage) {
+            target.limits.check_usable()?;
+            node.state().rewind_span().map_or(Ok(()), |_| target.limits.check_rewind(&host.node, to))?;
+        }
+        if host.locations.is_empty() || target.is_some() {
             continue;
         }
         let message = format!("{} has no storage location '{to}'", host.node);

@@ -158,11 +158,6 @@ impl Filesystem for Mounted {
         let renamed = self.disk.change(self.life, |state| {
             let file = state.find(parent.0, name)?;
             match state.names.find(newparent.0, newname) {
-                Some(other) if flags == RenameFlags::RENAME_EXCHANGE => {
-                    state.names.swap((parent.0, name), (newparent.0, newname), (file, other));
-                    return Ok(());
-                }
-                None if flags == RenameFlags::RENAME_EXCHANGE => return Err(Errno::ENOENT),
                 _ if !(flags - RenameFlags::RENAME_NOREPLACE).is_empty() => return Err(Errno::EINVAL),
                 Some(_) if flags.contains(RenameFlags::RENAME_NOREPLACE) => return Err(Errno::EEXIST),
                 Some(other) if other == file => return Ok(()),

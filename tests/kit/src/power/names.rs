@@ -11,38 +11,17 @@ type Folders = BTreeMap<u64, BTreeMap<OsString, u64>>;
 
 #[derive(Clone, Debug)]
 enum Change {
-    Put {
-        folder: u64,
-        name: OsString,
-        file: u64,
-    },
-    Take {
-        folder: u64,
-        name: OsString,
-    },
-    Move {
-        from: u64,
-        old: OsString,
-        to: u64,
-        new: OsString,
-        file: u64,
-    },
-    /// An exchange of two names, with the files that they refer to afterwards.
-    Swap {
-        from: u64,
-        old: OsString,
-        to: u64,
-        new: OsString,
-        files: (u64, u64),
-    },
+    Put { folder: u64, name: OsString, file: u64 },
+    Take { folder: u64, name: OsString },
+    Move { from: u64, old: OsString, to: u64, new: OsString, file: u64 },
 }
 
 impl Change {
-    /// The affected folders. A move or swap is atomic across both.
+    /// The affected folders. A move is atomic across both.
     fn folders(&self) -> [u64; 2] {
         match *self {
             Self::Put { folder, .. } | Self::Take { folder, .. } => [folder, folder],
-            Self::Move { from, to, .. } | Self::Swap { from, to, .. } => [from, to],
+            Self::Move { from, to, .. } => [from, to],
         }
     }
 
@@ -57,10 +36,6 @@ impl Change {
             Self::Move { from, old, to, new, file } => {
                 folders.entry(*from).or_default().remove(old);
                 folders.entry(*to).or_default().insert(new.clone(), *file);
-            }
-            Self::Swap { from, old, to, new, files } => {
-                folders.entry(*from).or_default().insert(old.clone(), files.0);
-                folders.entry(*to).or_default().insert(new.clone(), files.1);
             }
         }
     }
@@ -117,12 +92,6 @@ impl Names {
         self.change(Change::Move { from, old: old.to_owned(), to, new: new.to_owned(), file });
     }
 
-    /// Exchanges two names; `files` are the files that they now refer to.
-    pub fn swap(&mut self, (from, old): (u64, &OsStr), (to, new): (u64, &OsStr), files: (u64, u64)) {
-        let files = (files.1, files.0);
-        self.change(Change::Swap { from, old: old.to_owned(), to, new: new.to_owned(), files });
-    }
-
     fn change(&mut self, change: Change) {
         change.apply(&mut self.live);
         self.pending.push(change);
@@ -177,7 +146,6 @@ impl Names {
         let named = |folders: &Folders| folders.values().flat_map(BTreeMap::values).copied().collect::<Vec<_>>();
         let pending = self.pending.iter().flat_map(|change| match change {
             Change::Put { file, .. } | Change::Move { file, .. } => vec![*file],
-            Change::Swap { files, .. } => vec![files.0, files.1],
             Change::Take { .. } => Vec::new(),
         });
         named(&self.live).into_iter().chain(named(&self.durable)).chain(pending).collect()
@@ -216,26 +184,6 @@ mod tests {
             });
             assert!(left == ["log"] || left == ["log", "log.new"], "seed {seed}: {left:?}");
         }
-    }
-
-    #[test]
-    fn swapping_two_file_names_is_atomic_across_a_power_cut() {
-        let seen: BTreeSet<bool> = (0..100)
-            .map(|seed| {
-                let mut names = Names::new(ROOT);
-                for (name, file) in [("a", 2), ("b", 3)] {
-                    names.put(ROOT, name.as_ref(), file);
-                }
-                names.sync(ROOT);
-                names.swap((ROOT, "a".as_ref()), (ROOT, "b".as_ref()), (2, 3));
-                assert_eq!((names.find(ROOT, "a".as_ref()), names.find(ROOT, "b".as_ref())), (Some(3), Some(2)));
-                names.cut(0.5, &mut ChaCha12Rng::seed_from_u64(seed));
-                let found = (names.find(ROOT, "a".as_ref()), names.find(ROOT, "b".as_ref()));
-                assert!([(Some(2), Some(3)), (Some(3), Some(2))].contains(&found), "seed {seed}: {found:?}");
-                found.0 == Some(3)
-            })
-            .collect();
-        assert_eq!(seen.len(), 2, "either happens");
     }
 
     #[test]

@@ -129,7 +129,7 @@ fn folder_name(id: PromotionId) -> String {
 }
 
 /// Returns the names in `folder`, or none if it does not exist.
-pub(super) fn list_names(folder: &Path) -> Result<Vec<String>, Refusal> {
+pub(in crate::folder) fn list_names(folder: &Path) -> Result<Vec<String>, Refusal> {
     let listed = durable::read_folder(folder).and_then(|entries| entries.collect::<Result<Vec<_>, _>>());
     let entries = none_if_missing("list", folder, listed)?.unwrap_or_default();
     Ok(entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())

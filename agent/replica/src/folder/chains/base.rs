@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
@@ -122,6 +122,10 @@ impl Base {
 
     /// Returns the bytes of guest data allocated in the file. Unwritten and zeroed ranges take no space.
     pub fn stored_bytes(&self) -> Result<u64, Refusal> {
+        if self.has_hidden_holes() {
+            let metadata = self.file.metadata().map_err(|error| fault("inspect", &self.path, &error))?;
+            return Ok(self.bytes.min(512 * metadata.blocks()));
+        }
         let (mut stored, mut at) = (0, 0);
         while at < self.bytes {
             let run = self.run_at(at, self.bytes - at)?;
@@ -129,6 +133,11 @@ impl Base {
             at += run.length;
         }
         Ok(stored)
+    }
+
+    /// Returns true if the image has holes that [`Readable::run_at`] reports as data.
+    pub(super) fn has_hidden_holes(&self) -> bool {
+        holes::has_hidden_holes(&self.file)
     }
 
     /// Syncs the image to disk and evicts the written data from the page cache.

@@ -208,6 +208,8 @@ struct HoleScanner {
     /// The end of the last run found. Cached because each query makes the kernel scan the whole run.
     run_end: u64,
     is_hole: bool,
+    /// Whether the file system hides the holes. Any write may then need new space.
+    hides_holes: Option<bool>,
 }
 
 impl HoleScanner {
@@ -230,7 +232,9 @@ impl HoleScanner {
             }
             if self.run_end <= range.start {
                 let run = base.run_at(range.start, base.bytes() - range.start)?;
-                *self = Self { run_end: range.start + run.length, is_hole: run.hole };
+                let hides_holes = *self.hides_holes.get_or_insert_with(|| base.has_hidden_holes());
+                self.run_end = range.start + run.length;
+                self.is_hole = run.hole || hides_holes;
             }
             holes += if self.is_hole { self.run_end.min(range.end) - range.start } else { 0 };
             range.start = self.run_end;

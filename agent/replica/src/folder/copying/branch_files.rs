@@ -83,7 +83,7 @@ impl BranchCopy {
         source.read_exact_at(&mut chunk, data.start)?;
         self.offset = data.start + length;
         if !self.is_comparing {
-            return copy.write_all_at(&chunk, data.start).map(|()| length);
+            return holes::write_sparse(&copy, &chunk, data.start).map(|()| length);
         }
         let mut written = vec![0; chunk.len()];
         copy.read_exact_at(&mut written, data.start)?;

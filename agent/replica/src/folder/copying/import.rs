@@ -1,6 +1,6 @@
 //! The destination side of a replica copy: imports a replica's files from another node.
 //!
-//! Files are written to a hidden sibling folder, verified there, and then swapped with the replica's folder, which is
+//! Files are written to a hidden sibling folder, verified there, and then take the place of the replica's folder, which is
 //! untouched until then. An interrupted copy starts over.
 //!
 //! A copy makes several passes, one per listing. A file is kept from one pass to the next if its name and size are
@@ -21,16 +21,15 @@ use landfall_proto::id::VmId;
 use landfall_proto::message::data::CopyListing;
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::alike::FetchRanges;
 use super::check::CopyVerifier;
+use super::replacement;
 use crate::codes;
-use crate::folder::branches::branch::{ensure_no_vm_images, list_branches, new_former_path};
+use crate::folder::branches::branch::ensure_no_vm_images;
 use crate::folder::branches::run::remove_folder;
 use crate::folder::chains::chain;
 use crate::folder::damage::proofs::{Damage, Proofs};
-use crate::folder::failovers::old_images;
 use crate::folder::layout::{FILES_MAX, Layout, MANIFEST, is_plain};
 use crate::folder::leftover;
 use crate::folder::manifest::{self, Manifest, POINTS_MAX, PointEntry};
@@ -95,6 +94,7 @@ impl Import {
     pub fn begin(folder: &Path, vm: VmId, listing: CopyListing) -> Result<Self, Refusal> {
         validate_listing(&listing)?;
         let temporary = import_folder(folder, vm);
+        replacement::settle(folder, vm)?;
         ensure_no_vm_images(folder)?;
         remove_folder(&temporary)?;
         fs::create_dir_all(durable::folder_of(&temporary)).map_err(|error| fault("create", &temporary, &error))?;
@@ -119,6 +119,7 @@ impl Import {
 
     /// Removes the leftovers, if any, of an interrupted import for the replica of `vm` in `folder`.
     pub fn discard(folder: &Path, vm: VmId) -> Result<(), Refusal> {
+        replacement::settle(folder, vm)?;
         remove_folder(&import_folder(folder, vm))
     }
 
@@ -144,12 +145,9 @@ impl Import {
             names.extend(chain);
             names.insert(disk.leaves.clone());
         }
-        for name in &names {
-            let (from, to) = (local_layout.path(name), self.layout.path(name));
-            durable::step("link copy")
-                .and_then(|()| fs::hard_link(&from, &to))
-                .map_err(|error| fault("link", &from, &error))?;
-        }
+        durable::step("link copy").map_err(|error| fault("link", &self.folder, &error))?;
+        // On a file system without hard links, the files are transferred instead.
+        names.retain(|name| fs::hard_link(local_layout.path(name), self.layout.path(name)).is_ok());
         self.kept = names;
         Ok(self.kept.len())
     }
@@ -301,35 +299,8 @@ impl Import {
         proofs.stamp(&self.layout, &manifest)?;
         proofs.save(&self.layout)?;
         durable::sync_folder(self.layout.folder())?;
-        self.install_folder()?;
+        replacement::install(self.layout.folder(), &self.folder, self.vm)?;
         Ok(damaged_points)
-    }
-
-    /// Replaces the replica's folder with the copy. The old folder is deleted unless it contains branches.
-    fn install_folder(&self) -> Result<(), Refusal> {
-        let (from, to) = (self.layout.folder(), self.folder.as_path());
-        let parent = durable::folder_of(to);
-        if !to.exists() {
-            durable::rename(from, to)?;
-            return durable::sync_folder(parent);
-        }
-        let _lock = FolderLock::acquire(&Layout::new(to))?;
-        ensure_no_vm_images(to)?;
-        old_images::copy_record(to, from)?;
-        if !list_branches(to)?.is_empty() {
-            // Branches must survive, and they need the old folder's files. The two renames are not atomic, but an
-            // importing node does not count as an up-to-date copy yet, so a crash between them only repeats the import.
-            let former_folder = new_former_path(to);
-            durable::rename(to, &former_folder)?;
-            durable::rename(from, to)?;
-            durable::sync_folder(parent)?;
-            return durable::remove(&former_folder.join(old_images::RECORD_FILE));
-        }
-        durable::step("exchange")
-            .and_then(|()| renameat_with(CWD, from, CWD, to, RenameFlags::EXCHANGE).map_err(Into::into))
-            .map_err(|error| fault("exchange", to, &error))?;
-        durable::sync_folder(parent)?;
-        remove_folder(from)
     }
 
     /// Verifies the journal logs received so far and queues the next batch. Returns false if no logs remain.

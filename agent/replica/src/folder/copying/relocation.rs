@@ -25,7 +25,7 @@ use crate::codes;
 use crate::folder::branches::branch::ensure_no_vm_images;
 use crate::folder::failovers::old_images::RECORD_FILE;
 use crate::folder::layout::MANIFEST;
-use crate::folder::leftover::{self, hidden_sibling, manifest_of};
+use crate::folder::leftover::{self, has_points, hidden_sibling, manifest_of};
 use crate::folder::record::{read_record, write_record};
 use crate::folder::store::ReplicaStore;
 use crate::image::Ranges;
@@ -193,10 +193,6 @@ impl Relocation {
         *store = moved;
         Ok(())
     }
-}
-
-fn has_points(folder: &Path, vm: VmId) -> bool {
-    manifest_of(folder, vm).is_some_and(|manifest| !manifest.points.is_empty())
 }
 
 fn is_missing(path: &Path) -> bool {

@@ -35,6 +35,22 @@ pub(in crate::folder) struct Tail {
     pub(in crate::folder) file: String,
     pub(in crate::folder) start: u64,
     pub(in crate::folder) disk_bytes: u64,
+    /// No direct write goes beyond this offset. Without `SEEK_HOLE`, an undo must read everything before it. Records
+    /// of 0.7.0 have no limit.
+    limit: Option<u64>,
+}
+
+/// The size of a tail's first limit. Each further one doubles the range, so a change set records only a few.
+const FIRST_LIMIT_BYTES: u64 = 64 << 20;
+
+impl Tail {
+    pub(in crate::folder) fn new(disk: u16, file: String, start: u64, disk_bytes: u64) -> Self {
+        Self { disk, file, start, disk_bytes, limit: Some(start + FIRST_LIMIT_BYTES) }
+    }
+
+    fn end(&self) -> u64 {
+        self.limit.unwrap_or(u64::MAX).min(self.disk_bytes)
+    }
 }
 
 /// The tails that the current change set may have written.
@@ -65,19 +81,21 @@ impl DirectWrites {
     /// Durably records the tails of a new change set. The previous one must have been applied or undone.
     pub(in crate::folder) fn begin(&mut self, layout: &Layout, tails: Vec<Tail>) -> Result<(), Refusal> {
         self.tails = tails;
-        if self.tails.is_empty() || planted::is(Bug::TailsNotRecorded) {
-            return Ok(());
-        }
-        let path = layout.path(TAILS);
-        let record = serde_json::to_vec(&self.tails).map_err(|error| fault("write", &path, &error.into()))?;
-        durable::replace(&path, &record)
+        save(layout, &self.tails)
     }
 
     /// Writes a verified `extent` if it has data and lies in a tail. Returns false if it belongs in the log instead.
     pub(in crate::folder) fn write(&mut self, layout: &Layout, extent: &Extent) -> Result<bool, Refusal> {
-        let tail = self.tails.iter().find(|tail| tail.disk == extent.disk && tail.start <= extent.offset);
-        let (Some(tail), Content::Data(data, _)) = (tail, &extent.content) else { return Ok(false) };
-        open(&mut self.bases, layout, tail)?.write(extent.offset, data).map(|()| true)
+        let position = self.tails.iter().position(|tail| tail.disk == extent.disk && tail.start <= extent.offset);
+        let (Some(position), Content::Data(data, _)) = (position, &extent.content) else { return Ok(false) };
+        let end = extent.offset + data.len() as u64;
+        if end > self.tails[position].end() {
+            let mut extended = self.tails.clone();
+            extended[position].limit = Some(2 * end - extended[position].start);
+            save(layout, &extended)?;
+            self.tails = extended;
+        }
+        open(&mut self.bases, layout, &self.tails[position])?.write(extent.offset, data).map(|()| true)
     }
 
     /// Syncs the bases, including what an earlier process wrote to them.
@@ -93,8 +111,8 @@ impl DirectWrites {
         for tail in self.tails.iter().filter(|tail| tail.disk >= place.disk && !is_gone(layout, tail)) {
             let base = open(&mut self.bases, layout, tail)?;
             let mut at = if tail.disk == place.disk { tail.start.max(place.offset) } else { tail.start };
-            while at < tail.disk_bytes {
-                let run = base.run_at(at, tail.disk_bytes - at)?;
+            while at < tail.end() {
+                let run = base.run_at(at, tail.end() - at)?;
                 if !run.hole {
                     base.zero(at, run.length)?;
                 }
@@ -125,11 +143,18 @@ impl DirectWrites {
         Ok(())
     }
 
-    /// Returns `content`, which is read from `file`, as it was before the current change set.
-    pub(in crate::folder) fn without_tail<'a>(&self, file: &str, content: &'a dyn Readable) -> impl Readable + use<'a> {
-        let tail = self.tails.iter().find(|tail| tail.file == file);
-        ZeroedFrom { content, start: tail.map_or(u64::MAX, |tail| tail.start) }
+    /// Returns the offset from which `file` had only zeroes before the current change set, or `u64::MAX`.
+    pub(in crate::folder) fn tail_start(&self, file: &str) -> u64 {
+        self.tails.iter().find(|tail| tail.file == file).map_or(u64::MAX, |tail| tail.start)
     }
+}
+
+fn save(layout: &Layout, tails: &[Tail]) -> Result<(), Refusal> {
+    if tails.is_empty() || planted::is(Bug::TailsNotRecorded) {
+        return Ok(());
+    }
+    let path = layout.path(TAILS);
+    durable::replace(&path, &serde_json::to_vec(tails).map_err(|error| fault("write", &path, &error.into()))?)
 }
 
 fn is_gone(layout: &Layout, tail: &Tail) -> bool {
@@ -161,9 +186,9 @@ pub(in crate::folder) fn images_of(core: &Core, set: &ChangeSet) -> Images {
 }
 
 /// A disk that reads as zeroes from `start` on.
-struct ZeroedFrom<'a> {
-    content: &'a dyn Readable,
-    start: u64,
+pub(in crate::folder) struct ZeroedFrom<'a> {
+    pub(in crate::folder) content: &'a dyn Readable,
+    pub(in crate::folder) start: u64,
 }
 
 impl Readable for ZeroedFrom<'_> {

@@ -56,6 +56,8 @@ pub(super) struct Intake {
 pub(super) struct Filling {
     pub(super) base: Base,
     pub(super) index: HashIndex,
+    /// The disk has only zeroes from this offset on, apart from the current change set's data.
+    pub(super) zero_from: u64,
 }
 
 /// The newest content that the replica has of a disk.

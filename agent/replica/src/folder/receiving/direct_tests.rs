@@ -159,7 +159,7 @@ fn tail_of_a_base_starts_right_after_its_last_block_of_data() {
         primary.disks[0].1[end.saturating_sub(100)..end].fill(7);
         primary.replicate(&mut store).unwrap();
         let index = store.content_index(&primary.disks[0].0).unwrap();
-        assert_eq!(regions::data_end(&index), Ok(end as u64));
+        assert_eq!(regions::data_end(&index, u64::MAX), Ok(end as u64));
     }
 }
 
@@ -168,7 +168,8 @@ fn whole_base_of_a_large_disk_takes_direct_writes_although_it_was_created_with_s
     let (_folder, primary, mut store) = setup(&[4096], 0);
     let spec = landfall_proto::model::DiskSpec { bytes: (2 << 30) + (20 << 20), ..primary.specs().remove(0) };
     store.admit(&epochs(), std::slice::from_ref(&spec), &[]).unwrap();
-    assert_eq!(regions::data_end(&store.content_index(&spec.target).unwrap()), Ok(0));
+    let zero_from = store.open_filling(&spec).unwrap().zero_from;
+    assert_eq!(regions::data_end(&store.content_index(&spec.target).unwrap(), zero_from), Ok(0));
 }
 
 /// Sends batches of a disk that changes meanwhile. Each may be cut short, meet a disk error, resume or be abandoned.

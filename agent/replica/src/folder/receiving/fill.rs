@@ -17,6 +17,7 @@ use super::parts::parts_lost_error;
 use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, PointDisk};
+use crate::folder::intake::direct::ZeroedFrom;
 use crate::folder::intake::{DiskContent, Filling};
 use crate::folder::layout::{Layout, Pulse, filling_name, hash_log_name};
 use crate::folder::manifest::DiskEntry;
@@ -143,17 +144,17 @@ impl ReplicaStore {
             let _open_guard = self.core.shared.lock_for_open();
             PointDisk::open(&layout, &entry.file, entry.bytes)?
         };
-        let root = if self.last_part().is_none()
-            || self.intake.top_disk(&self.core, &entry.target).as_ref() == Some(entry)
-        {
-            let root = build_index(&layout, &entry.target, &self.intake.direct.without_tail(&entry.file, &content))?;
-            self.intake.trusted_indexes.insert(entry.target.clone());
-            root
-        } else {
-            // The index describes the parts (batches) on top of this point, so leave it alone.
-            let root_hash = read_back::compute_root(&content, &mut |_, _| ProgressSink(&layout.pulse).progress(0))?;
-            Root(root_hash.unwrap_or_default())
-        };
+        let root =
+            if self.last_part().is_none() || self.intake.top_disk(&self.core, &entry.target).as_ref() == Some(entry) {
+                let start = self.intake.direct.tail_start(&entry.file);
+                let root = build_index(&layout, &entry.target, &ZeroedFrom { content: &content, start })?;
+                self.intake.trusted_indexes.insert(entry.target.clone());
+                root
+            } else {
+                // The index describes the parts (batches) on top of this point, so leave it alone.
+                let root_hash = read_back::compute_root(&content, &mut |_, _| ProgressSink(&layout.pulse).progress(0))?;
+                Root(root_hash.unwrap_or_default())
+            };
         if root != entry.root {
             self.drop_damaged_parts()?;
             if !self.core.manifest.doubted && !self.core.manifest.points.is_empty() {
@@ -183,21 +184,20 @@ impl ReplicaStore {
     pub(super) fn open_filling(&mut self, disk: &DiskSpec) -> Result<&mut Filling, Refusal> {
         if !self.intake.filling.contains_key(&disk.target) {
             let (path, index_path) = (self.layout().filling(&disk.target), self.layout().index(&disk.target));
-            match path.exists() {
+            let zero_from = if path.try_exists().map_err(|error| fault("inspect", &path, &error))? {
                 // A crash just before the image became a point may have left it read-only.
-                true => durable::set_read_only(&path, false)?,
-                false => chain::create_base(&path, disk.bytes)?,
-            }
+                durable::set_read_only(&path, false)?;
+                self.intake.direct.tail_start(&filling_name(&disk.target))
+            } else {
+                chain::create_base(&path, disk.bytes)?;
+                0
+            };
             let base = Base::open(&path, disk.bytes)?;
-            build_index(
-                self.layout(),
-                &disk.target,
-                &self.intake.direct.without_tail(&filling_name(&disk.target), &base),
-            )?;
+            build_index(self.layout(), &disk.target, &ZeroedFrom { content: &base, start: zero_from })?;
             let index = HashIndex::open_writable(&index_path)?
                 .ok_or_else(|| fault("read", &index_path, &io::Error::other("the hash index is damaged")))?;
             self.intake.trusted_indexes.insert(disk.target.clone());
-            self.intake.filling.insert(disk.target.clone(), Filling { base, index });
+            self.intake.filling.insert(disk.target.clone(), Filling { base, index, zero_from });
         }
         self.intake.filling.get_mut(&disk.target).ok_or_else(|| Refusal::not_found("disk", disk.target.as_str()))
     }
@@ -240,6 +240,7 @@ pub(super) fn fill_extent(filling: &mut Filling, extent: &Extent) -> Result<(), 
     if filling.index.root().is_some() {
         filling.index.set_root(None)?;
     }
+    filling.zero_from = filling.zero_from.max(extent.offset + extent::length(extent));
     filling.base.apply(extent)?;
     patch_index(&mut filling.index, &ExtentDigest::compute(extent))
 }

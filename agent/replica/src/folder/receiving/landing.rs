@@ -171,7 +171,7 @@ impl ReplicaStore {
             // A disk that grew during initial replication has overlays.
             let name = chain::chain(self.layout(), &disk.file)?.pop().unwrap_or_default();
             let path = self.layout().path(&name);
-            Base::open(&path, qcow2::inspect(&path)?.bytes.min(disk.bytes))?.stored_bytes()
+            Base::open_read_only(&path, qcow2::inspect(&path)?.bytes.min(disk.bytes))?.stored_bytes()
         };
         disks.iter().map(base).sum()
     }

@@ -71,7 +71,11 @@ impl ReplicaStore {
         let name = leaves_name(&spec.target, set.tip.sequence);
         let spare = self.layout().path(&spare_leaves_name(&spec.target));
         let mut writer = LeafWriter::create(&self.layout().path(&name), spec.bytes, thin, &spare)?;
-        let old = OldHashes::new(&index, leaves, spec.bytes);
+        let mut old = OldHashes::new(&index, leaves, spec.bytes);
+        if let Some(filling) = self.intake.filling.get(&spec.target) {
+            // Without `SEEK_HOLE`, the index of a new base would be read in full.
+            old.valid_blocks = old.valid_blocks.min(filling.zero_from.div_ceil(BLOCK_BYTES));
+        }
         changes()?.write_disk(set.tip.sequence, old, &mut writer, &self.layout().pulse)?;
         Ok((writer.finish()?, name))
     }
@@ -277,11 +281,14 @@ impl<'a> OldHashes<'a> {
 
     /// Returns true if a page or section is cheaply known to have been all zeroes. Call in ascending order.
     fn is_zero(&mut self, page: &Range<u64>) -> Result<bool, Refusal> {
+        if page.start * LEAF_BLOCKS >= self.valid_blocks {
+            return Ok(true);
+        }
         let (first, end) = (page.start * LEAF_BYTES / REGION_BYTES, (page.end * LEAF_BYTES).div_ceil(REGION_BYTES));
         if self.zero_until < end {
             self.zero_until = first + self.index.zero_regions(first)?;
         }
-        Ok(end <= self.zero_until || page.start * LEAF_BLOCKS >= self.valid_blocks)
+        Ok(end <= self.zero_until)
     }
 
     /// Returns the still valid prefix of a page's old leaf hashes, verified against the page's `hash`.

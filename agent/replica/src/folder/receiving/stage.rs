@@ -19,11 +19,12 @@ use crate::folder::chains::chain;
 use crate::folder::intake::direct::{Tail, images_of};
 use crate::folder::intake::{DiskContent, Staging};
 use crate::folder::layout::{STAGED, filling_name, point_name};
+use crate::folder::reading::read_back::open_leaves;
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::change_set::{ChangeSetReader, ChangeSetWriter};
 use crate::image::digest::{Digest, DigestWriter, ExtentDigest};
 use crate::image::extent::{self, Order};
-use crate::image::{durable, regions, tree};
+use crate::image::{durable, leaves, regions, tree};
 
 /// The result of starting a change set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,19 +133,23 @@ impl ReplicaStore {
             return Ok(tails);
         }
         for (disk, (spec, _)) in (0..).zip(&set.disks) {
-            let file = match self.intake.newest_content(&self.core, &spec.target) {
-                Some(DiskContent::Filling(_)) => filling_name(&spec.target),
+            let (file, zero_from) = match self.intake.newest_content(&self.core, &spec.target) {
+                Some(DiskContent::Filling(filled)) => {
+                    (filling_name(&spec.target), self.open_filling(&filled)?.zero_from)
+                }
                 Some(DiskContent::Point(entry))
                     if entry.bytes == spec.bytes
                         && !self.is_renamed(&spec.target)
                         && self.is_base_of_parts(&entry)? =>
                 {
-                    entry.file
+                    let zero_from =
+                        open_leaves(self.layout(), &entry)?.as_ref().map_or(Ok(u64::MAX), leaves::zero_from)?;
+                    (entry.file, zero_from)
                 }
                 _ => continue,
             };
-            let start = regions::data_end(&self.content_index(&spec.target)?)?;
-            tails.extend((start < spec.bytes).then_some(Tail { disk, file, start, disk_bytes: spec.bytes }));
+            let start = regions::data_end(&self.content_index(&spec.target)?, zero_from)?;
+            tails.extend((start < spec.bytes).then(|| Tail::new(disk, file, start, spec.bytes)));
         }
         Ok(tails)
     }

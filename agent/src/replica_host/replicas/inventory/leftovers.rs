@@ -15,7 +15,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::branch::branches_in;
-use landfall_replica::folder::leftover::{REMOVED, clear, manifest_of, remove};
+use landfall_replica::folder::leftover::{REMOVED, clear, manifest_of, remove, settle_replacements};
 use landfall_replica::folder::run::has_failovers;
 use landfall_vm::service::VmRole;
 
@@ -43,7 +43,7 @@ async fn remove_leftovers(stores: &Stores, superseded: &mut BTreeMap<VmId, Time>
     let mut outcome = Ok(());
     for location in &node.config.storage {
         let path = location.path.clone();
-        match blocking(move || clear(&path, REMOVED)).await {
+        match blocking(move || settle_replacements(&path).and(clear(&path, REMOVED))).await {
             Ok(0) => {}
             Ok(bytes) => tracing::info!(location = %location.name, bytes, "finished removing files"),
             Err(refusal) => outcome = Err(refusal),

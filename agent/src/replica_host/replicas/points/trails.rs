@@ -143,6 +143,11 @@ impl Points {
             }
             let Ok(folder) = self.stores.folder(&replica.storage, replica.vm.id) else { continue };
             let Ok(trail) = Trail::of(&folder) else { continue };
+            if self.node.probed_storage.limits_of(&replica.storage).missing.hard_links {
+                // Such a journal only holds points back. `doctor` names the cause.
+                trail.remove()?;
+                continue;
+            }
             notes.extend(pruned_warning(replica, &trail, rewind, self.node.outside.clock.wall()));
             notes.extend(damage_warning(replica.vm.id, &trail));
         }

@@ -54,7 +54,11 @@ fn read_layers(image: &Path) -> Result<Vec<Layer>, Refusal> {
 /// Makes QEMU's `user` the owner of the writable overlays. libvirt does not, because relabeling is disabled.
 pub(super) fn chown_overlays(disks: &BTreeMap<String, Vec<Layer>>, user: u32) -> Result<(), Refusal> {
     let mut tops = disks.values().filter(|layers| layers.len() > 1 && user != 0).map(|layers| &layers[0].path);
-    tops.try_for_each(|top| chown(top, Some(user), None).map_err(|error| fault("change", top, &error)))
+    tops.try_for_each(|top| match chown(top, Some(user), None) {
+        // A NAS that maps all users to one account refuses this, and lets QEMU write anyway.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        result => result.map_err(|error| fault("change", top, &error)),
+    })
 }
 
 /// Derives the VM generation ID from the image directory, so it is unique per failover but stable across retries.
