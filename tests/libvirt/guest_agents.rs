@@ -159,6 +159,8 @@ fn windows_guest_gets_static_ip_and_dns_through_the_guest_agent_unless_it_uses_d
         MAC.to_uppercase()
     );
     run(host, "web", &programs);
+    // A French Windows has such a name, which virsh's tables would escape.
+    run(host, "web", r#"ip link set eth0 down; ip link set eth0 name "$(printf 'r\303\251seau')" up"#);
     let system = "<libosinfo><os id='http://microsoft.com/win/2k22'/></libosinfo>";
     let uri = "http://libosinfo.org/xmlns/libvirt/domain/1.0";
     host.virsh(&["metadata", "web", uri, "--key", "libosinfo", "--set", system, "--live", "--config"]);
@@ -176,7 +178,7 @@ fn windows_guest_gets_static_ip_and_dns_through_the_guest_agent_unless_it_uses_d
     // A newly started VM service treats every guest as just booted.
     assert!(p.first().kill_with_argument("vm-service") > 0);
     let expected = "$servers = '192.168.90.53'\n\
-                    interface ipv4 set address eth0 source=static address=192.168.90.14/24 gateway=none store=active";
+                    interface ipv4 set address réseau source=static address=192.168.90.14/24 gateway=none store=active";
     eventually(LONG, "both calls", || {
         let calls = run(host, "web", "cat /tmp/calls");
         if calls == expected { Ok(()) } else { Err(calls) }

@@ -65,6 +65,7 @@ landfall_proto::declare_codes! {
     GIVEN_BACK = "given_back", Stays, "The VM did not start on its new host, and was moved back.";
     HOLDER_SILENT = "holder_silent", Stays, "The replica host is unreachable.";
     IDENTITY_TWICE = "identity_twice", Stays, "Two machines are using the same host key.";
+    FIRMWARE_STATE_LOST = "firmware_state_lost", Stays, "A failover would lose a VM's UEFI variables or TPM state.";
     IMAGES_NEWER = "images_newer", Stays, "A failback left disk images that are newer than all recovery points at a site whose storage is full.";
     IMAGES_REDEFINED = "images_redefined", Stays, "The VM's definition at its primary site no longer names the images that the failback wrote, or one of them has changed.";
     INITIAL_COPY_INCOMPLETE = "initial_copy_incomplete", Stays, "Initial replication is not complete.";
@@ -74,7 +75,7 @@ landfall_proto::declare_codes! {
     LATENCY_HIGH = "latency_high", Stays, "Replication cycles are slow compared with the replication interval.";
     LEVEL_KEPT_DOWN = "level_kept_down", Stays, "A host with an older version prevents the site from using new features.";
     LINE_TOO_SLOW = "line_too_slow", Stays, "The guest writes data faster than the link can transfer it.";
-    MISSING_HERE = "missing_here", Stays, "The replica site lacks a network or device that VMs need.", Alerts;
+    MISSING_HERE = "missing_here", Stays, "The replica site lacks a network, device or file that VMs need.", Alerts;
     NO_ANSWER = "no_answer", Stays, "A check timed out with no answer.";
     NO_APPLICATION_POINT = "no_application_point", Stays, "Application-consistent recovery points are missing.", Alerts;
     NO_HALF = "no_half", Stays, "The other site has no record of this move or failback.";

@@ -155,8 +155,10 @@ async fn read_guest_files(
     let replica = context.replicas.find_replica(vm).await?;
     let pinned = context.replicas.store(&replica).await?.lock().await.pin(Some(point))?;
     let guest_disks = pinned.entry().disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
+    let targets = guest_disks.clone().map(|disk| disk.target.to_string()).collect();
     let disks = guest_disks.map(|disk| pinned.disk_file(&disk.target)).collect::<Result<_, _>>()?;
-    context.node.vms.service()?.files(&FilesQuestion { disks, path, file_system, folder }).await
+    let machine = pinned.disk_file(&landfall_vm::launching::MACHINE_DISK.parse()?).ok();
+    context.node.vms.service()?.files(&FilesQuestion { disks, targets, machine, path, file_system, folder }).await
 }
 
 fn vms_received_from<'a>(state: &'a State, from: &'a Fqdn) -> impl Iterator<Item = VmId> + Send + 'a {

@@ -54,6 +54,7 @@ landfall_proto::declare_codes! {
     MACHINE_TOO_LARGE = "machine_too_large", Stays, "The VM's definition, UEFI variables and TPM state are too large.";
     MACHINE_TYPE = "machine_type", Stays, "This host has a different version of the VM's machine type.";
     MEDIUM_LEFT_OUT = "medium_left_out", Stays, "A CD or floppy image is not replicated, so its drive is empty.";
+    MEMORY_UNLOCKED = "memory_unlocked", Stays, "The memory of an untrusted site's VM is not locked after a failover.";
     METADATA_LEFT_OUT = "metadata_left_out", Stays, "Other programs' metadata is left out of the VM's definition.";
     MIGRATED_AWAY = "migrated_away", Stays, "The VM is off on this host because it has migrated.";
     MISSING_AT_REPLICA = "missing_at_replica", Stays, "The VM would start at the other site, but without something that it needs.";
@@ -90,6 +91,8 @@ landfall_proto::declare_codes! {
     PROGRAM_MISSING = "program_missing", Stays, "The VM's program does not exist on this host, or cannot be run.";
     QEMU_ARGUMENTS = "qemu_arguments", Stays, "The VM has custom QEMU arguments, which may refer to resources of its original host.";
     READ_FOR_SNAPSHOTS = "read_for_snapshots", Stays, "A disk has internal snapshots, so it is read in full after each start.";
+    PARTS_UNTRIED = "parts_untried", Stays, "A trusted definition has parts that neither the preflight check nor a drill can include.";
+    RECOVERY_KEY_NEEDED = "recovery_key_needed", Stays, "The VM's TPM will see other hardware or firmware, so BitLocker may ask for its recovery key.";
     REPLICAS_EXPOSED = "replicas_exposed", Stays, "The permissions of a replica's directory cannot be set, so other local users may be able to read it.";
     SCRATCH_FULL = "scratch_full", Stays, "The scratch directory has too little free space to read a running VM.";
     SCRATCH_UNREACHABLE = "scratch_unreachable", Stays, "The QEMU user cannot access the scratch directory.";
@@ -112,7 +115,7 @@ landfall_proto::declare_codes! {
     TRACKING_LOST = "tracking_lost", Stays, "Change tracking for a disk was lost, so the disk is resynced.";
     TRIAL_FAILED = "trial_failed", Stays, "The VM failed to start in a preflight check on this host.";
     TRIAL_PENDING = "trial_pending", Passes, "The target host has not finished its preflight check, so the VM was not stopped.";
-    UEFI_VARIABLES_LEFT_OUT = "uefi_variables_left_out", Stays, "This host's firmware has a different size, so the VM starts without its saved UEFI variables.";
+    UEFI_VARIABLES_LEFT_OUT = "uefi_variables_left_out", Stays, "This host's firmware cannot use the VM's saved UEFI variables, so the VM starts without them.";
     UNKNOWN_KEY = "unknown_key", Stays, "A file has a key that Landfall does not know.";
     UNREADABLE = "unreadable", Stays, "A disk cannot be read.";
     UNREADABLE_DOMAIN = "unreadable_domain", Stays, "A VM's libvirt XML cannot be read.";

@@ -1,9 +1,10 @@
 //! Reads individual files from a guest's disks with `guestfish`, which mounts the disks in a small VM of its own. The
 //! host's kernel therefore never parses a guest's file system.
 
+use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 
 use landfall_proto::refusal::quoted;
@@ -14,6 +15,8 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinHandle;
 
 use crate::codes;
+use crate::libvirt::replicas::definition::tree::Element;
+use crate::libvirt::replicas::machine_disk;
 use crate::site::{FilesQuestion, FoundFiles};
 
 /// The maximum size of a directory listing, which must fit into one protocol frame.
@@ -29,7 +32,7 @@ const CONTENT_ONLY_HINT: &str = "Only the file's content was copied. To keep its
 
 /// Lists or copies a guest file or directory. Dropping the future kills `guestfish`.
 pub(crate) async fn list_or_copy(query: &FilesQuestion) -> Result<FoundFiles, Refusal> {
-    let path = normalize_guest_path(&query.path)?;
+    let (drive, path) = normalize_guest_path(&query.path)?;
     let name = Path::new(&path).file_name().map_or("root".into(), |name| name.to_string_lossy());
     // Copy a directory as a tar archive, because the guest controls its names, links and owners.
     let destinations =
@@ -43,7 +46,15 @@ pub(crate) async fn list_or_copy(query: &FilesQuestion) -> Result<FoundFiles, Re
         let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, message).field("dir");
         return Err(refusal.remedy("copy to another directory, or move the existing file away"));
     }
-    let mut guestfish = mount_guest(query).await?;
+    let disks = {
+        let query = query.clone();
+        crate::aside::blocking(move || Ok(disk_arguments(&query))).await?
+    };
+    if let Some(drive) = drive.filter(|drive| *drive != 'C' && query.file_system.is_none()) {
+        let cause = format!("Landfall does not know which one is drive {drive}:");
+        return Err(mount_error(&cause, &list_file_systems(&disks).await?));
+    }
+    let mut guestfish = mount_guest(&disks, query.file_system.as_deref()).await?;
     let read_error = |stderr: String| not_found_error(&path, &stderr);
     let from = quote_argument(&resolve_path(&mut guestfish, &path).await.map_err(read_error)?);
     let Some((folder, destinations)) = destinations else {
@@ -90,19 +101,20 @@ fn finish_copy(copy: &Path, destination: &Path) -> Result<FoundFiles, Refusal> {
     Ok(FoundFiles { written: Some((destination.to_string_lossy().into_owned(), bytes)), ..FoundFiles::default() })
 }
 
-/// Converts a Unix or Windows path to the form that `guestfish` expects.
-fn normalize_guest_path(text: &str) -> Result<String, Refusal> {
-    let path = match text.as_bytes() {
-        [letter, b':', ..] if letter.eq_ignore_ascii_case(&b'c') => {
-            format!("/{}", text[2..].replace('\\', "/").trim_start_matches('/'))
-        }
-        [b'\\', ..] => text.replace('\\', "/"),
-        _ => text.to_owned(),
+/// Converts a Unix or Windows path to its drive letter, if any, and the form that `guestfish` expects.
+fn normalize_guest_path(text: &str) -> Result<(Option<char>, String), Refusal> {
+    let (drive, path) = match text.as_bytes() {
+        [letter, b':', ..] if letter.is_ascii_alphabetic() => (
+            Some(char::from(letter.to_ascii_uppercase())),
+            format!("/{}", text[2..].replace('\\', "/").trim_start_matches('/')),
+        ),
+        [b'\\', ..] => (None, text.replace('\\', "/")),
+        _ => (None, text.to_owned()),
     };
     if !path.starts_with('/') || path.len() > 4096 || path.contains(char::is_control) {
         return Err(Refusal::invalid("path", text, "specify an absolute path in the guest, such as /etc/fstab"));
     }
-    Ok(path)
+    Ok((drive, path))
 }
 
 /// Quotes `text` as one argument of a `guestfish` command.
@@ -136,18 +148,38 @@ fn not_found_error(path: &str, stderr: &str) -> Refusal {
     )
 }
 
-/// Starts `guestfish` with the guest's file systems mounted.
-async fn mount_guest(query: &FilesQuestion) -> Result<Guestfish, Refusal> {
-    let mut guestfish = Guestfish::start(&query.disks, query.file_system.is_none())?;
-    let mount = query.file_system.as_ref().map(|device| format!("run\nmount-ro {} /", quote_argument(device)));
+/// Returns the arguments that add the disks to `guestfish`. Performs blocking I/O.
+fn disk_arguments(query: &FilesQuestion) -> Vec<OsString> {
+    let machine = query.machine.as_deref().and_then(|image| machine_disk::read(image).ok());
+    let domain = machine.and_then(|machine| Element::domain(&machine.xml).ok());
+    let disks = domain.iter().flat_map(|domain| domain.all("devices/disk"));
+    let native_4k = disks.filter(|disk| disk.of_child("blockio", "logical_block_size") == Some("4096"));
+    let native_4k: Vec<&str> = native_4k.filter_map(|disk| disk.of_child("target", "dev")).collect();
+    let mut arguments = Vec::new();
+    for (number, disk) in query.disks.iter().enumerate() {
+        // A partition table counts in sectors. The option applies to all following disks.
+        let is_4k = query.targets.get(number).is_some_and(|target| native_4k.contains(&target.as_str()));
+        let option = if is_4k { "--blocksize=4096" } else { "--blocksize=512" };
+        arguments.extend((!native_4k.is_empty()).then(|| option.into()));
+        arguments.extend(["--add".into(), disk.into()]);
+    }
+    arguments
+}
+
+/// Starts `guestfish` with `file_system` mounted, or else those of the guest's operating system.
+async fn mount_guest(disks: &[OsString], file_system: Option<&str>) -> Result<Guestfish, Refusal> {
+    let mut guestfish = Guestfish::start(disks, file_system.is_none())?;
+    let mount = file_system.map(|device| format!("run\nmount-ro {} /", quote_argument(device)));
     let Err(stderr) = guestfish.run_commands(&mount.unwrap_or_default()).await else { return Ok(guestfish) };
-    let file_systems =
-        Guestfish::start(&query.disks, false)?.run_commands("run\nlist-filesystems").await.map_err(|failure| {
-            let message = format!("guestfish failed to start: {:.500}", failure.trim().replace('\n', " "));
-            Refusal::new(Class::Failed, codes::GUESTFISH_FAILED, message)
-                .remedy("run `libguestfs-test-tool` on the replica host to find the cause")
-        })?;
-    Err(mount_error(&stderr, &file_systems))
+    Err(mount_error(&stderr, &list_file_systems(disks).await?))
+}
+
+async fn list_file_systems(disks: &[OsString]) -> Result<String, Refusal> {
+    Guestfish::start(disks, false)?.run_commands("run\nlist-filesystems").await.map_err(|failure| {
+        let message = format!("guestfish failed to start: {:.500}", failure.trim().replace('\n', " "));
+        Refusal::new(Class::Failed, codes::GUESTFISH_FAILED, message)
+            .remedy("run `libguestfs-test-tool` on the replica host to find the cause")
+    })
 }
 
 fn mount_error(stderr: &str, file_systems: &str) -> Refusal {
@@ -187,12 +219,11 @@ struct Guestfish {
 }
 
 impl Guestfish {
-    fn start(disks: &[PathBuf], auto_mount: bool) -> Result<Self, Refusal> {
+    fn start(disks: &[OsString], auto_mount: bool) -> Result<Self, Refusal> {
         let mut command = Command::new("guestfish");
         // Specify the format, so that guest data cannot influence it. The libvirt backend would relabel the files.
         command.args(["--ro", "--format=qcow2"]).env("LIBGUESTFS_BACKEND", "direct").env("LC_ALL", "C");
-        disks.iter().for_each(|disk| _ = command.arg("--add").arg(disk));
-        command.args(auto_mount.then_some("--inspector"));
+        command.args(disks).args(auto_mount.then_some("--inspector"));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut process = command.spawn().map_err(|error| {
             Refusal::new(Class::Failed, codes::GUESTFISH_MISSING, format!("guestfish cannot be run: {error}")).remedy(
@@ -246,7 +277,7 @@ mod tests {
     #[test]
     fn guest_paths_are_quoted_and_windows_paths_normalized() {
         assert_eq!(quote_argument(r#"/a "b" \ | !rm"#), r#""/a \"b\" \\ | !rm""#);
-        assert_eq!(normalize_guest_path(r"C:\Data\a b").unwrap(), "/Data/a b");
+        assert_eq!(normalize_guest_path(r"d:\Data\a b").unwrap(), (Some('D'), "/Data/a b".to_owned()));
         for text in ["etc/fstab", "", "/a\n!rm -rf /"] {
             assert_eq!(normalize_guest_path(text).unwrap_err().field.as_deref(), Some("path"));
         }

@@ -185,6 +185,12 @@ pub(crate) fn canonical_path(path: &Path) -> PathBuf {
 pub struct FilesQuestion {
     /// The disks, as qcow2 images.
     pub disks: Vec<PathBuf>,
+    /// The name of each of `disks` in the VM's definition.
+    #[serde(default)]
+    pub targets: Vec<String>,
+    /// The recovery point's `machine` disk, which has that definition.
+    #[serde(default)]
+    pub machine: Option<PathBuf>,
     /// The path in the guest.
     pub path: String,
     /// The file system to which `path` is relative, if not the guest's root.

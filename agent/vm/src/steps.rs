@@ -126,8 +126,21 @@ pub(crate) struct HookRunner {
     socket: PathBuf,
 }
 
-/// Kills a hook script's process group on drop, unless the script has exited by itself.
-struct ProcessGroupGuard(Option<Pid>);
+/// Kills a hook's process group on drop, unless the hook has exited by itself.
+#[derive(Debug)]
+pub struct ProcessGroupGuard(Option<Pid>);
+
+impl ProcessGroupGuard {
+    /// Guards the group of `leader`, which must have been started with `process_group(0)`.
+    pub fn new(leader: &tokio::process::Child) -> Self {
+        Self(leader.id().and_then(|id| Pid::from_raw(id.cast_signed())))
+    }
+
+    /// Lets the processes that the hook has left in the background continue.
+    pub fn release(mut self) {
+        self.0 = None;
+    }
+}
 
 impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
@@ -167,7 +180,7 @@ impl HookRunner {
         }
         let run_error = |error: std::io::Error| format!("the script cannot be run: {error}");
         let (mut child, mut output_reader) = self.spawn_script(call).map_err(run_error)?;
-        let mut group = ProcessGroupGuard(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+        let group = ProcessGroupGuard::new(&child);
         let input = child.stdin.take();
         let mut append_output = |bytes: &[u8]| {
             output.extend(bytes);
@@ -189,7 +202,7 @@ impl HookRunner {
             () = sleep(call.limit) => return Err(format!("the script timed out after {} s", call.limit.as_secs())),
             never = pump_io => never,
         };
-        group.0 = None;
+        group.release();
         // Do not read to end of file: a background process of the script may keep the pipe open.
         if let Ok(length) = rustix::io::read(&output_reader, &mut buffer[..]) {
             append_output(&buffer[..length]);

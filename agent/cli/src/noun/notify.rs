@@ -227,12 +227,14 @@ async fn deliver(channel: Channel, notice: &Notice, to: &Recipients, verdict: Op
 async fn run_with_input(command: &mut Command, input: &str) -> Result<(), Refusal> {
     let program = command.as_std().get_program().to_string_lossy().into_owned();
     let run = async {
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).kill_on_drop(true).spawn()?;
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0).kill_on_drop(true).spawn()?;
+        let group = landfall_vm::steps::ProcessGroupGuard::new(&child);
         if let Some(mut pipe) = child.stdin.take() {
             // Ignore write errors, because a hook does not have to read its input.
             _ = pipe.write_all(input.as_bytes()).await;
         }
-        child.wait().await
+        child.wait().await.inspect(|_| group.release())
     };
     let why = match timeout(DELIVERY_TIMEOUT, run).await {
         Ok(Ok(status)) if status.success() => return Ok(()),

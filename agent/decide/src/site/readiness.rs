@@ -25,13 +25,31 @@ mod findings;
 mod tests;
 
 /// The obstacles that only the replica site can see. No others are sent to the primary site, or accepted by it.
-const SHARED_CODES: [&str; 6] = [
+const SHARED_CODES: [&str; 9] = [
     codes::SITE_TOO_SMALL,
     codes::ROOM_SHORT,
     codes::MISSING_HERE,
     codes::VM_CRITICAL,
     codes::DRILL_FAILED,
     codes::DRILL_OVERDUE,
+    codes::FIRMWARE_STATE_LOST,
+    codes::RECOVERY_KEY_NEEDED,
+    codes::PARTS_UNTRIED,
+];
+/// The reasons that follow from a preflight check's notes and only make a takeover uncertain: the reason's code, the
+/// start of its message, and the codes of the notes.
+const BOOT_RISKS: [(&str, &str, &[&str]); 3] = [
+    (
+        codes::FIRMWARE_STATE_LOST,
+        "a failover would lose the UEFI variables or the TPM state of",
+        &[codes::UEFI_VARIABLES_LEFT_OUT, codes::TPM_LEFT_OUT, codes::TPM_STATE_MISSING, codes::SECRET_MISSING],
+    ),
+    (
+        codes::RECOVERY_KEY_NEEDED,
+        "after a failover, BitLocker may ask for the recovery key of",
+        &[codes::RECOVERY_KEY_NEEDED, codes::TPM_LEFT_OUT, codes::TPM_STATE_MISSING, codes::SECRET_MISSING],
+    ),
+    (codes::PARTS_UNTRIED, "only a real failover can try the whole definition of", &[codes::PARTS_UNTRIED]),
 ];
 /// How many characters of another site's message are shown.
 const PEER_MESSAGE_MAX: usize = 300;
@@ -291,7 +309,8 @@ impl ReadinessInputs<'_> {
         for code in SHARED_CODES {
             let is_new = problems.reasons.iter().all(|reason| reason.code != code);
             let Some(obstacle) = obstacles.iter().find(|obstacle| is_new && obstacle.code == code) else { continue };
-            let level = if code == codes::DRILL_OVERDUE { Level::Warning } else { Level::Critical };
+            let is_risk = code == codes::DRILL_OVERDUE || BOOT_RISKS.iter().any(|(risk, ..)| *risk == code);
+            let level = if is_risk { Level::Warning } else { Level::Critical };
             let message = obstacle.message.chars().filter(|letter| !letter.is_control()).take(PEER_MESSAGE_MAX);
             problems.add(level, code, message.collect(), &remedy);
         }
@@ -308,15 +327,25 @@ impl ReadinessInputs<'_> {
         if let Some(short) = self.low_space.first() {
             problems.add(Level::Critical, codes::ROOM_SHORT, short.message.clone(), &short.remedy);
         }
-        let affected_vms =
-            vms.iter().filter(|vm| self.notes.iter().any(|note| note.vm == vm.uuid && is_missing_resource(note)));
-        let prefix = "a network or device is missing for";
+        let names_with = |codes: &'static [&str]| {
+            let is_affected =
+                move |vm: &&&VmStatus| self.notes.iter().any(|note| note.vm == vm.uuid && codes.contains(&&*note.code));
+            vms.iter().filter(is_affected).map(|vm| &vm.name)
+        };
         problems.add_for_vms(
             (Level::Critical, codes::MISSING_HERE),
-            prefix,
-            affected_vms.map(|vm| &vm.name),
+            "a network, device or file is missing for",
+            names_with(&[codes::ADAPTER_UNCONNECTED, codes::UNTRUSTED_DEFINITION, codes::FILE_MISSING]),
             "run `landfall doctor` to see which one",
         );
+        for (code, prefix, causes) in BOOT_RISKS {
+            problems.add_for_vms(
+                (Level::Warning, code),
+                prefix,
+                names_with(causes),
+                "run `landfall doctor` for the cause",
+            );
+        }
     }
 
     fn check_drills(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus], receives: bool) {
@@ -357,8 +386,4 @@ fn is_broken(vm: &VmStatus) -> bool {
     critical
         .map(|detail| detail.code.as_str())
         .any(|code| ![codes::PRIMARY_SILENT, codes::PEER_REMOVED].contains(&code))
-}
-
-fn is_missing_resource(note: &Note) -> bool {
-    matches!(note.code.as_str(), codes::ADAPTER_UNCONNECTED | codes::UNTRUSTED_DEFINITION)
 }

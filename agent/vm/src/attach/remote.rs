@@ -201,7 +201,9 @@ impl VmService for Remote {
 
     async fn instant(&self, vm: VmId, hold: Duration, asked: &Asked) -> Result<Instant, Refusal> {
         let body = wire::InstantBody { hold_ms: millis(hold), asked: *asked };
-        match self.socket.call(Method::POST, &vm_route(wire::INSTANT, vm), Some(&body), FREEZE_TIMEOUT).await {
+        // VSS may take another minute to freeze a Windows guest.
+        let limit = if asked.application { FREEZE_TIMEOUT + GUEST_TIMEOUT } else { FREEZE_TIMEOUT };
+        match self.socket.call(Method::POST, &vm_route(wire::INSTANT, vm), Some(&body), limit).await {
             Err(refusal) if is_missing_route(&refusal) => self.freeze(vm, hold).await.map(Instant::from),
             answer => answer,
         }

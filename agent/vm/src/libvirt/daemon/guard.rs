@@ -43,7 +43,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 const JOB_LEASE: Duration = Duration::from_secs(90);
 /// How often the service renews the lease of a backup job.
 pub(in crate::libvirt) const RENEW_INTERVAL: Duration = Duration::from_secs(10);
-/// The maximum time that a guest stays frozen. A responsive guest agent freezes and thaws well within it.
+/// The maximum time that a guest stays frozen once its agent has answered, or this service has hung.
 pub(in crate::libvirt) const MAX_FREEZE_TIME: Duration = Duration::from_secs(45);
 
 /// A resource that must be cleaned up if the VM service exits.
@@ -287,9 +287,7 @@ pub(in crate::libvirt) async fn run_cleanup(virsh: &Virsh, cleanup: &Cleanup) {
             Cleanup::Witnesses(vm) => cancel_witness_jobs(virsh, *vm).await.is_ok(),
             Cleanup::Helper(id) => force_off(virsh, *id).await.is_ok(),
             Cleanup::Paused(vm) => try_resume(virsh, *vm).await,
-            Cleanup::Frozen(vm) => {
-                run_agent_command(virsh, *vm, "domfsthaw").await.err().is_none_or(|failure| is_thaw_unneeded(&failure))
-            }
+            Cleanup::Frozen(vm) => thaw_guest(virsh, *vm).await.err().is_none_or(|failure| is_thaw_unneeded(&failure)),
         };
         if is_done || cleanup.vm().is_some_and(|vm| !has_qemu(vm)) {
             return;
@@ -327,10 +325,19 @@ pub(in crate::libvirt) async fn force_off(virsh: &Virsh, id: VmId) -> Result<(),
     }
 }
 
-/// Runs the `virsh` subcommand `command`, which talks to the guest agent of `vm`.
-pub(in crate::libvirt) async fn run_agent_command(virsh: &Virsh, vm: VmId, command: &str) -> Result<(), Failure> {
+/// Freezes the file systems of `vm`. On Windows, qemu-ga waits up to 60 s for the VSS writers, so this waits longer.
+pub(in crate::libvirt) async fn freeze_guest(virsh: &Virsh, vm: VmId) -> Result<(), Failure> {
+    run_agent_command(virsh, vm, "domfsfreeze", 65).await
+}
+
+/// Thaws the file systems of `vm`.
+pub(in crate::libvirt) async fn thaw_guest(virsh: &Virsh, vm: VmId) -> Result<(), Failure> {
+    run_agent_command(virsh, vm, "domfsthaw", 20).await
+}
+
+async fn run_agent_command(virsh: &Virsh, vm: VmId, command: &str, seconds: u32) -> Result<(), Failure> {
     let words = [command, &vm.to_string()];
-    let (_, Some(failure)) = virsh.run_on_agent(vm, 20, &words).await? else { return Ok(()) };
+    let (_, Some(failure)) = virsh.run_on_agent(vm, seconds, &words).await? else { return Ok(()) };
     Err(diagnose(virsh, &[&words], failure).await)
 }
 

@@ -250,10 +250,11 @@ impl Virsh {
             agent_lock
         };
         let _agent_guard = agent_lock.lock().await;
+        let deadline = CHANGE.max(ASK + Duration::from_secs(seconds.into()));
         let (id, seconds) = (vm.to_string(), seconds.to_string());
         let set_timeout = |seconds| ["guest-agent-timeout", &id, "--timeout", seconds];
         let (answers, failure) =
-            self.each_undiagnosed(CHANGE, &[&set_timeout(&seconds), command, &set_timeout("-2")]).await?;
+            self.each_undiagnosed(deadline, &[&set_timeout(&seconds), command, &set_timeout("-2")]).await?;
         Ok((answers.concat(), failure))
     }
 

@@ -5,15 +5,19 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
+use tokio::time::timeout;
 
 use crate::codes;
 use crate::instant::Note;
-use crate::libvirt::daemon::guard::{self, Cleanup, MAX_FREEZE_TIME, is_thaw_unneeded, run_agent_command};
+use crate::libvirt::daemon::guard::{
+    self, Cleanup, MAX_FREEZE_TIME, RENEW_INTERVAL, freeze_guest, is_thaw_unneeded, thaw_guest,
+};
 use crate::libvirt::daemon::virsh::Trouble;
 use crate::libvirt::host::Host;
 
@@ -23,6 +27,8 @@ pub(in crate::libvirt) struct FrozenGuest {
     host: Arc<Host>,
     vm: VmId,
     frozen_at: Time,
+    /// When the guard's time limit last began.
+    armed_at: Time,
 }
 
 /// Returns the directory with a marker file per possibly frozen guest. No fsync is needed: guests die with the host.
@@ -36,9 +42,13 @@ fn list_markers(host: &Host) -> impl Iterator<Item = (VmId, fs::DirEntry)> {
 }
 
 impl FrozenGuest {
+    fn new(host: &Arc<Host>, vm: VmId) -> Self {
+        Self { host: host.clone(), vm, frozen_at: host.clock.now(), armed_at: host.clock.now() }
+    }
+
     /// Freezes the file systems of `vm`. The error is a message for the user.
     pub(in crate::libvirt) async fn freeze(host: &Arc<Host>, vm: VmId) -> Result<Self, String> {
-        let guest = Self { host: host.clone(), vm, frozen_at: host.clock.now() };
+        let mut guest = Self::new(host, vm);
         let file = guest.marker_file();
         if file.exists() {
             return Err("the guest's agent has not answered since an earlier freeze".to_owned());
@@ -49,9 +59,15 @@ impl FrozenGuest {
             guest.release();
             return Err(refusal.message);
         }
-        let Err(failure) = run_agent_command(&host.guard.guarded_virsh(&host.virsh), vm, "domfsfreeze").await else {
-            return Ok(guest);
+        let virsh = host.guard.guarded_virsh(&host.virsh);
+        let mut freezing = pin!(freeze_guest(&virsh, vm));
+        let result = loop {
+            match timeout(RENEW_INTERVAL, &mut freezing).await {
+                Ok(result) => break result,
+                Err(_) => guest.renew(),
+            }
         };
+        let Err(failure) = result else { return Ok(guest) };
         if is_thaw_unneeded(&failure) {
             guest.release()
         } else {
@@ -65,10 +81,23 @@ impl FrozenGuest {
         })
     }
 
+    /// Restarts the guard's time limit, unless the guard may have thawed the guest already.
+    fn renew(&mut self) {
+        let now = self.host.clock.now();
+        if now.since(self.armed_at) < MAX_FREEZE_TIME - RENEW_INTERVAL
+            && self.host.guard.arm(&Cleanup::Frozen(self.vm)).is_ok()
+        {
+            self.armed_at = now;
+            // `doctor` judges by the marker's age.
+            _ = fs::write(self.marker_file(), "");
+        }
+    }
+
     /// Thaws the guest and returns how long it was frozen. An error can mean that it thawed early, as Windows does.
     pub(in crate::libvirt) async fn thaw(self) -> Result<Duration, String> {
-        let thawed = run_agent_command(&self.host.virsh, self.vm, "domfsthaw").await;
+        let thawed = thaw_guest(&self.host.virsh, self.vm).await;
         let freeze_time = self.host.clock.now().since(self.frozen_at);
+        let is_overdue = self.host.clock.now().since(self.armed_at) >= MAX_FREEZE_TIME;
         if thawed.is_ok() {
             self.release()
         } else {
@@ -76,7 +105,7 @@ impl FrozenGuest {
         }
         thawed.map_err(|failure| failure.said)?;
         // The guard may have thawed the guest before the point-in-time view was created.
-        if freeze_time >= MAX_FREEZE_TIME {
+        if is_overdue {
             return Err(format!("the freeze took longer than {} s", MAX_FREEZE_TIME.as_secs()));
         }
         Ok(freeze_time)
@@ -101,8 +130,7 @@ impl FrozenGuest {
 
 /// Thaws the guests that an earlier service may have left frozen.
 pub(in crate::libvirt) fn thaw_leftovers(host: &Arc<Host>) {
-    list_markers(host)
-        .for_each(|(vm, _)| FrozenGuest { host: host.clone(), vm, frozen_at: host.clock.now() }.thaw_in_background());
+    list_markers(host).for_each(|(vm, _)| FrozenGuest::new(host, vm).thaw_in_background());
 }
 
 /// Returns a note for each guest that has not confirmed its thaw in time.

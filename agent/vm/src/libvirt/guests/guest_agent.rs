@@ -65,6 +65,16 @@ impl GuestAgent<'_> {
         Ok(answer.get_mut("return").map(Value::take).unwrap_or_default())
     }
 
+    /// Returns the MAC address and the exact name of each interface. The table of `virsh domifaddr` escapes letters
+    /// outside ASCII.
+    pub(super) async fn interface_names(self) -> Result<Vec<(String, String)>, String> {
+        let answer = self.execute("guest-network-get-interfaces", json!({})).await?;
+        let pair = |entry: &Value| {
+            Some((entry["hardware-address"].as_str()?.to_ascii_lowercase(), entry["name"].as_str()?.to_owned()))
+        };
+        Ok(answer.as_array().into_iter().flatten().filter_map(pair).collect())
+    }
+
     /// Returns whether `guest-exec` is allowed, or `None` if the agent is unresponsive or the guest is frozen.
     pub(super) async fn allows_exec(self) -> Option<bool> {
         let info = self.execute("guest-info", json!({})).await.ok()?;

@@ -104,6 +104,8 @@ pub struct Derived {
     pub notes: Vec<Note>,
     /// Resources that this host lacks. The VM starts without them, but a planned failover is refused.
     pub missing: Vec<Note>,
+    /// The parts of a trusted definition that neither the preflight check nor a test can include.
+    pub untried: Option<Note>,
     /// Problems that prevent the VM from running on this host at all.
     pub obstacles: Vec<Refusal>,
 }
@@ -188,18 +190,23 @@ impl Derivation<'_> {
         } else {
             self.make_portable(&mut domain);
             if !self.trusted && !planted::is(Bug::ForeignDefinitionTaken) {
-                let left_out;
-                (domain, left_out) = allowed::filter(&domain);
-                self.note_left_out(&left_out, self.terms);
+                let (allowed, left_out) = allowed::filter(&domain);
+                self.note_left_out(&left_out, &domain);
+                domain = allowed;
             }
+        }
+        self.check_qemu_arguments(&mut domain);
+        if self.trusted {
+            self.note_untried(&domain);
         }
         self.adapt_platform(&mut domain);
         self.adapt_performance(&mut domain);
         self.adapt_clock(&mut domain);
-        self.adapt_firmware(&mut domain)?;
+        self.adapt_firmware(domain.ensure("os"))?;
         self.check_paths(&mut domain);
         self.resolve_boot_files(&mut domain);
         self.adapt_devices(&mut domain);
+        self.warn_of_recovery_key(&domain);
         Ok(Derived { xml: domain.to_string(), ..self.result })
     }
 
@@ -226,13 +233,39 @@ impl Derivation<'_> {
         }
     }
 
-    fn note_left_out(&mut self, left_out: &BTreeSet<String>, terms: &Terms) {
-        let (metadata, rest): (Vec<_>, Vec<_>) = left_out.iter().partition(|path| path.starts_with("metadata/"));
-        let primary = terms.primary.as_ref().map_or("PRIMARY", |primary| primary.as_str());
-        let remedy = format!(
+    fn primary_name(&self) -> &str {
+        self.terms.primary.as_ref().map_or("PRIMARY", |primary| primary.as_str())
+    }
+
+    fn trust_remedy(&self) -> String {
+        let primary = self.primary_name();
+        format!(
             "to keep these parts, run `landfall authorization add {primary} --trusted`, but only if you trust \
              the administrators of {primary} with root access to this site's hosts"
-        );
+        )
+    }
+
+    /// Notes what the trusted `domain` has beyond the allow-list, by which test VMs are isolated.
+    fn note_untried(&mut self, domain: &Element) {
+        let (_, mut parts) = allowed::filter(domain);
+        parts.retain(|path| !path.starts_with("metadata/") && path != "memoryBacking/locked");
+        self.result.untried = (!parts.is_empty()).then(|| Note {
+            vm: self.wanted.id,
+            code: codes::PARTS_UNTRIED.to_owned(),
+            message: format!(
+                "the VM may fail to start, because neither the preflight check nor a drill can include these parts \
+                 of its definition: {}",
+                format_list(&parts)
+            ),
+            remedy: files::licence_advice(domain).unwrap_or_default()
+                + "remove these parts at the primary site, or try them with `landfall failover planned VM`",
+        });
+    }
+
+    /// Notes the parts that the allow-list has removed from `domain`.
+    fn note_left_out(&mut self, left_out: &BTreeSet<String>, domain: &Element) {
+        let (metadata, rest): (Vec<_>, Vec<_>) = left_out.iter().partition(|path| path.starts_with("metadata/"));
+        let remedy = self.trust_remedy();
         if !metadata.is_empty() && !self.is_test() {
             let message =
                 format!("other programs' metadata is left out of the VM's definition: {}", format_list(metadata));
@@ -250,10 +283,15 @@ impl Derivation<'_> {
             );
         } else {
             let message = format!(
-                "{primary} is not trusted, so the VM starts without these parts of its definition: {}",
+                "{} is not trusted, so the VM starts without these parts of its definition: {}",
+                self.primary_name(),
                 format_list(rest)
             );
-            self.add_note(codes::UNTRUSTED_DEFINITION, message, &remedy);
+            self.add_note(
+                codes::UNTRUSTED_DEFINITION,
+                message,
+                &(files::licence_advice(domain).unwrap_or_default() + &remedy),
+            );
         }
     }
 }

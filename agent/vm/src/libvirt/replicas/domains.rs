@@ -172,7 +172,9 @@ impl Domains {
     async fn undefine_with(&self, domain: &Domain, flag: Option<&str>) -> Result<(), Refusal> {
         let id = domain.id.to_string();
         let mut args = vec!["undefine", &id, "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"];
-        args.extend(variables_file(&Element::domain(&domain.xml)?).map(|_| "--keep-nvram"));
+        let definition = Element::domain(&domain.xml)?;
+        let has_variables = variables_file(&definition).is_some() || !definition.all("os/varstore").is_empty();
+        args.extend(has_variables.then_some("--keep-nvram"));
         args.extend(flag);
         match self.virsh.run(CHANGE, &args).await {
             Err(failure) if failure.trouble != Trouble::NoDomain => Err(failure.into()),

@@ -3,14 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Read;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::image::ImageFormat;
-use landfall_replica::image::durable::{fault, rename, replace, sync_folder};
+use landfall_replica::image::durable::{fault, open_if_there, rename, replace, sync_folder};
 
+use super::definition::files::VARSTORE;
 use super::definition::tree::Element;
 use super::machine_disk::{read_folder, tpm_folder, under_root, variables_file};
 use super::run_files;
@@ -55,6 +57,23 @@ impl StateDirs {
         let Some(changed) = compatible.filter(is_changed) else { return Ok(()) };
         self.back_up("nvram", &old_file)?;
         uefi_variables::overwrite(&file, changed, format)
+    }
+
+    /// At the home site, puts the recovery point's `<varstore>` variables into the VM's own file.
+    pub(super) fn install_varstore(&self, xml: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<(), Refusal> {
+        let domain = Element::domain(xml)?;
+        let path = domain.child("os").and_then(|os| os.of_child("varstore", "path")).map(Path::new);
+        let own_file = path.filter(|path| self.replaced.is_some() && !path.starts_with(&self.images));
+        let Some((own_file, content)) = own_file.zip(files.get(VARSTORE)) else { return Ok(()) };
+        let file = under_root(&self.root, own_file);
+        let Some(mut old) = open_if_there(&file)? else { return Ok(()) };
+        let mut old_content = Vec::new();
+        old.read_to_end(&mut old_content).map_err(|error| fault("read", &file, &error))?;
+        if old_content == *content {
+            return Ok(());
+        }
+        self.back_up(VARSTORE, &old_content)?;
+        run_files::overwrite(&file, content)
     }
 
     /// Creates the variables file next to the images, unless a usable one exists: it may have newer guest data.

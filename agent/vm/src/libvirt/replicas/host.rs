@@ -292,6 +292,9 @@ impl Host {
         self.displays = values("graphics", "type");
         self.video = values("video", "modelType");
         self.offers.enlightenments = values("hyperv", "features");
+        self.offers.varstore = domains
+            .descendants()
+            .any(|node| node.has_tag_name("varstore") && node.attribute("supported") == Some("yes"));
         self.offers.panic_models = values("panic", "model");
         let custom =
             domains.descendants().filter(|node| node.has_tag_name("mode") && node.attribute("name") == Some("custom"));

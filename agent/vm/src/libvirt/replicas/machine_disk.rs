@@ -205,7 +205,8 @@ fn read_small_files(root: &Path, mut domain: Element, mut budget: u64) -> BTreeM
 
 /// Returns the path of a domain's UEFI variable store.
 pub(super) fn variables_file(domain: &Element) -> Option<PathBuf> {
-    let os = domain.child("os")?;
+    // A `<varstore>` is replicated as a boot file.
+    let os = domain.child("os").filter(|os| os.child("varstore").is_none())?;
     let explicit_path =
         os.child("nvram").map(|file| file.of_child("source", "file").unwrap_or(file.text.trim()).to_owned());
     // libvirt 9.0 chooses the firmware at each start, and names the file only while the VM runs.

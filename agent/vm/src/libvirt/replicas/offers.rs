@@ -26,6 +26,8 @@ pub struct Offers {
     pub enlightenments: BTreeSet<String>,
     /// The models of panic devices.
     pub panic_models: BTreeSet<String>,
+    /// Whether UEFI variables can be kept in a `<varstore>`.
+    pub varstore: bool,
     /// How many huge pages are free, by their size in KiB.
     pub free_huge_pages: BTreeMap<u64, u64>,
 }

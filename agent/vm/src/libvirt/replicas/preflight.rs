@@ -133,7 +133,7 @@ impl Replicas {
         verdict.demand = definition::memory_demand(&domain, self.default_page_kib);
         verdict.supply.huge_pages.clone_from(&host.offers.free_huge_pages);
         verdict.missing = derived.missing;
-        verdict.notes = derived.notes;
+        verdict.notes = derived.notes.into_iter().chain(derived.untried).collect();
         verdict.obstacle = derived.obstacles.into_iter().next();
         if verdict.obstacle.is_some() {
             return Ok(verdict);

@@ -58,7 +58,8 @@ impl Replicas {
             };
             let (disks, user) = (wanted.disks.clone(), self.qemu_user().await?);
             let (derived, machine) = self.derive(machine, terms, wanted).await?;
-            let Derived { xml, lasting, original, keeps_variables, own_variables, notes, missing, obstacles } = derived;
+            let Derived { xml, lasting, original, keeps_variables, own_variables, notes, missing, obstacles, .. } =
+                derived;
             if let Some(obstacle) = obstacles.into_iter().next() {
                 return Err(obstacle);
             }
@@ -71,6 +72,7 @@ impl Replicas {
                 let flash = if keeps_variables { uefi_variables::point_flash(&machine)? } else { None };
                 let own_format = uefi_variables::declared_format(&Element::domain(&original)?);
                 dirs.install_variables(&domain_xml, flash.as_deref(), own_variables.map(|file| (file, own_format)))?;
+                dirs.install_varstore(&domain_xml, &machine.files)?;
                 run_files::chown_overlays(&disks, user)?;
                 dirs.install_tpm_state(&domain_xml, &machine.tpm)?;
                 origin.save_original(original, adapted)

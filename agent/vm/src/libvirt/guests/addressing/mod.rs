@@ -151,7 +151,7 @@ impl Attempts {
         if !missing_addresses(adapters, &current).is_empty() && self.count < MAX_ATTEMPTS {
             is_forbidden = agent.allows_exec().await == Some(false);
             if !is_forbidden {
-                self.set_addresses(agent, adapters, &current, is_grace_over).await;
+                self.set_addresses(agent, adapters, is_grace_over).await;
                 current = read().await.unwrap_or(current);
             }
         }
@@ -178,27 +178,21 @@ impl Attempts {
         Addressed::Failed(Refusal::new(Class::Failed, ADDRESSES_NOT_SET, message).remedy(remedy))
     }
 
-    async fn set_addresses(
-        &mut self,
-        agent: GuestAgent<'_>,
-        adapters: &[Adapter],
-        current: &[Interface],
-        is_grace_over: bool,
-    ) {
+    async fn set_addresses(&mut self, agent: GuestAgent<'_>, adapters: &[Adapter], is_grace_over: bool) {
         // Save the last attempt for a guest whose own network setup is slow.
         if !is_grace_over && self.count + 1 >= MAX_ATTEMPTS {
             return;
         }
         let Some(system) = agent.os_info().await else { return };
         let calls = match programs::is_windows(&system) {
-            true => {
-                if let Err(why) = check_no_dhcp(agent, adapters).await {
+            true => match check_no_dhcp(agent, adapters).await.and(agent.interface_names().await) {
+                Ok(names) => programs::windows_commands(adapters, &names),
+                Err(why) => {
                     self.last_error = why;
                     self.count += 1;
                     return;
                 }
-                programs::windows_commands(adapters, current)
-            }
+            },
             false => vec![GuestCommand {
                 path: "/bin/sh",
                 arguments: Vec::new(),

@@ -24,7 +24,6 @@ pub(super) struct GuestCommand {
 /// A row of `virsh domifaddr --full`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Interface {
-    pub name: String,
     pub mac: String,
     pub address: Option<HostAddress>,
 }
@@ -33,8 +32,8 @@ pub(super) struct Interface {
 pub(super) fn parse_interfaces(table: &str) -> Vec<Interface> {
     let row = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let [name @ .., mac, _, address] = &words[..] else { return None };
-        Some(Interface { name: name.join(" "), mac: mac.to_ascii_lowercase(), address: address.parse().ok() })
+        let [.., mac, _, address] = &words[..] else { return None };
+        Some(Interface { mac: mac.to_ascii_lowercase(), address: address.parse().ok() })
     };
     table.lines().filter_map(row).collect()
 }
@@ -81,13 +80,14 @@ fn powershell(command: &str) -> GuestCommand {
     GuestCommand { path: "powershell.exe", arguments, input: String::new() }
 }
 
-/// Returns the commands that set a Windows guest's addresses and DNS servers until its next boot.
-pub(super) fn windows_commands(adapters: &[Adapter], interfaces: &[Interface]) -> Vec<GuestCommand> {
+/// Returns the commands that set a Windows guest's addresses and DNS servers until its next boot. `names` pairs MAC
+/// addresses with interface names.
+pub(super) fn windows_commands(adapters: &[Adapter], names: &[(String, String)]) -> Vec<GuestCommand> {
     let servers = adapters.iter().flat_map(|adapter| &adapter.network.dns).map(ToString::to_string);
     let servers = servers.collect::<Vec<_>>().join(";");
     let dns_command =
         (!servers.is_empty()).then(|| powershell(&format!("$servers = '{servers}'\n{WINDOWS_DNS_SCRIPT}")));
-    let addresses = netsh_arguments(adapters, interfaces).into_iter();
+    let addresses = netsh_arguments(adapters, names).into_iter();
     dns_command
         .into_iter()
         .chain(addresses.map(|arguments| GuestCommand { path: "netsh.exe", arguments, input: String::new() }))
@@ -107,10 +107,10 @@ pub(super) async fn query_dhcp_macs(agent: GuestAgent<'_>) -> Result<Vec<String>
 }
 
 /// Returns the arguments of each `netsh` call. DNS servers are omitted, as `netsh` can only set them permanently.
-fn netsh_arguments(adapters: &[Adapter], interfaces: &[Interface]) -> Vec<Vec<String>> {
+fn netsh_arguments(adapters: &[Adapter], names: &[(String, String)]) -> Vec<Vec<String>> {
     let mut calls = Vec::new();
     for adapter in adapters {
-        let Some(Interface { name, .. }) = interfaces.iter().find(|interface| interface.mac == adapter.mac) else {
+        let Some((_, name)) = names.iter().find(|(mac, _)| *mac == adapter.mac) else {
             continue;
         };
         let mut call = |verb: &str, more: String| {
@@ -222,7 +222,7 @@ nameserver 10.1.0.53
         let network = read(REPORT)[0].fixed.clone();
         let mac = "52:54:00:aa:bb:01".to_owned();
         let adapter = Adapter { name: "net0".to_owned(), kind: AdapterKind::Synthetic, mac, network };
-        let calls = netsh_arguments(&[adapter], &parse_interfaces(" Ethernet 2 52:54:00:AA:BB:01 N/A N/A"));
+        let calls = netsh_arguments(&[adapter], &[("52:54:00:aa:bb:01".to_owned(), "Ethernet 2".to_owned())]);
         let expected = [
             "interface|ipv4|set|address|Ethernet 2|source=static|address=10.1.0.5/24|gateway=10.1.0.1|store=active",
             "interface|ipv6|add|address|Ethernet 2|address=fd00:1::5/64|store=active",

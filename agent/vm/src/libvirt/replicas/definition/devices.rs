@@ -92,7 +92,9 @@ impl Derivation<'_> {
             disk.set("device", "disk");
             let driver = set_format(disk, top.format.word());
             if !self.wanted.direct_io && driver.is("cache", &["none", "directsync"]) {
-                driver.unset(&["cache", "io"]);
+                let cache = if driver.is("cache", &["directsync"]) { "writethrough" } else { "writeback" };
+                driver.set("cache", cache);
+                driver.unset(&["io"]);
                 let message = format!(
                     "disk {} uses the host's page cache, because its storage does not support direct I/O",
                     quoted(&target)

@@ -12,6 +12,9 @@ use crate::codes;
 /// The boot file name for TPM state that is stored in a single file.
 pub(in crate::libvirt) const TPM_STATE: &str = "tpm-state";
 
+/// The boot file name for the UEFI variables of a `<varstore>`.
+pub(in crate::libvirt) const VARSTORE: &str = "varstore";
+
 /// The kind of a boot file, which determines how it is replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::libvirt) enum BootFileKind {
@@ -60,6 +63,9 @@ pub(in crate::libvirt) fn visit_boot_files(
                 visit(&BootFile::new(BootFileKind::Large, &part.name, None), &mut part.text)
             }
             "dtb" => visit(&BootFile::new(BootFileKind::Small, "dtb", None), &mut part.text),
+            "varstore" => {
+                part.get_mut("path").is_none_or(|path| visit(&BootFile::new(BootFileKind::Small, VARSTORE, None), path))
+            }
             _ => true,
         });
     }
@@ -167,6 +173,22 @@ impl Derivation<'_> {
         }
     }
 
+    /// Removes the QEMU arguments of a trusted or local definition if they name a file that this host lacks. They may
+    /// refer to each other, so none is kept.
+    pub(super) fn check_qemu_arguments(&mut self, domain: &mut Element) {
+        let arguments = qemu_arguments(domain);
+        let missing = needed_paths(&arguments).into_iter().find(|path| (self.file_size)(path).is_none());
+        let Some(path) = missing.filter(|_| !self.keeps_missing_parts()) else { return };
+        let message = format!(
+            "{} does not exist on this host, so the VM starts without its <qemu:commandline> arguments",
+            quoted(&path)
+        );
+        let remedy =
+            licence_advice(domain).unwrap_or_default() + "copy that file to the same path on each host of this site";
+        self.add_missing(codes::FILE_MISSING, message, &remedy);
+        domain.children.retain(|element| !is_command_line(element));
+    }
+
     /// Returns the first path in `element` that is missing on this host. Logs and sockets need only their directory.
     pub(super) fn find_missing_path(&self, element: &Element) -> Option<String> {
         const PATH_ATTRIBUTES: [&str; 10] =
@@ -186,4 +208,49 @@ impl Derivation<'_> {
             element.children.iter().filter(|part| part.name != "target").find_map(|part| self.find_missing_path(part))
         })
     }
+}
+
+/// The prefix of QEMU's namespace is the author's choice.
+fn is_command_line(element: &Element) -> bool {
+    element.name.ends_with(":commandline")
+}
+
+fn qemu_arguments(domain: &Element) -> Vec<&str> {
+    let parts = domain.children.iter().filter(|element| is_command_line(element)).flat_map(|line| &line.children);
+    parts.filter(|part| part.name.ends_with(":arg")).filter_map(|argument| argument.get("value")).collect()
+}
+
+/// Returns the start of a remedy if `domain` passes licence data to QEMU, which libvirt has elements for.
+pub(super) fn licence_advice(domain: &Element) -> Option<String> {
+    let is_licence = |argument: &&str| ["acpitable", "smbios"].contains(&argument.trim_start_matches('-'));
+    qemu_arguments(domain).iter().any(is_licence).then(|| {
+        "at the primary site, replace the arguments -acpitable and -smbios with <os><acpi><table> and <sysinfo>, \
+         which are replicated and need no trust. Otherwise, "
+            .to_owned()
+    })
+}
+
+/// Returns the paths that must exist for QEMU to accept `arguments`. A file that QEMU creates needs its directory.
+fn needed_paths(arguments: &[&str]) -> Vec<String> {
+    const READ_KEYS: [&str; 7] = ["file", "data", "romfile", "filename", "file.filename", "script", "evdev"];
+    const CREATED_KEYS: [&str; 3] = ["path", "logfile", "mem-path"];
+    const CREATING_OPTIONS: [&str; 5] = ["D", "pidfile", "trace", "object", "mem-path"];
+    let mut paths = Vec::new();
+    for (option, value) in arguments.iter().zip(arguments.iter().skip(1)) {
+        let Some(option) = option.strip_prefix('-').map(|name| name.trim_start_matches('-')) else { continue };
+        // Two commas stand for one within a value.
+        for part in value.replace(",,", "\0").split(',').map(|part| part.replace('\0', ",")) {
+            let (key, text) = part.split_once('=').filter(|_| !part.starts_with('/')).unwrap_or(("file", &part));
+            let is_created = CREATED_KEYS.contains(&key) || CREATING_OPTIONS.contains(&option);
+            if !READ_KEYS.contains(&key) && !CREATED_KEYS.contains(&key) {
+                continue;
+            }
+            for file in text.split(|letter| letter == ':' && option == "acpitable").filter(|file| file.starts_with('/'))
+            {
+                let folder = file.rsplit_once('/').map(|(folder, _)| folder).filter(|_| is_created);
+                paths.extend(Some(folder.unwrap_or(file).to_owned()).filter(|path| !path.is_empty()));
+            }
+        }
+    }
+    paths
 }

@@ -6,6 +6,7 @@ use landfall_proto::refusal::quoted;
 use landfall_replica::image::ImageFormat;
 
 use super::Derivation;
+use super::files::VARSTORE;
 use super::tree::Element;
 use crate::codes;
 use crate::libvirt::replicas::host::Firmware;
@@ -30,23 +31,62 @@ struct Variables {
 }
 
 impl Derivation<'_> {
-    pub(super) fn adapt_firmware(&mut self, domain: &mut Element) -> Result<(), Refusal> {
-        self.adapt_loader(domain.ensure("os"))?;
-        if !domain.all("devices/tpm").is_empty() {
-            self.warn_of_recovery_key();
-        }
-        Ok(())
-    }
-
-    /// Extends the notes about changes that a TPM measures. It then withholds the keys that were sealed to it.
-    fn warn_of_recovery_key(&mut self) {
+    /// Adds a note if the VM's TPM will see other hardware or firmware. It then withholds the keys sealed to it.
+    pub(super) fn warn_of_recovery_key(&mut self, domain: &Element) {
         let measured = [codes::MACHINE_TYPE, codes::UEFI_VARIABLES_LEFT_OUT];
-        for note in self.result.notes.iter_mut().filter(|note| measured.contains(&note.code.as_str())) {
-            note.message.push_str("; the VM has a TPM, so BitLocker may ask for its recovery key");
-        }
+        let cause = self.result.notes.iter().find(|note| measured.contains(&note.code.as_str()));
+        let Some(cause) = cause.filter(|_| !domain.all("devices/tpm").is_empty()) else { return };
+        let what = if cause.code == codes::MACHINE_TYPE { "machine type changes" } else { "UEFI variables change" };
+        let message = format!("the VM has a TPM and its {what}, so BitLocker may ask for its recovery key");
+        let remedy =
+            format!("if the guest's disks are encrypted, keep their recovery keys at this site; {}", cause.remedy);
+        self.add_note(codes::RECOVERY_KEY_NEEDED, message, &remedy);
     }
 
-    fn adapt_loader(&mut self, os: &mut Element) -> Result<(), Refusal> {
+    /// Returns true if the VM keeps its `<varstore>`. Otherwise replaces it with ordinary UEFI firmware.
+    fn keep_varstore(&mut self, os: &mut Element) -> bool {
+        let is_replicated = self.wanted.files.contains_key(VARSTORE);
+        if self.is_local && (is_replicated || self.machine.variables.is_none()) {
+            return true;
+        }
+        if self.is_local {
+            let message = "the other site cannot use a <varstore>, so the VM uses its previous UEFI variables";
+            let remedy = "if boot entries or keys were changed at the other site, repeat the changes in the guest";
+            self.add_note(codes::UEFI_VARIABLES_LEFT_OUT, message.to_owned(), remedy);
+            return true;
+        }
+        // libvirt selects firmware that suits the kind of variable store.
+        os.set("firmware", "efi");
+        os.remove(&["loader"]);
+        self.loader = None;
+        if is_replicated && self.host.offers.varstore {
+            return true;
+        }
+        os.remove(&["varstore"]);
+        let (why, remedy) = match is_replicated {
+            true => (
+                "this host cannot use the VM's <varstore>",
+                "install libvirt 12.1 and QEMU 10.0 or newer on this host, with firmware for QEMU's uefi-vars device",
+            ),
+            false => (
+                "the VM's <varstore> is not in the recovery point",
+                "upgrade Landfall at the primary site, and start the VM at that site",
+            ),
+        };
+        // A failed-over VM without a <varstore> sends ordinary variables instead.
+        if self.machine.variables.is_none() {
+            let message = format!(
+                "{why}, so the VM starts with default UEFI variables, without its boot entries and custom keys"
+            );
+            self.add_note(codes::UEFI_VARIABLES_LEFT_OUT, message, remedy);
+        }
+        false
+    }
+
+    pub(super) fn adapt_firmware(&mut self, os: &mut Element) -> Result<(), Refusal> {
+        if os.child("varstore").is_some() && self.keep_varstore(os) {
+            return Ok(());
+        }
         let defined_path =
             os.child("loader").map(|loader| loader.text.trim().to_owned()).filter(|path| !path.is_empty());
         let has_defined_path = defined_path.is_some();

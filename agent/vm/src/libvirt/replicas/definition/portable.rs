@@ -50,6 +50,10 @@ impl Derivation<'_> {
         for variables in domain.all_mut("os/nvram") {
             *variables = Element::new("nvram");
         }
+        domain.all_mut("os/varstore").into_iter().for_each(|variables| variables.unset(&["template"]));
+        if !self.trusted && !self.is_local {
+            self.unlock_memory(domain);
+        }
         for devices in domain.all_mut("devices") {
             devices.children.retain_mut(|device| self.make_device_portable(device));
         }
@@ -60,6 +64,19 @@ impl Derivation<'_> {
             }
             true
         });
+    }
+
+    /// For locked memory, libvirt lifts QEMU's limit, so another site could exhaust this host's memory.
+    fn unlock_memory(&mut self, domain: &mut Element) {
+        if domain.all("memoryBacking/locked").is_empty() {
+            return;
+        }
+        domain.all_mut("memoryBacking").into_iter().for_each(|backing| backing.remove(&["locked"]));
+        if !self.is_test() {
+            let message = "the VM's memory is not locked, so this host may swap it out".to_owned();
+            let remedy = format!("no action is needed unless the guest depends on it; {}", self.trust_remedy());
+            self.add_note(codes::MEMORY_UNLOCKED, message, &remedy);
+        }
     }
 
     /// Makes a device portable. Returns false if the device must be removed.
@@ -175,10 +192,12 @@ fn make_disk_portable(disk: &mut Element) {
     }
     for driver in disk.all_mut("driver") {
         driver.unset(&["type"]);
-        // Direct I/O is checked against the storage later. Other modes may be unsupported here, or lose writes.
-        if !driver.is("cache", &["none", "directsync"]) {
-            driver.unset(&["cache", "io"]);
-        } else if !driver.is("io", &["native", "threads"]) {
+        // A crash of this host would corrupt the only copy of the guest's new data.
+        if driver.is("cache", &["unsafe"]) {
+            driver.unset(&["cache"]);
+        }
+        // This host's QEMU may lack io_uring. Direct I/O, which `native` needs, is checked against the storage later.
+        if !driver.is("io", &["native", "threads"]) {
             driver.unset(&["io"]);
         }
     }

@@ -8,7 +8,7 @@ use crate::libvirt::replicas::host::Host;
 pub(in crate::libvirt::replicas) fn trial_domain(mut test: Element, failed_over: &Element, host: &Host) -> Element {
     test.remove(&["metadata", "title", "description", "genid"]);
     for backing in test.all_mut("memoryBacking") {
-        backing.remove(&["hugepages", "locked", "allocation"]);
+        backing.remove(&["hugepages", "allocation"]);
     }
     let devices = test.ensure("devices");
     for adapter in devices.all_mut("interface") {
