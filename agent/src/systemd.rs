@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use landfall_api::shapes::Operations;
 use landfall_api::shapes::vm::Health;
+use landfall_proto::display::format_duration;
 use tokio::time::sleep;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
-
-use crate::decide::operations::causes::format_seconds;
 
 /// How often the status line in `systemctl status` is updated.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
@@ -80,7 +79,7 @@ async fn status_line(operations: &dyn Operations) -> String {
         None => String::new(),
         Some((_, name, true)) => format!(", unknown RPO ({name})"),
         Some((u64::MAX, name, _)) => format!(", no recovery point of {name}"),
-        Some((seconds, name, _)) => format!(", worst RPO {} ({name})", format_seconds(seconds)),
+        Some((seconds, name, _)) => format!(", worst RPO {} ({name})", format_duration(seconds)),
     };
     let hint = if vms.iter().any(|vm| vm.health > Health::Normal) { "; see `landfall status`" } else { "" };
     format!("{}: {owner}{worst_rpo}{hint}", cluster.cluster)

@@ -18,6 +18,7 @@ pub mod codec;
 pub mod codes;
 mod compat;
 mod congestion;
+pub mod display;
 pub mod endpoint;
 mod extension;
 pub mod feature;

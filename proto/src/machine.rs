@@ -129,10 +129,7 @@ impl Net for MachineNet {
     }
 
     fn addresses(&self) -> Vec<IpAddr> {
-        let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
-        let mut addresses = parse_ipv4_addresses(&read("/proc/net/fib_trie"));
-        addresses.extend(parse_ipv6_addresses(&read("/proc/net/if_inet6")));
-        addresses
+        interface_addresses().into_iter().map(|(_, address)| address).collect()
     }
 
     fn resolve(&self, name: &str) -> futures_util::future::BoxFuture<'static, Vec<IpAddr>> {
@@ -147,23 +144,16 @@ fn tune_for_datagrams(stream: TcpStream) -> Box<dyn ByteStream> {
     Box::new(stream)
 }
 
-/// Parses the distinct local addresses from `/proc/net/fib_trie`. Each is an address line followed by a `host LOCAL`
-/// line (see fib_trie_seq_show in net/ipv4/fib_trie.c).
-fn parse_ipv4_addresses(table: &str) -> Vec<IpAddr> {
-    let mut addresses: Vec<IpAddr> = Vec::new();
-    for (line, next) in table.lines().zip(table.lines().skip(1)) {
-        let address = line.trim().strip_prefix("|-- ").and_then(|address| address.parse().ok());
-        addresses.extend(address.filter(|address| next.trim() == "/32 host LOCAL" && !addresses.contains(address)));
-    }
-    addresses
-}
-
-/// Parses the addresses from `/proc/net/if_inet6`, where each line starts with 32 hex digits (see if6_seq_show in
-/// net/ipv6/addrconf.c). Skips link-local addresses, which are meaningless without their interface.
-fn parse_ipv6_addresses(table: &str) -> Vec<IpAddr> {
-    let digits = table.lines().filter_map(|line| line.split(' ').next().filter(|digits| digits.len() == 32));
-    let addresses = digits.filter_map(|digits| u128::from_str_radix(digits, 16).ok()).map(Ipv6Addr::from);
-    addresses.filter(|address| !address.is_unicast_link_local()).map(IpAddr::V6).collect()
+/// Returns this host's addresses, each with the name of its interface. Skips link-local IPv6 addresses, which are
+/// meaningless without that.
+pub fn interface_addresses() -> Vec<(String, IpAddr)> {
+    let with_name = |entry: nix::ifaddrs::InterfaceAddress| {
+        let address = entry.address?;
+        let ipv6 = address.as_sockaddr_in6().map(|address| address.ip()).filter(|ip| !ip.is_unicast_link_local());
+        let ip = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip())).or(ipv6.map(IpAddr::V6))?;
+        Some((entry.interface_name, ip))
+    };
+    nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(with_name).collect()
 }
 
 #[cfg(test)]
@@ -192,14 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn local_addresses_are_parsed_and_can_all_be_bound() {
-        let routes = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 192.0.2.0\n        /24 link UNICAST\n     |-- 192.0.2.2\n        \
-                      /32 host LOCAL\nLocal:\n     |-- 192.0.2.2\n        /32 host LOCAL\n     |-- 192.0.2.255\n        \
-                      /32 link BROADCAST\n";
-        assert_eq!(parse_ipv4_addresses(routes), ["192.0.2.2".parse::<IpAddr>().unwrap()]);
-        let interfaces = "fd000000000000000000000000000002 04 40 00 82     eth0\n\
-                          fe8000000000000000fc00fffe000001 04 40 20 80     eth0\n";
-        assert_eq!(parse_ipv6_addresses(interfaces), ["fd00::2".parse::<IpAddr>().unwrap()]);
+    fn local_addresses_can_all_be_bound() {
         let here = MachineNet.addresses();
         assert!(here.contains(&IpAddr::from([127, 0, 0, 1])), "{here:?}");
         for address in here {

@@ -27,8 +27,7 @@ impl Text for String {
             self = self.replace(['\n', '\t'], " ").replace(char::is_control, "");
         }
         if self.len() > TEXT_MAX {
-            let end = (0..=TEXT_MAX - ELLIPSIS.len()).rev().find(|end| self.is_char_boundary(*end));
-            self.truncate(end.unwrap_or(0));
+            self.truncate(self.floor_char_boundary(TEXT_MAX - ELLIPSIS.len()));
             self.push_str(ELLIPSIS);
         }
         self

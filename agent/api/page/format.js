@@ -19,17 +19,21 @@ export function clock(utc) {
 /** The same with seconds. @param {string | number} utc */
 export const exactClock = utc => (new Date(utc).toDateString() === new Date().toDateString() ? TODAY_EXACT : FULL).format(new Date(utc));
 
-/** A duration, rounded up so that a loss never looks smaller than it is. @param {number} seconds */
+/** A duration as the agent formats it, rounded up so that a loss never looks smaller. @param {number} seconds */
 export function span(seconds) {
-  if (seconds < 120) return `${Math.ceil(seconds)} s`;
-  if (seconds < 7200) return `${Math.ceil(seconds / 60)} min`;
-  return seconds < 172_800 ? `${Math.ceil(seconds / 3600)} h` : `${Math.ceil(seconds / 86_400)} days`;
+  const [whole, minutes, hours] = [1, 60, 3600].map(unit => Math.ceil(seconds / unit));
+  /** @param {number} count @param {number} per @param {string} units */
+  const twoUnits = (count, per, units) =>
+    `${Math.floor(count / per)}${units[0]}${count % per ? String(count % per).padStart(2, "0") + units[1] : ""}`;
+  if (whole < 60) return `${whole}s`;
+  if (whole < 3600) return twoUnits(whole, 60, "ms");
+  return minutes < 1440 ? twoUnits(minutes, 60, "hm") : twoUnits(hours, 24, "dh");
 }
 
 /** @param {string} utc */
 export function ago(utc) {
   const seconds = (Date.now() - Date.parse(utc)) / 1000;
-  return seconds < 60 ? "Just now" : `${seconds < 120 ? "1 min" : span(seconds)} ago`;
+  return seconds < 60 ? "Just now" : `${span(60 * Math.floor(seconds / 60))} ago`;
 }
 
 /**
@@ -43,8 +47,7 @@ export const lossBasis = ({ at }) =>
 export function size(bytes) {
   const power = [4, 3, 2, 1].find(power => bytes >= 1024 ** power);
   if (!power) return `${Math.round(bytes)} B`;
-  const value = bytes / 1024 ** power;
-  return `${Number(value.toFixed(value < 100 ? 1 : 0))} ${"KMGT"[power - 1]}iB`;
+  return `${(Math.floor((10 * bytes) / 1024 ** power) / 10).toFixed(1)} ${"KMGT"[power - 1]}iB`;
 }
 
 /** @param {number} number @param {string} noun */

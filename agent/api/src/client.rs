@@ -9,9 +9,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::{Method, Response};
+use landfall_proto::display::format_duration;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::attach::transport::{self, Connection, Event, EventStream, Fault};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -146,7 +148,7 @@ impl Client {
             Fault::Connect(error) => connect_error(&socket, &error),
             Fault::Broken(error) => unanswered(format!("the connection to the agent at {socket} was lost: {error}")),
             Fault::Silent(limit) => {
-                unanswered(format!("the agent at {socket} did not respond within {} s", limit.as_secs()))
+                unanswered(format!("the agent at {socket} did not respond within {}", format_duration(limit.as_secs())))
             }
             Fault::TooLarge(limit) => {
                 let message = format!("the agent's response exceeds the limit of {limit} bytes");
@@ -251,19 +253,8 @@ impl Feed {
 
 /// Builds a `/v1/...` path, percent-encoding each segment.
 pub fn route(segments: &[&str]) -> String {
-    let mut path = "/v1".to_owned();
-    for segment in segments {
-        path.push('/');
-        for byte in segment.bytes() {
-            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-                path.push(char::from(byte));
-            } else {
-                // Writing to a String cannot fail.
-                let _ = write!(path, "%{byte:02X}");
-            }
-        }
-    }
-    path
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    segments.iter().fold("/v1".to_owned(), |path, segment| format!("{path}/{}", utf8_percent_encode(segment, RESERVED)))
 }
 
 #[cfg(test)]

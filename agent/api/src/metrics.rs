@@ -13,6 +13,8 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use landfall_proto::internal::is_selftest;
+use procfs_core::FromRead;
+use procfs_core::process::Status;
 use tokio::net::TcpListener;
 
 use crate::shapes::cluster::ClusterStatus;
@@ -271,6 +273,5 @@ fn unix_seconds(time: Utc) -> f64 {
 }
 
 fn resident_bytes() -> Option<f64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    Some(status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse::<f64>().ok()? * 1024.0)
+    Some(Status::from_file("/proc/self/status").ok()?.vmrss? as f64 * 1024.0)
 }

@@ -1,4 +1,4 @@
-//! Parses and formats durations, byte counts and paths for the command line.
+//! Parses durations and paths for the command line, and formats rates and progress.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::vm::CopyProgress;
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
@@ -40,7 +41,7 @@ fn timeout_help(default_seconds: u64, is_transfer: bool) -> String {
     let on_terminal = if is_transfer { "7d on a terminal, otherwise " } else { "" };
     format!(
         "Like --wait, with this time limit (s, m, h, d). Default: {on_terminal}{}",
-        format_whole_units(default_seconds)
+        format_duration(default_seconds)
     )
 }
 
@@ -66,15 +67,6 @@ impl<const DEFAULT: u64, const IS_TRANSFER: bool> WaitArgs<DEFAULT, IS_TRANSFER>
     }
 }
 
-/// Formats seconds in the largest unit that divides them, as [`parse_duration`] accepts: 30s, 5m, 1h.
-pub(super) fn format_whole_units(total_seconds: u64) -> String {
-    match (total_seconds % HOUR, total_seconds % MINUTE) {
-        (0, _) => format!("{}h", total_seconds / HOUR),
-        (_, 0) => format!("{}m", total_seconds / MINUTE),
-        _ => format!("{total_seconds}s"),
-    }
-}
-
 /// Makes a path absolute for use in a request, because the agent has a different working directory.
 pub(super) fn absolute_dir(dir: &Path) -> Result<PathBuf, Refusal> {
     std::path::absolute(dir).map_err(|error| {
@@ -87,29 +79,6 @@ pub(super) fn absolute_dir(dir: &Path) -> Result<PathBuf, Refusal> {
 /// Returns the `?wait_seconds=` query string for a request that has no body.
 pub(super) fn wait_query(wait: Option<WaitSeconds>) -> String {
     wait.map_or(String::new(), |wait| format!("?wait_seconds={}", u64::from(wait)))
-}
-
-/// Formats a byte count: 512 B, 1.5 GiB.
-pub(super) fn bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    if count < 1024 {
-        return format!("{count} B");
-    }
-    // Choose the unit that leaves at most four digits before the decimal point.
-    let power = (count.ilog2() / 10).min(UNITS.len() as u32);
-    // Round down to tenths, so that 1023.99 GiB is not printed as 1024.0 GiB.
-    let tenths = (u128::from(count) * 10) >> (10 * power);
-    format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[power as usize - 1])
-}
-
-/// Formats a duration in seconds: 14s, 3m20s, 2h05m, 3d04h.
-pub(super) fn seconds(count: u64) -> String {
-    match count {
-        0..60 => format!("{count}s"),
-        60..3600 => format!("{}m{:02}s", count / 60, count % 60),
-        3600..86400 => format!("{}h{:02}m", count / 3600, count % 3600 / 60),
-        _ => format!("{}d{:02}h", count / 86400, count % 86400 / 3600),
-    }
 }
 
 /// Formats the average rate of `byte_count` bytes over `millis` in bits per second, like bandwidth limits.
@@ -129,8 +98,14 @@ pub(super) fn format_progress(
     // The rate of the first second is too low for an estimate.
     let time_left = total_bytes.saturating_sub(done_bytes).checked_div(bytes_per_second);
     let time_left = time_left.filter(|_| done_bytes > bytes_per_second);
-    let time_left = time_left.map(|time_left| format!(", about {} left", seconds(time_left))).unwrap_or_default();
-    format!("{label}: {} of {}, {}/s{time_left}", bytes(done_bytes), bytes(total_bytes), bytes(bytes_per_second))
+    let time_left =
+        time_left.map(|time_left| format!(", about {} left", format_duration(time_left))).unwrap_or_default();
+    format!(
+        "{label}: {} of {}, {}/s{time_left}",
+        format_size(done_bytes),
+        format_size(total_bytes),
+        format_size(bytes_per_second)
+    )
 }
 
 #[cfg(test)]
@@ -147,16 +122,5 @@ mod tests {
             assert!(refusal.remedy.unwrap().contains("15m"), "{bad}");
         }
         assert!(parse_timeout("0s").is_err() && parse_timeout("8d").is_err());
-    }
-
-    #[test]
-    fn byte_sizes_are_truncated_to_one_decimal_place() {
-        let shown = [0, 1023, 1024, 1536, 5 << 30, (1 << 40) - 1, u64::MAX].map(bytes);
-        assert_eq!(shown, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "5.0 GiB", "1023.9 GiB", "15.9 EiB"]);
-    }
-
-    #[test]
-    fn durations_are_formatted_with_at_most_two_units() {
-        assert_eq!([14, 200, 7500, 273_600].map(seconds), ["14s", "3m20s", "2h05m", "3d04h"]);
     }
 }

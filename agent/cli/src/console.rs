@@ -5,6 +5,7 @@ use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 
 use landfall_api::shapes::Failure;
 use landfall_proto::{Class, Refusal};
+use unicode_width::UnicodeWidthStr;
 
 use crate::codes;
 use crate::style::Style;
@@ -112,8 +113,8 @@ impl Console {
     pub(super) fn progress(&mut self, text: &str) {
         if self.stderr_is_terminal {
             // Truncate to the terminal width, because a wrapped line cannot be overwritten.
-            let text: String =
-                printable(text).chars().take(self.style.width.map_or(usize::MAX, |width| width - 1)).collect();
+            let mut text = printable(text).to_string();
+            while self.style.width.is_some_and(|width| text.width() >= width) && text.pop().is_some() {}
             self.message(&format!("\r\x1b[K{text}"));
         }
     }

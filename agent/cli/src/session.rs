@@ -6,12 +6,12 @@ use std::time::Duration;
 use hyper::Method;
 use landfall_api::client::{Answer, Client, Message, Patience};
 use landfall_api::shapes::WaitSeconds;
+use landfall_proto::display::format_duration;
 use landfall_proto::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use crate::amount::seconds;
 use crate::codes;
 use crate::console::{Console, Format};
 use crate::summary::Summary;
@@ -233,7 +233,7 @@ impl<'a> Session<'a> {
             self.console.progress(&format!(
                 "{} ({})",
                 line.as_deref().unwrap_or(label),
-                seconds(started.elapsed().as_secs())
+                format_duration(started.elapsed().as_secs())
             ));
         }
     }

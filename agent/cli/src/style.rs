@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use unicode_width::UnicodeWidthStr;
 
 use crate::vm_names::VmNames;
 
@@ -82,7 +83,7 @@ impl Style {
     /// Wraps `text` after `label` with a hanging indent. Words and backquoted commands are never split, so that they
     /// can be copied. A word or command that does not fit after the indent is indented less.
     pub(super) fn paragraph(&self, label: &str, text: &str) -> String {
-        let (text, indent) = (self.localize_times(&self.vm_names.substitute(text)), label.chars().count());
+        let (text, indent) = (self.localize_times(&self.vm_names.substitute(text)), label.width());
         let Some(width) = self.width else { return format!("{}\n", format!("{label}{text}").trim_end()) };
         let (mut out, mut column, mut in_backquotes) = (label.to_owned(), indent, false);
         let ends_word = |letter: char| {
@@ -90,14 +91,14 @@ impl Style {
             letter == ' ' && !in_backquotes
         };
         for word in text.split_inclusive(ends_word) {
-            let length = word.trim_end().chars().count();
+            let length = word.trim_end().width();
             if column + length > width && column > 0 {
                 column = indent.min(width.saturating_sub(length));
                 out.truncate(out.trim_end_matches(' ').len());
                 out += &format!("\n{:column$}", "");
             }
             out += word;
-            column += word.chars().count();
+            column += word.width();
         }
         format!("{}\n", out.trim_end())
     }

@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use unicode_width::UnicodeWidthStr;
+
 use crate::style::Style;
 
 /// A value that can be rendered as human-readable text.
@@ -50,8 +52,7 @@ impl Table {
             self.rows.iter().map(|row| row.iter().map(|cell| style.localize_times(cell)).collect()).collect();
         rows[0] = self.rows[0].iter().map(|name| style.heading(name).to_owned()).collect();
         let head = &rows[0];
-        let width =
-            |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
+        let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.width()).max();
         let mut columns: Vec<(usize, usize)> =
             (0..head.len()).map(|column| (column, width(column).unwrap_or(0))).collect();
         let mut overflow_columns = Vec::new();
@@ -69,7 +70,7 @@ impl Table {
         let mut text = String::new();
         for (number, row) in rows.iter().enumerate() {
             let cell = |column: usize| row.get(column).map_or("", String::as_str);
-            let line: Vec<String> = columns.iter().map(|(column, width)| format!("{:width$}", cell(*column))).collect();
+            let line: Vec<String> = columns.iter().map(|(column, width)| pad(cell(*column), *width)).collect();
             text += &format!("{}\n", line.join("  ").trim_end());
             for column in overflow_columns.iter().filter(|column| number > 0 && cell(**column) != "-") {
                 text += &style.paragraph(&format!("  {}: ", head[*column].to_lowercase()), cell(*column));
@@ -109,9 +110,14 @@ impl Facts {
     /// Renders the rows with their values aligned.
     pub(super) fn text(&self, style: &Style) -> String {
         let facts = || self.facts.iter().map(|(name, value)| (style.heading(name), value));
-        let width = facts().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
-        facts().map(|(name, value)| style.paragraph(&format!("{name:width$}  "), value)).collect()
+        let width = facts().map(|(name, _)| name.width()).max().unwrap_or(0);
+        facts().map(|(name, value)| style.paragraph(&pad(name, width + 2), value)).collect()
     }
+}
+
+/// Fills `text` with spaces up to `width` columns. `format!` would count characters.
+pub(super) fn pad(text: &str, width: usize) -> String {
+    format!("{text}{}", " ".repeat(width.saturating_sub(text.width())))
 }
 
 /// Formats `value`, or returns a dash for `None`.

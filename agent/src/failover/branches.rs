@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{PromotionId, Replica};
 use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
@@ -18,7 +19,6 @@ use landfall_vm::instant::Note;
 
 use crate::codes;
 use crate::decide::replica_host::holds::BRANCH_RETENTION_DAYS;
-use crate::decide::replica_host::quota::format_size;
 use crate::failover::context::{file_uses, host_facts};
 use crate::node::Node;
 use crate::node::replication::exports::{self, Export};

@@ -7,6 +7,7 @@ use landfall_api::shapes::authorization::{
 };
 use landfall_api::shapes::settings::SettingsSet;
 use landfall_api::shapes::vm::NamedVm;
+use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
@@ -14,7 +15,6 @@ use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 
 use crate::decide::operations::storage_name::{self, HostStorage, UnknownStorage};
-use crate::decide::replica_host::quota::format_size;
 use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::quorum::no_quorum::no_quorum_error;

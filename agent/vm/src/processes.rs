@@ -7,6 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use nix::unistd::{Pid, getsid};
 use parking_lot::Mutex;
 
@@ -97,19 +99,17 @@ impl Process {
 
     /// Reads the process `pid`. Returns `None` if it does not exist.
     pub(crate) fn read(pid: i32) -> Option<Self> {
-        let stat = Stat::parse(&read_first_kib(format!("/proc/{pid}/stat").as_ref()).ok()?)?;
+        let stat = Stat::from_read(read_first_kib(format!("/proc/{pid}/stat").as_ref()).ok()?.as_bytes()).ok()?;
         // A process whose main thread has exited appears as a zombie, even if other threads are running.
-        let alive = !matches!(stat.state, 'Z' | 'X') || stat.threads > 1;
-        Some(Self { pid, group: stat.group, session: stat.session, start: stat.start, alive })
+        let alive = !matches!(stat.state, 'Z' | 'X') || stat.num_threads > 1;
+        Some(Self { pid, group: stat.pgrp, session: stat.session, start: stat.starttime, alive })
     }
 
     /// Returns true if every thread is stopped by a signal or has exited, so that none is in a system call.
     pub(crate) fn is_paused(pid: i32) -> bool {
         let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return true };
-        threads.flatten().all(|thread| match read_first_kib(&thread.path().join("stat")) {
-            Ok(text) => Stat::parse(&text).is_none_or(|stat| matches!(stat.state, 'T' | 't' | 'Z' | 'X')),
-            Err(_) => true,
-        })
+        let mut stats = threads.flatten().flat_map(|thread| Stat::from_file(thread.path().join("stat")));
+        stats.all(|stat| matches!(stat.state, 'T' | 't' | 'Z' | 'X'))
     }
 
     /// Returns true if the process was started with `name=value` in its environment.
@@ -139,28 +139,6 @@ pub(crate) fn read_boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
-struct Stat {
-    state: char,
-    group: i32,
-    session: i32,
-    threads: u64,
-    start: u64,
-}
-
-impl Stat {
-    /// Parses the fields of proc_pid_stat(5) after the command name, which may contain spaces and parentheses.
-    fn parse(text: &str) -> Option<Self> {
-        let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().take(20).collect();
-        Some(Self {
-            state: fields.first()?.chars().next()?,
-            group: fields.get(2)?.parse().ok()?,
-            session: fields.get(3)?.parse().ok()?,
-            threads: fields.get(17)?.parse().ok()?,
-            start: fields.get(19)?.parse().ok()?,
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,14 +151,6 @@ mod tests {
             assert!(shared.read_fresh(|| Ok(clock.load(Ordering::SeqCst))).unwrap() > now);
         };
         std::thread::scope(|scope| (0..8).for_each(|_| _ = scope.spawn(|| (0..10_000).for_each(|_| ask()))));
-    }
-
-    #[test]
-    fn proc_stat_is_parsed_despite_parentheses_in_process_name() {
-        let text = "12 (a) b) c) T 1 34 56 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 3 0 789 0 0";
-        let stat = Stat::parse(text).unwrap();
-        assert_eq!((stat.state, stat.group, stat.session, stat.threads, stat.start), ('T', 34, 56, 3, 789));
-        assert!(Stat::parse("12 (a) T 1").is_none());
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use procfs_core::{FromRead, Meminfo};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 pub use landfall_proto::message::site::FoundFiles;
@@ -31,9 +32,7 @@ pub struct Resources {
 impl Resources {
     /// Reads this host's capacity, and combines it with `vms`.
     pub(crate) fn read_local(vms: Vec<VmResources>) -> Self {
-        let information = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        let total = information.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next());
-        let memory = total.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or_default() << 10;
+        let memory = Meminfo::from_file("/proc/meminfo").map_or(0, |memory| memory.mem_total);
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         Self { memory, threads: u32::try_from(threads).unwrap_or(u32::MAX), vms }
     }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use landfall_proto::display::{format_duration};
 use landfall_proto::model::{StepFile, StepOutcome};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -199,7 +200,7 @@ impl HookRunner {
         };
         let status = tokio::select! {
             status = child.wait() => status.map_err(run_error)?,
-            () = sleep(call.limit) => return Err(format!("the script timed out after {} s", call.limit.as_secs())),
+            () = sleep(call.limit) => return Err(format!("the script timed out after {}", format_duration(call.limit.as_secs()))),
             never = pump_io => never,
         };
         group.release();

@@ -34,7 +34,6 @@ impl StagingFaults {
 }
 
 fn truncate_message(mut text: String) -> String {
-    let end = (0..=FAULT_TEXT_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-    text.truncate(end.unwrap_or(0));
+    text.truncate(text.floor_char_boundary(FAULT_TEXT_MAX));
     text
 }

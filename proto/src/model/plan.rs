@@ -76,8 +76,7 @@ impl Profile {
 
 /// Truncates `text` to at most `bytes`, at a character boundary.
 pub(super) fn truncate_text(text: &mut String, bytes: usize) {
-    let end = (0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end));
-    text.truncate(end.unwrap_or_default());
+    text.truncate(text.floor_char_boundary(bytes));
 }
 
 /// A VM's entry in its site's recovery plan.

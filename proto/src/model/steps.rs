@@ -51,8 +51,7 @@ impl StepOutcome {
 
     /// Keeps the last `bytes` of the output.
     pub fn shorten(&mut self, bytes: usize) {
-        let cut = (self.output.len().saturating_sub(bytes)..).find(|at| self.output.is_char_boundary(*at));
-        self.output.drain(..cut.unwrap_or_default());
+        self.output.drain(..self.output.ceil_char_boundary(self.output.len().saturating_sub(bytes)));
     }
 
     /// Returns the error to report in the run if the script failed at `moment`.

@@ -92,7 +92,7 @@ function aFailingSecondHopLeavesTheFirstAlone(browser, home) {
     await inspect(page, "third-site-overview");
     await go(page, "VMs");
     assert.equal(await page.locator("#vms tbody tr", { hasText: ERROR }).count(), 1);
-    await sees(page, "Third: Forwarding failed, 3 h old");
+    await sees(page, "Third: Forwarding failed, 3h old");
     await openVm(page, "db");
     await page.locator("#hops .alert", { hasText: "Away cannot forward the VM" }).getByText(ERROR).waitFor();
     await inspect(page, "third-site-vm");

@@ -7,6 +7,7 @@ use axum::extract::{FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, Revision};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -166,7 +167,8 @@ async fn read_body(body: Body, max: usize) -> Result<Bytes, ErrorResponse> {
     let (status, refusal) = match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, max).collect()).await {
         Ok(Ok(collected)) => return Ok(collected.to_bytes()),
         Err(_) => {
-            let message = format!("the request's body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+            let message =
+                format!("the request's body did not arrive within {}", format_duration(BODY_TIMEOUT.as_secs()));
             (StatusCode::REQUEST_TIMEOUT, Refusal::new(Class::Usage, codes::BODY_TOO_SLOW, message))
         }
         Ok(Err(error)) if error.is::<LengthLimitError>() => {

@@ -102,12 +102,3 @@ fn print_wrapped(indent: &str, text: &str) {
     }
     print_line(&format!("{indent}{}", line.trim_end()));
 }
-
-/// Formats a byte count in whole bytes, KiB or MiB.
-pub fn bytes(count: u64) -> String {
-    match count {
-        0..10_240 => format!("{count} bytes"),
-        10_240..10_485_760 => format!("{} KiB", count / 1024),
-        _ => format!("{} MiB", count / 1_048_576),
-    }
-}

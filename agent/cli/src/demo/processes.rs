@@ -8,6 +8,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use landfall_proto::{Class, Refusal};
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, set_child_subreaper, waitpid};
 
 /// The variable that marks the demo's processes; children inherit it.
@@ -120,6 +122,5 @@ fn is_running(pid: i32) -> bool {
 }
 
 fn process_state(pid: i32) -> Option<char> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next())
+    Some(Stat::from_file(format!("/proc/{pid}/stat")).ok()?.state)
 }

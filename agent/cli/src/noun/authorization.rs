@@ -2,11 +2,11 @@
 
 use clap::Subcommand;
 use hyper::Method;
+use landfall_proto::display::format_size;
 use landfall_proto::id::{PrimaryPattern, StorageName, TrustGroup};
 use landfall_proto::model::{Networks, Quota};
 use serde::Deserialize;
 
-use crate::amount::bytes;
 use crate::codes;
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
@@ -92,7 +92,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
                 let Authorization { primary, storage, .. } = &status.entry;
                 let quota = status
                     .quota_bytes
-                    .map(|quota| format!("This primary's replicas may use up to {} on each host.", bytes(quota)));
+                    .map(|quota| format!("This primary's replicas may use up to {} on each host.", format_size(quota)));
                 let networks_notice = status.networks.as_ref().map(|_| {
                     format!("This primary's VMs may connect to these networks: {}.", format_networks(&status))
                 });

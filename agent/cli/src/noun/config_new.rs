@@ -11,6 +11,8 @@ use landfall_proto::id::NodeName;
 use landfall_proto::model::HostPort;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::config::NodeConfig;
+use procfs_core::FromRead;
+use procfs_core::net::RouteEntries;
 use serde_json::json;
 
 use crate::codes;
@@ -137,28 +139,30 @@ fn host_name() -> Result<NodeName, Refusal> {
 
 fn detect_address() -> Result<IpAddr, Refusal> {
     let read = |table: &str| fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default();
-    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    let ipv4 = interfaces.filter_map(|entry| Some((entry.interface_name, entry.address?.as_sockaddr_in()?.ip())));
-    let ipv4 = ipv4.filter(|(_, address)| !address.is_loopback() && !address.is_link_local());
-    let ipv4: Vec<_> = ipv4.map(|(name, address)| (name, address.into())).collect();
-    choose_address(&ipv4, &read("route"), &stable_ipv6_addresses(&read("if_inet6")), &read("ipv6_route"))
+    let mut ipv4 = landfall_proto::machine::interface_addresses();
+    ipv4.retain(
+        |(_, address)| matches!(address, IpAddr::V4(address) if !address.is_loopback() && !address.is_link_local()),
+    );
+    let routes = RouteEntries::from_file("/proc/net/route").map_or(Vec::new(), |routes| routes.0);
+    let gateways: Vec<String> =
+        routes.into_iter().filter(|route| route.mask.is_unspecified()).map(|route| route.iface).collect();
+    // procfs-core parses neither IPv6 table.
+    choose_address(&ipv4, &gateways, &stable_ipv6_addresses(&read("if_inet6")), &read("ipv6_route"))
 }
 
 /// An interface and one of its addresses.
 type InterfaceAddress = (String, IpAddr);
 
 /// Chooses the first address of an interface with a default route, preferring IPv4. Without a default route, the
-/// address must be the only one of its family. The routing tables are in the format of `/proc/net`.
+/// address must be the only one of its family. `gateways` names the interfaces with an IPv4 default
+/// route, and `ipv6_routes` is in the format of `/proc/net`.
 fn choose_address(
     ipv4: &[InterfaceAddress],
-    routes: &str,
+    gateways: &[String],
     ipv6: &[InterfaceAddress],
     ipv6_routes: &str,
 ) -> Result<IpAddr, Refusal> {
-    let by_ipv4 = split_rows(routes).filter_map(|row| match row[..] {
-        [name, "00000000", ..] => ipv4.iter().find(|(interface, _)| interface == name),
-        _ => None,
-    });
+    let by_ipv4 = gateways.iter().filter_map(|name| ipv4.iter().find(|(interface, _)| interface == name));
     let by_ipv6 = split_rows(ipv6_routes).filter_map(|row| match row[..] {
         [_, "00", .., name] => ipv6.iter().find(|(interface, _)| interface == name),
         _ => None,
@@ -209,11 +213,12 @@ mod tests {
         let any = "0".repeat(32);
         let default = |name: &str| format!("{any} 00 {any} 00 {any} 00000400 00000001 00000000 00000003 {name}\n");
         let ipv4 = [("virbr0".to_owned(), IpAddr::from([192, 168, 122, 1]))];
+        let gateways = ["virbr0".to_owned()];
         let chosen =
             |ipv4, routes, ipv6_routes: &str| choose_address(ipv4, routes, &ipv6, ipv6_routes).map(|ip| ip.to_string());
-        assert_eq!(chosen(&ipv4, "virbr0\t007AA8C0\t0", &(default("lo") + &default("eth0"))).unwrap(), "2001:db8::11");
-        assert_eq!(chosen(&ipv4, "virbr0\t00000000\t0", &default("eth0")).unwrap(), "192.168.122.1");
-        assert_eq!(chosen(&ipv4, "", &default("lo")).unwrap(), "192.168.122.1");
-        assert_eq!(chosen(&[], "", &default("lo")).unwrap_err().code, "no_address");
+        assert_eq!(chosen(&ipv4, &[], &(default("lo") + &default("eth0"))).unwrap(), "2001:db8::11");
+        assert_eq!(chosen(&ipv4, &gateways, &default("eth0")).unwrap(), "192.168.122.1");
+        assert_eq!(chosen(&ipv4, &[], &default("lo")).unwrap(), "192.168.122.1");
+        assert_eq!(chosen(&[], &[], &default("lo")).unwrap_err().code, "no_address");
     }
 }

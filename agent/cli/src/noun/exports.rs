@@ -5,8 +5,8 @@ use hyper::Method;
 use landfall_api::client::{Answer, route};
 use landfall_api::shapes::seed::{ExportStatus, VmExports};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::display::format_size;
 
-use crate::amount::bytes;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
@@ -50,7 +50,7 @@ pub(super) fn watch_progress(vm: &VmSelector, session: &mut Session<'_>) {
 }
 
 fn format_progress(export: &ExportStatus) -> String {
-    format!("{}: {} of {}", export.command, bytes(export.done_bytes), bytes(export.total_bytes))
+    format!("{}: {} of {}", export.command, format_size(export.done_bytes), format_size(export.total_bytes))
 }
 
 fn unreachable_notes(list: &VmExports) -> impl Iterator<Item = String> {
@@ -67,8 +67,8 @@ impl ToText for VmExports {
                 export.node.to_string(),
                 export.command.clone(),
                 export.started_at.to_string(),
-                bytes(export.done_bytes),
-                bytes(export.total_bytes),
+                format_size(export.done_bytes),
+                format_size(export.total_bytes),
                 export.dir.display().to_string(),
             ]);
         }

@@ -5,10 +5,10 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverReque
 use landfall_api::shapes::loss::{self, LossIfDied};
 use landfall_api::shapes::next::{Need, Phase};
 use landfall_api::shapes::words::Step;
+use landfall_proto::display::format_size;
 use landfall_proto::model::Side;
 
 use super::vm_brief::with_next;
-use crate::amount::{bytes, seconds};
 use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Facts, ToText, json_name, or_dash, printable};
@@ -200,6 +200,6 @@ fn format_lost_time(has_loss: bool, age: Option<u64>, if_died: Option<LossIfDied
 fn format_lost_changes(seconds: Option<u64>, counted_bytes: Option<u64>) -> String {
     match counted_bytes {
         Some(0) if seconds != Some(0) => "unknown".to_owned(),
-        counted_bytes => or_dash(counted_bytes.map(bytes)),
+        counted_bytes => or_dash(counted_bytes.map(format_size)),
     }
 }

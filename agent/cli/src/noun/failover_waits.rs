@@ -8,10 +8,11 @@ use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::GuestStatus;
 use landfall_api::shapes::vm::{ReplicationState, VmSelector, VmStatus};
+use landfall_proto::display::format_duration;
 use tokio::time::Instant;
 
 use super::vm_brief;
-use crate::amount::{MINUTE, seconds};
+use crate::amount::MINUTE;
 use crate::session::{EarlyExit, Session};
 use crate::summary::Summary;
 
@@ -52,7 +53,7 @@ pub(super) async fn report_test_boot(
             format!(
                 "Cannot confirm that the test copy booted, because its guest agent did not respond within {}. \
                  Check its console.",
-                seconds(started.elapsed().as_secs())
+                format_duration(started.elapsed().as_secs())
             )
         }
         None => "Cannot confirm that the test copy booted, because it has no guest agent. Check its console, or run \

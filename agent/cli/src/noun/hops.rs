@@ -3,10 +3,10 @@
 use landfall_api::shapes::hops::{ReplicaSiteStatus, VmHops};
 use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::display::format_duration;
 use landfall_proto::id::Fqdn;
 use serde::Serialize;
 
-use crate::amount::seconds;
 use crate::codes;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
@@ -31,7 +31,8 @@ pub(crate) fn with_hops(mut facts: Facts, vms: &[VmHops]) -> Facts {
             let replica = group.iter().map(|vm| replica(vm)).max_by_key(|replica| replica.age_seconds);
             replica.map(|replica| format!("{} {}", replica.site, replica.sentence))
         };
-        let lag = group.iter().filter_map(|vm| vm.lag_seconds).max().map(|lag| format!(", lag {}", seconds(lag)));
+        let lag =
+            group.iter().filter_map(|vm| vm.lag_seconds).max().map(|lag| format!(", lag {}", format_duration(lag)));
         let names = vm_names(group.iter().map(|vm| &vm.name)).unwrap_or_default();
         facts = facts
             .fact("third site", format!("{}{} ({names})", first.summary, lag.unwrap_or_default()))

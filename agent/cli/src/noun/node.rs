@@ -7,9 +7,10 @@ use hyper::Method;
 use landfall_api::client::route;
 use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeState, NodeStatus};
 use landfall_api::shapes::restart::Restart;
+use landfall_proto::display::format_size;
 use landfall_proto::id::NodeName;
 
-use crate::amount::{HOUR, MINUTE, WaitArgs, bytes, wait_query};
+use crate::amount::{HOUR, MINUTE, WaitArgs, wait_query};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, pluralize};
@@ -169,7 +170,7 @@ impl ToText for Vec<NodeStatus> {
                 json_name(&node.vm_service),
                 or_dash(node.settings_revision),
                 node.replicas.to_string(),
-                or_dash(node.free_bytes.map(bytes)),
+                or_dash(node.free_bytes.map(format_size)),
                 or_dash(describe_problems(node)),
             ]);
         }
@@ -204,13 +205,13 @@ impl ToText for NodeDetail {
             .each("quarantined", status.quarantine.iter().map(|quarantine| format!("it {}", quarantine.reason)))
             .each("until", status.quarantine.iter().filter_map(|quarantine| quarantine.until.as_ref()))
             .fact("replicas", status.replicas)
-            .fact("free", or_dash(status.free_bytes.map(bytes)));
+            .fact("free", or_dash(status.free_bytes.map(format_size)));
         let mut table = Table::new(["STORAGE", "FREE", "PATH", "FAULT"]);
         for storage in &self.storage {
             let path = storage.path.as_ref().map(|path| path.display().to_string());
             table.row([
                 storage.name.to_string(),
-                bytes(storage.free_bytes),
+                format_size(storage.free_bytes),
                 or_dash(path),
                 or_dash(storage.fault.as_ref()),
             ]);

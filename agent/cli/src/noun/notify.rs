@@ -13,6 +13,7 @@ use hyper::Method;
 use landfall_api::client::Patience;
 use landfall_api::shapes::delivery::{Channel, DeliveryAttempt, DeliveryReport, HeartbeatDue};
 use landfall_api::shapes::notice::{INSTALL_SENDMAIL, Notice, NoticeDue, NoticePoll, sendmail};
+use landfall_proto::display::format_duration;
 use landfall_proto::{Class, Refusal};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -240,7 +241,7 @@ async fn run_with_input(command: &mut Command, input: &str) -> Result<(), Refusa
         Ok(Ok(status)) if status.success() => return Ok(()),
         Ok(Ok(status)) => format!("ended with {status}"),
         Ok(Err(error)) => format!("cannot be run: {error}"),
-        Err(_) => format!("did not finish within {} s", DELIVERY_TIMEOUT.as_secs()),
+        Err(_) => format!("did not finish within {}", format_duration(DELIVERY_TIMEOUT.as_secs())),
     };
     Err(Refusal::new(Class::Failed, codes::NOT_DELIVERED, format!("an alert was not delivered: {program} {why}")))
 }

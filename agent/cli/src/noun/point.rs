@@ -12,10 +12,11 @@ use landfall_api::shapes::point::{
 };
 use landfall_api::shapes::site::{GuestFiles, PointFiles};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::display::format_size;
 
 use super::point_remove::{self, RemoveArgs};
 use super::rewind::{self, CreateArgs, ListArgs, PointArgs};
-use crate::amount::{HOUR, WaitArgs, absolute_dir, bytes, parse_timeout};
+use crate::amount::{HOUR, WaitArgs, absolute_dir, parse_timeout};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, vm_argument};
@@ -119,7 +120,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             let answer = session.request_export(&path, &request, timeout, "exporting").await?;
             session.report(&answer, |PointExported { point, node, files, .. }| {
                 let location = node.map_or_else(String::new, |node| format!(" on {node}"));
-                let files = files.iter().map(|file| format!("{} ({})", file.path.display(), bytes(file.bytes)));
+                let files = files.iter().map(|file| format!("{} ({})", file.path.display(), format_size(file.bytes)));
                 Summary::new(format!("Exported and verified recovery point {point} of {vm}{location}:"))
                     .each("  ", files)
             })
@@ -132,7 +133,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             session.report(&answer, |PointProof { uuid, point, bytes: size, copies, .. }| {
                 let is_reading = copies.iter().any(|copy| copy.verified_at.is_none() && copy.fault.is_none());
                 let wait = format!("`landfall point verify {} --point {point} --wait`", vm_argument(&vm, uuid));
-                Summary::new(format!("Point {point} of {vm} ({}):", bytes(size)))
+                Summary::new(format!("Point {point} of {vm} ({}):", format_size(size)))
                     .each("  ", copies.iter().map(format_verification))
                     .each("Next: ", is_reading.then_some(wait))
             })
@@ -160,7 +161,7 @@ fn format_verification(copy: &CopyProof) -> String {
     let state = match (fault, verified_at) {
         (Some(fault), _) => format!("not read: {fault}"),
         (None, Some(time)) => format!("verified at {time}"),
-        (None, None) => format!("{} read", bytes(*read_bytes)),
+        (None, None) => format!("{} read", format_size(*read_bytes)),
     };
     let repaired = repaired.as_ref().map_or_else(String::new, |repaired| format!(", repaired {repaired}"));
     format!("{node}: {state}{repaired}")
@@ -171,7 +172,7 @@ impl ToText for PointProof {
         Facts::default()
             .fact("uuid", self.uuid)
             .fact("point", self.point)
-            .fact("read", format!("{} of {}", bytes(self.read_bytes), bytes(self.bytes)))
+            .fact("read", format!("{} of {}", format_size(self.read_bytes), format_size(self.bytes)))
             .fact("verified at", or_dash(self.verified_at))
             .each("repaired", &self.repaired)
             .each("on", self.copies.iter().map(format_verification))
@@ -191,7 +192,11 @@ impl ToText for PointDifference {
                 0 => String::new(),
                 left_out => format!(", {left_out} ranges not listed"),
             };
-            table.row([disk.target.to_string(), "all".to_owned(), format!("{}{rest}", bytes(disk.differing_bytes))]);
+            table.row([
+                disk.target.to_string(),
+                "all".to_owned(),
+                format!("{}{rest}", format_size(disk.differing_bytes)),
+            ]);
         }
         table.text(style)
     }
@@ -206,7 +211,7 @@ impl ToText for PointExported {
             table.row([
                 self.point.to_string(),
                 file.target.to_string(),
-                bytes(file.bytes),
+                format_size(file.bytes),
                 path,
                 file.root.to_string(),
             ]);

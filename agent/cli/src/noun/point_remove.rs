@@ -7,9 +7,10 @@ use hyper::Method;
 use landfall_api::client::route;
 use landfall_api::shapes::point::{PointRemove, PointsRemoved};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::display::format_size;
 use landfall_proto::{Class, Refusal};
 
-use crate::amount::{bytes, parse_duration};
+use crate::amount::parse_duration;
 use crate::codes;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
@@ -65,7 +66,7 @@ pub(super) async fn run(removal: RemoveArgs, session: &mut Session<'_>) -> Resul
         if removed.points.is_empty() {
             return Summary::new(format!("{vm} has no recovery points of that age that can be removed."));
         }
-        let freed = removed.freed_bytes.iter().map(|(node, freed)| format!("{node}: {} freed", bytes(*freed)));
+        let freed = removed.freed_bytes.iter().map(|(node, freed)| format!("{node}: {} freed", format_size(*freed)));
         let unreachable = removed
             .silent
             .iter()
@@ -81,7 +82,7 @@ impl ToText for PointsRemoved {
         Facts::default()
             .fact("uuid", self.uuid)
             .fact("points", format_points(self))
-            .each("freed", self.freed_bytes.iter().map(|(node, freed)| format!("{node}: {}", bytes(*freed))))
+            .each("freed", self.freed_bytes.iter().map(|(node, freed)| format!("{node}: {}", format_size(*freed))))
             .fact("silent", joined(&self.silent))
             .text(style)
     }

@@ -1,9 +1,9 @@
 //! The table of recovery points that `point list` prints.
 
 use landfall_api::shapes::point::PointStatus;
+use landfall_proto::display::format_size;
 use landfall_proto::message::control::PointState;
 
-use crate::amount::bytes;
 use crate::style::Style;
 use crate::table::{Table, ToText, joined, json_name, or_dash};
 
@@ -25,7 +25,7 @@ pub(super) fn points_table(points: &[PointStatus]) -> Table {
             point.point.to_string(),
             point.taken_at.to_string(),
             json_name(&point.consistency),
-            bytes(point.bytes),
+            format_size(point.bytes),
             joined(&point.copies),
             or_dash(point.verified_at),
             format_state(point),

@@ -12,12 +12,13 @@ use landfall_api::shapes::rewind::{
     HoldStatus, PointChoice, PointCreate, PointHolds, TrailGap, TrailQuery, TrailStatus,
 };
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::Fqdn;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::model::HoldReason;
 
 use super::point_table::points_table;
-use crate::amount::{bytes, parse_duration, seconds};
+use crate::amount::parse_duration;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, pluralize};
@@ -201,10 +202,10 @@ fn format_rewind_journal(trail: &TrailStatus, max_gaps: usize, style: &Style) ->
         (None, _) => "starts with the next replication cycle".to_owned(),
         (Some((first, last)), Some(rewind)) => format!(
             "{first} to {last} ({} of {}): {} in {}",
-            seconds(last.0.0.saturating_sub(first.0.0) / 1000),
-            seconds(rewind),
+            format_duration(last.0.0.saturating_sub(first.0.0) / 1000),
+            format_duration(rewind),
             pluralize(trail.ticks as usize, "point"),
-            bytes(trail.stored_bytes)
+            format_size(trail.stored_bytes)
         ),
     };
     let gap = |gap: &TrailGap| format!("{} to {}{}", gap.from, gap.to, if gap.is_damage { ": damaged" } else { "" });
@@ -222,7 +223,7 @@ impl ToText for TrailStatus {
     fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["POINT", "ARRIVED", "CHANGED", "TICKS"]);
         for row in &self.rows {
-            table.row([row.point.to_string(), row.at.to_string(), bytes(row.bytes), row.ticks.to_string()]);
+            table.row([row.point.to_string(), row.at.to_string(), format_size(row.bytes), row.ticks.to_string()]);
         }
         let is_grouped = self.rows.iter().any(|row| row.ticks > 1);
         if !is_grouped {
@@ -262,7 +263,7 @@ pub(super) async fn create(
             Consistency::Off => "The VM was off.",
             Consistency::Crash => "The point is crash-consistent, because no guest agent froze the file systems.",
         };
-        let retention = keep.map_or("a week".to_owned(), |keep| seconds(keep.as_secs()));
+        let retention = keep.map_or("a week".to_owned(), |keep| format_duration(keep.as_secs()));
         Summary::new(format!(
             "Point {point} of {vm} is stored at the other site and will be kept for {retention}. {kind}"
         ))

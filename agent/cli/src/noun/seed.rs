@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use landfall_proto::display::format_size;
 
-use crate::amount::{absolute_dir, bytes, parse_timeout};
+use crate::amount::{absolute_dir, parse_timeout};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, vm_argument};
@@ -69,7 +70,7 @@ impl ToText for Seeded {
                 self.node.to_string(),
                 self.taken_at.to_string(),
                 file.target.to_string(),
-                bytes(file.bytes),
+                format_size(file.bytes),
                 file.path.display().to_string(),
                 file.root.to_string(),
             ]);

@@ -10,13 +10,14 @@ use landfall_api::shapes::estimate::{EstimateRequest, HostEstimate, SiteEstimate
 use landfall_api::shapes::peer::PeerStatus;
 use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet};
 use landfall_proto::Refusal;
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::Bandwidth;
 use serde::Serialize;
 
 use self::other_sites::{Inventory, MoveGap, SecondHop};
 use super::site_text;
-use crate::amount::{bytes, format_rate, seconds};
+use crate::amount::format_rate;
 use crate::session::{EarlyExit, Session};
 
 pub(super) const PROTECTION_PATH: &str = "/v1/site/protection";
@@ -127,9 +128,9 @@ impl ToText for DryRun {
 
 impl ToText for MoveGap {
     fn text(&self, style: &Style) -> String {
-        let time = self
-            .seconds
-            .map_or("until initial replication is complete".to_owned(), |time| format!("for about {}", seconds(time)));
+        let time = self.seconds.map_or("until initial replication is complete".to_owned(), |time| {
+            format!("for about {}", format_duration(time))
+        });
         let names = vm_names(&self.vms).unwrap_or_default();
         Summary::new(format!("After the move, {names} would get no new recovery points {time}.")).text(style)
     }
@@ -140,11 +141,14 @@ impl ToText for SecondHop {
         let SecondHop { from, to, estimate, index_bytes, spool_bytes } = self;
         let forwarder_space = format!(
             "{} of indexes in total (twice that during a failover there), and {} of spools per host, in `work_dir`",
-            bytes(*index_bytes),
-            bytes(*spool_bytes)
+            format_size(*index_bytes),
+            format_size(*spool_bytes)
         );
         let totals = link_facts(estimate)
-            .fact("retention", format!("each day of `keep_days` at {to} adds {} per copy", bytes(estimate.daily_bytes)))
+            .fact(
+                "retention",
+                format!("each day of `keep_days` at {to} adds {} per copy", format_size(estimate.daily_bytes)),
+            )
             .fact("forwarding", format!("{from} needs {forwarder_space}"));
         let seeding = (estimate.first_copy_bytes > 0)
             .then(|| format!("{to} cannot be seeded from a portable disk, so all data crosses this link"));
@@ -175,8 +179,13 @@ impl ToText for SiteEstimate {
         let mut vms = Table::new(["VM", "DATA", "WRITES A DAY", "OBSERVED"]);
         for vm in &self.vms {
             let source = if vm.is_measured { "of cycles" } else { "by QEMU" };
-            let observed = vm.observed_seconds.map(|time| format!("{} {source}", seconds(time)));
-            vms.row([vm.name.clone(), bytes(vm.data_bytes), or_dash(vm.daily_bytes.map(bytes)), or_dash(observed)]);
+            let observed = vm.observed_seconds.map(|time| format!("{} {source}", format_duration(time)));
+            vms.row([
+                vm.name.clone(),
+                format_size(vm.data_bytes),
+                or_dash(vm.daily_bytes.map(format_size)),
+                or_dash(observed),
+            ]);
         }
         let (totals, hosts) = (link_facts(self), host_table(self));
         let heading = Summary::new("An estimate, without compression:").text(style);
@@ -189,24 +198,26 @@ impl ToText for SiteEstimate {
 fn link_facts(estimate: &SiteEstimate) -> Facts {
     let speed = |kbit: u64| format_rate(kbit, 8).unwrap_or_default();
     let first_copy = match (estimate.line_kbit, estimate.first_copy_seconds) {
-        (Some(bandwidth), Some(time)) => format!("about {} at {}", seconds(time), speed(bandwidth)),
+        (Some(bandwidth), Some(time)) => format!("about {} at {}", format_duration(time), speed(bandwidth)),
         (Some(bandwidth), None) => format!("would never finish at {}", speed(bandwidth)),
         (None, _) => "add --bandwidth MBIT to estimate the duration".to_owned(),
     };
     Facts::default()
-        .fact("data", bytes(estimate.data_bytes))
+        .fact("data", format_size(estimate.data_bytes))
         .fact(
             "writes a day",
-            format!("{}, which needs {} on average", bytes(estimate.daily_bytes), speed(estimate.needed_kbit)),
+            format!("{}, which needs {} on average", format_size(estimate.daily_bytes), speed(estimate.needed_kbit)),
         )
         .each(
             "daily points",
-            (estimate.kept_bytes > 0)
-                .then(|| format!("up to {} per copy for keep_days={}", bytes(estimate.kept_bytes), estimate.keep_days)),
+            (estimate.kept_bytes > 0).then(|| {
+                format!("up to {} per copy for keep_days={}", format_size(estimate.kept_bytes), estimate.keep_days)
+            }),
         )
         .each(
             "first copy",
-            (estimate.first_copy_bytes > 0).then(|| format!("{}; {first_copy}", bytes(estimate.first_copy_bytes))),
+            (estimate.first_copy_bytes > 0)
+                .then(|| format!("{}; {first_copy}", format_size(estimate.first_copy_bytes))),
         )
 }
 
@@ -221,7 +232,7 @@ fn shortages(estimate: &SiteEstimate) -> Vec<String> {
     let shortage = |host: &HostEstimate| {
         let missing_bytes =
             host.needed_bytes.checked_sub(host.free_bytes?).filter(|missing_bytes| *missing_bytes > 0)?;
-        Some(format!("{} needs {} more disk space", host.node.as_ref()?, bytes(missing_bytes)))
+        Some(format!("{} needs {} more disk space", host.node.as_ref()?, format_size(missing_bytes)))
     };
     let mut shortages: Vec<String> = estimate.hosts.iter().filter_map(shortage).collect();
     if estimate.line_kbit.is_some_and(|kbit| kbit <= estimate.needed_kbit) {
@@ -248,13 +259,13 @@ fn host_row(host: &HostEstimate) -> [String; 5] {
         (Some(node), false) => format!("{node}, there"),
         (None, _) => "a host with all replicas".to_owned(),
     };
-    let rewind = (!host.is_here).then(|| bytes(host.rewind_day_bytes));
+    let rewind = (!host.is_here).then(|| format_size(host.rewind_day_bytes));
     [
         name,
-        bytes(host.needed_bytes),
+        format_size(host.needed_bytes),
         or_dash(rewind),
-        bytes(host.outage_week_bytes),
-        or_dash(host.free_bytes.map(bytes)),
+        format_size(host.outage_week_bytes),
+        or_dash(host.free_bytes.map(format_size)),
     ]
 }
 

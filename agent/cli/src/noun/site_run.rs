@@ -16,6 +16,7 @@ use landfall_api::shapes::vm::{VmRole, VmStatus};
 use landfall_api::shapes::wait::timed_out;
 use landfall_proto::{Class, Refusal};
 use tokio::time::Instant;
+use unicode_width::UnicodeWidthStr;
 
 use super::{site_text, vm_brief};
 use crate::codes;
@@ -190,7 +191,7 @@ async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, 
     if run.state == RunState::Running {
         session.console().hint("Ctrl-C stops only this display. To cancel the operation, run `landfall site cancel`.");
     }
-    let width = run.vms.iter().map(|vm| vm.name.chars().count()).max().unwrap_or_default().min(24);
+    let width = run.vms.iter().map(|vm| vm.name.width()).max().unwrap_or_default().min(24);
     let mut detail = RunDetail::from(run);
     while detail.run.state == RunState::Running {
         let run = &detail.run;

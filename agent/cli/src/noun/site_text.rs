@@ -6,9 +6,9 @@ use landfall_api::shapes::readiness::{Readiness, SiteOverview};
 use landfall_api::shapes::run::{Goal, NodeMemory, RunReport, RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_api::shapes::site::{GuestFiles, SiteAction, SitePeer, SiteRule, SiteStatus, UnprotectedVm, VmBoot};
 use landfall_api::shapes::third_site::{ReplicaSitesSet, VmExtended};
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::{Class, Refusal};
 
-use crate::amount::{bytes, format_whole_units, seconds};
 use crate::style::Style;
 use crate::summary::{Summary, pluralize, vm_names};
 use crate::table::{Facts, Table, ToText, joined, json_name, or_dash, printable};
@@ -34,7 +34,7 @@ fn format_with_remedy(error: &ErrorBody) -> String {
 
 fn format_rule(SiteRule { to, frequency_seconds, recovery_points }: &SiteRule) -> String {
     let points = pluralize(usize::from(*recovery_points), "hourly point");
-    format!("to {to}, every {} with {points}", format_whole_units(u32::from(*frequency_seconds).into()))
+    format!("to {to}, every {} with {points}", format_duration(u32::from(*frequency_seconds).into()))
 }
 
 fn describe_unprotected(vm: &UnprotectedVm) -> String {
@@ -61,7 +61,7 @@ pub(super) fn protection_summary(sites: &ReplicaSitesSet, is_planned: bool) -> S
             format!("{names} {will} have only one replica site; the other keeps the points that it retains.")
         }),
     };
-    let size = bytes(result.enabled.iter().fold(0, |sum, vm| sum.saturating_add(vm.bytes)));
+    let size = format_size(result.enabled.iter().fold(0, |sum, vm| sum.saturating_add(vm.bytes)));
     let name_list = vm_names(result.enabled.iter().map(|vm| &vm.name));
     let vms = name_list.map_or("Every new VM".to_owned(), |names| {
         format!("{} ({names}; {size}) and every new one", pluralize(result.enabled.len(), "VM"))
@@ -105,8 +105,9 @@ pub(super) fn first_points_summary(vm_count: usize) -> Summary {
 }
 
 fn format_memory(nodes: &[NodeMemory]) -> Option<String> {
-    let per_host =
-        nodes.iter().map(|node| format!("{} {} of {}", node.node, bytes(node.needed_bytes), bytes(node.offered_bytes)));
+    let per_host = nodes
+        .iter()
+        .map(|node| format!("{} {} of {}", node.node, format_size(node.needed_bytes), format_size(node.offered_bytes)));
     (!nodes.is_empty()).then(|| joined(&per_host.collect::<Vec<_>>()))
 }
 
@@ -126,9 +127,9 @@ fn plan_table(run: &RunStatus) -> Table {
         "PROVEN BOOTABLE",
     ]);
     for vm in run.vms.iter().filter(|vm| is_planned_for(vm)) {
-        let loss_text = vm.loss_if_died.map(|loss| loss.seconds).or(vm.loss_seconds).map(seconds);
+        let loss_text = vm.loss_if_died.map(|loss| loss.seconds).or(vm.loss_seconds).map(format_duration);
         let last_boot_check =
-            vm.proven_at.map(|at| format!("{} ago", seconds(run.begun_at.0.0.saturating_sub(at.0.0) / 1000)));
+            vm.proven_at.map(|at| format!("{} ago", format_duration(run.begun_at.0.0.saturating_sub(at.0.0) / 1000)));
         table.row([
             vm.order.to_string(),
             vm.name.clone(),
@@ -139,7 +140,7 @@ fn plan_table(run: &RunStatus) -> Table {
                 (false, loss_text) => or_dash(loss_text),
             },
             or_dash(vm.node.as_ref()),
-            or_dash(vm.memory_bytes.map(bytes)),
+            or_dash(vm.memory_bytes.map(format_size)),
             last_boot_check.unwrap_or_else(|| "never".to_owned()),
         ]);
     }
@@ -180,7 +181,7 @@ impl ToText for RunStatus {
         notes.extend(max_loss_seconds.map(|age| {
             format!(
                 "If only the link is down and the VMs are still running, you lose up to {} of changes.",
-                seconds(age)
+                format_duration(age)
             )
         }));
         notes.extend(format_memory(&self.memory).map(|memory| format!("Memory: {memory}.")));
@@ -190,7 +191,7 @@ impl ToText for RunStatus {
         // The summary of any other run gives its downtime. A run that awaits confirmation is about to be cancelled.
         let is_recovery = matches!(self.goal, Goal::Failover | Goal::Drill) && self.confirm_with.is_none();
         let recovery_time = self.recovery_seconds.filter(|_| is_recovery);
-        notes.extend(recovery_time.map(|duration| format!("Recovery time: {}.", seconds(duration))));
+        notes.extend(recovery_time.map(|duration| format!("Recovery time: {}.", format_duration(duration))));
         let summary = Summary::new("")
             .and(notes)
             .each("Warning: ", &self.warnings)
@@ -311,7 +312,7 @@ impl ToText for GuestFiles {
             self.point,
             file.display(),
             self.node,
-            bytes(size)
+            format_size(size)
         ))
         .and(&self.lines)
         .text(style)

@@ -12,11 +12,11 @@ use landfall_api::shapes::site::SiteAction;
 use landfall_api::shapes::vm::VmStatus;
 use landfall_api::web::Page;
 use landfall_proto::Refusal;
+use landfall_proto::display::format_duration;
 use serde::Serialize;
 
 use super::hops::{self, with_hops};
 use super::vm_brief::phase_label;
-use crate::amount::seconds;
 use crate::codes;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
@@ -78,7 +78,7 @@ impl Overview {
             Some((age, vm)) if vm.loss_if_died.is_some() => {
                 format!("{} would lose {}", vm.name, loss::text(age, vm.loss_if_died, seconds))
             }
-            Some((age, vm)) => format!("at most {} would be lost ({})", seconds(age), vm.name),
+            Some((age, vm)) => format!("at most {} would be lost ({})", format_duration(age), vm.name),
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use clap::Subcommand;
 use hyper::Method;
+use landfall_proto::display::format_size;
 
 use super::{storage_import, storage_rebuild};
-use crate::amount::bytes;
 use crate::codes;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
@@ -73,7 +73,7 @@ async fn remove(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result
     };
     session.report(&answer, |purged: StoragePurged| {
         let StorageRemoved { node, freed_bytes, .. } = &purged.removed;
-        Summary::new(format!("Removed the replica of {vm} from {node} and freed {}.", bytes(*freed_bytes)))
+        Summary::new(format!("Removed the replica of {vm} from {node} and freed {}.", format_size(*freed_bytes)))
             .and(describe_writes(&purged).map(|writes| format!("This included {writes}.")))
     })
 }
@@ -111,7 +111,7 @@ impl ToText for StorageList {
                 replica.node.to_string(),
                 or_dash(replica.name.as_ref()),
                 replica.storage.to_string(),
-                bytes(replica.bytes),
+                format_size(replica.bytes),
                 or_dash(replica.unchanged_since),
                 state,
                 replica.uuid.to_string(),
@@ -135,7 +135,7 @@ impl ToText for StorageList {
 impl ToText for StorageRemoved {
     fn text(&self, _: &Style) -> String {
         let paths: Vec<String> = self.paths.iter().map(|path| path.display().to_string()).collect();
-        format!("{} was removed from {}, freeing {}\n", joined(&paths), self.node, bytes(self.freed_bytes))
+        format!("{} was removed from {}, freeing {}\n", joined(&paths), self.node, format_size(self.freed_bytes))
     }
 }
 

@@ -6,9 +6,9 @@ use landfall_api::shapes::failure::Failure;
 use landfall_api::shapes::storage_import::{ImportOutcome, ImportedVm, StorageImport, StorageImported};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
+use landfall_proto::display::{format_duration, shell_word};
 use landfall_proto::id::Fqdn;
 
-use crate::amount::seconds;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, pluralize};
@@ -70,7 +70,7 @@ fn table(result: &StorageImported, style: &Style) -> String {
         };
         let (home, age) = (
             or_dash(vm.home.as_ref()),
-            or_dash(vm.age_seconds.map(seconds).or(vm.taken_at.map(|_| "unknown".to_owned()))),
+            or_dash(vm.age_seconds.map(format_duration).or(vm.taken_at.map(|_| "unknown".to_owned()))),
         );
         table.row([name_of(vm), home, or_dash(vm.point), age, vm.node.to_string(), outcome.to_owned()]);
     }
@@ -87,7 +87,11 @@ fn summary(result: &StorageImported) -> Summary {
     let settings = (!settings.is_empty()).then(|| {
         format!(
             "The lost site had other settings. To use them too, run `landfall settings set {}`.",
-            settings.iter().map(|setting| shell_word(setting)).collect::<Vec<_>>().join(" ")
+            settings
+                .iter()
+                .map(|setting| setting.split('=').map(shell_word).collect::<Vec<_>>().join("="))
+                .collect::<Vec<_>>()
+                .join(" ")
         )
     });
     let next = unpaired.iter().filter(|_| !dry_run).map(|home| {
@@ -102,14 +106,6 @@ fn summary(result: &StorageImported) -> Summary {
         .and(settings)
         .each("Warning: ", warnings)
         .each("Next: ", next)
-}
-
-/// Quotes `text`, which comes from the storage, so that a shell takes it as one word.
-fn shell_word(text: &str) -> String {
-    match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"=_-.:%".contains(&byte)) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace(['\'', '`'], "")),
-    }
 }
 
 impl ToText for StorageImported {

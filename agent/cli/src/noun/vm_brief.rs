@@ -3,10 +3,11 @@
 use landfall_api::shapes::loss;
 use landfall_api::shapes::next::{Need, NextStep, Phase};
 use landfall_api::shapes::vm::{Health, ReplicationState, ReplicationStatistics, VmDetail, VmRole, VmState, VmStatus};
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::message::control::Consistency;
 use landfall_vm::launching::is_disk_of_guest;
 
-use crate::amount::{bytes, format_progress, format_rate, format_whole_units, seconds};
+use crate::amount::{format_progress, format_rate};
 use crate::codes;
 use crate::table::{Facts, joined, json_name};
 
@@ -94,7 +95,7 @@ pub(super) fn with_next(facts: Facts, next: Option<&NextStep>) -> Facts {
 /// Formats a VM's replication options as a phrase, such as "every 5m, keeping 5 points".
 pub(super) fn format_options(vm: &VmDetail) -> String {
     let interval =
-        vm.frequency_seconds.map(|frequency| format!("every {}", format_whole_units(u32::from(frequency).into())));
+        vm.frequency_seconds.map(|frequency| format!("every {}", format_duration(u32::from(frequency).into())));
     let retention = vm.recovery_points.filter(|older| *older > 0).map(|older| format!("keeping {} points", older + 1));
     let limit = vm.bandwidth_limit.as_ref().map(|limit| format!("limit {limit} Mbit/s"));
     let exclusions = (!vm.excluded_disks.is_empty()).then(|| format!("without {}", joined(&vm.excluded_disks)));
@@ -112,7 +113,7 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
     let direction = if status.role == VmRole::Primary { "to" } else { "from" };
     let is_replicated = status.exposure().is_some();
     let disks = vm.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
-    let disks: Vec<String> = disks.map(|disk| format!("{} {}", disk.target, bytes(disk.bytes))).collect();
+    let disks: Vec<String> = disks.map(|disk| format!("{} {}", disk.target, format_size(disk.bytes))).collect();
     with_problems(facts, vm)
         .each("progress", copy_progress(status, true))
         .each("replication starts", vm.starts_at.filter(|_| status.last_point_at.is_none()))
@@ -205,5 +206,6 @@ fn format_change_sets(stats: &ReplicationStatistics) -> Option<String> {
     let ReplicationStatistics { since, cycles, missed, failures, sent_bytes, .. } = *stats;
     let problems = [(missed, "missed"), (failures, "failed")].into_iter().filter(|(count, _)| *count > 0);
     let problems: String = problems.map(|(count, label)| format!("; {count} {label}")).collect();
-    (cycles > 0 || !problems.is_empty()).then(|| format!("{cycles} with {} since {since}{problems}", bytes(sent_bytes)))
+    (cycles > 0 || !problems.is_empty())
+        .then(|| format!("{cycles} with {} since {since}{problems}", format_size(sent_bytes)))
 }

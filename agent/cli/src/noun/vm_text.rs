@@ -1,7 +1,6 @@
 //! Formats VM lists and details as text. The short form for terminals is in `vm_brief`.
 
 use super::vm_brief::{self, health_label, unreported_error};
-use crate::amount::{bytes, seconds};
 use crate::style::Style;
 use crate::table::{Facts, Table, ToText, joined, json_name, or_dash, printable};
 use landfall_api::shapes::disabled::VmDisabled;
@@ -10,6 +9,7 @@ use landfall_api::shapes::reading::{DiskReading, FreezeStatus};
 use landfall_api::shapes::vm::{
     DiskStatus, Health, PointMark, ReplicationStatistics, VmDetail, VmLocation, VmPower, VmStatus,
 };
+use landfall_proto::display::{format_duration, format_size};
 
 /// Returns `age`, the formatted age of the newest point of `vm`, or why there is none.
 fn age_text(vm: &VmStatus, age: Option<String>) -> String {
@@ -64,8 +64,8 @@ impl ToText for Vec<VmStatus> {
                 or_dash(vm.primary_host.as_ref()),
                 or_dash(vm.replica_host.as_ref()),
                 joined(&vm.in_sync),
-                age_text(vm, vm.lag_seconds.map(seconds)),
-                age_text(vm, vm.recoverable_rpo_seconds.map(seconds)),
+                age_text(vm, vm.lag_seconds.map(format_duration)),
+                age_text(vm, vm.recoverable_rpo_seconds.map(format_duration)),
                 vm.uuid.to_string(),
                 or_dash(vm.proven_at.map(|at| format!("{:.10}", at.to_string()))),
             ]);
@@ -104,12 +104,12 @@ impl ToText for Vec<VmPower> {
 fn format_disk(disk: &DiskStatus) -> String {
     let path = disk.path.as_ref().map_or_else(String::new, |path| format!(" {}", path.display()));
     let node = disk.node.as_ref().map_or_else(String::new, |node| format!(" on {node}"));
-    format!("{} {}{path}{node}", disk.target, bytes(disk.bytes))
+    format!("{} {}{path}{node}", disk.target, format_size(disk.bytes))
 }
 
 fn format_disk_reads(disk: &DiskReading) -> String {
     let tracking = if disk.tracked { "its writes are tracked" } else { "its writes are not tracked" };
-    format!("{} of {}: {tracking}", bytes(disk.read_bytes), disk.target)
+    format!("{} of {}: {tracking}", format_size(disk.read_bytes), disk.target)
 }
 
 fn format_freeze(freeze: &FreezeStatus) -> String {
@@ -133,9 +133,9 @@ fn format_statistics(stats: &ReplicationStatistics) -> [String; 4] {
         ),
         format!(
             "sent {}, at most {}, on average {}",
-            bytes(stats.sent_bytes),
-            bytes(stats.sent_bytes_max),
-            bytes(average(stats.sent_bytes_average))
+            format_size(stats.sent_bytes),
+            format_size(stats.sent_bytes_max),
+            format_size(average(stats.sent_bytes_average))
         ),
         format!("latency at most {} ms, on average {} ms", stats.latency_max_ms, average(stats.latency_average_ms)),
     ]
@@ -169,7 +169,7 @@ fn status_facts(vm: &VmStatus, style: &Style) -> Facts {
         .fact("epoch", or_dash(vm.epoch))
         .fact("last point", or_dash(vm.last_point_at))
         .fact("consistency", or_dash(vm.consistency.map(|consistency| json_name(&consistency))))
-        .fact("lag", age_text(vm, vm.lag_seconds.map(seconds)))
+        .fact("lag", age_text(vm, vm.lag_seconds.map(format_duration)))
         .fact(
             "recoverable rpo",
             age_text(vm, vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds))),
@@ -178,8 +178,8 @@ fn status_facts(vm: &VmStatus, style: &Style) -> Facts {
         .each("ready at port", vm.port)
         .each("proven", vm.proven_at)
         .each("oldest byte read", vm.read_back_at)
-        .fact("sent", bytes(vm.sent_bytes))
-        .fact("on the wire", bytes(vm.wire_bytes))
+        .fact("sent", format_size(vm.sent_bytes))
+        .fact("on the wire", format_size(vm.wire_bytes))
 }
 
 impl ToText for VmDetail {
@@ -187,7 +187,7 @@ impl ToText for VmDetail {
         if style.is_brief() {
             return vm_brief::facts(self).text(style);
         }
-        let interval = self.frequency_seconds.map(|frequency| seconds(u32::from(frequency).into()));
+        let interval = self.frequency_seconds.map(|frequency| format_duration(u32::from(frequency).into()));
         let freeze_time = self.frozen_micros.map(|micros| format!("{}.{:03} ms", micros / 1000, micros % 1000));
         status_facts(&self.status, style)
             .fact("vm", or_dash(self.vm_state.map(|state| json_name(&state))))
@@ -234,7 +234,7 @@ impl ToText for VmDetail {
             .each("sent point", self.sent_point.map(format_point))
             .each("durable point", self.durable_point.map(format_point))
             .each("verified point", self.verified_point.map(format_point))
-            .each("pending", self.pending_bytes.map(bytes))
+            .each("pending", self.pending_bytes.map(format_size))
             .each("holder reached", self.route.map(|route| route.phrase()))
             .each("clock skew", self.clock_skew_ms.map(|skew| format!("{skew} ms")))
             .each("statistics", self.statistics.iter().flat_map(format_statistics))

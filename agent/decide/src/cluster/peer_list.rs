@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
+use landfall_proto::display::format_duration;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::Peer;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::operations::causes::format_seconds;
 
 /// How long an unconfirmed member list is trusted. Lists are exchanged hourly, so this is a day of failed attempts.
 pub const LIST_LIFETIME: Duration = Duration::from_secs(24 * 3600);
@@ -29,7 +29,7 @@ pub fn is_expired(peer: &Peer, now: UnixMillis) -> bool {
 pub fn expired_error(peer: &Peer, now: UnixMillis) -> Option<Refusal> {
     is_expired(peer, now).then(|| {
         let cap = &peer.list.cap;
-        let elapsed = format_seconds(age(peer, now).as_secs());
+        let elapsed = format_duration(age(peer, now).as_secs());
         let message = format!("the host list of {cap} was last confirmed {elapsed} ago, so its hosts are refused");
         Refusal::new(Class::Refused, codes::PEER_LIST_OLD, message).remedy(format!(
             "check that the agents of both sites can reach each other's control addresses and that their clocks \

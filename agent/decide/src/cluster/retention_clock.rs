@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use landfall_proto::display::format_duration;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
@@ -13,7 +14,6 @@ use landfall_store::limits::CLOCK_STEP_MAX;
 use landfall_vm::instant::Note;
 
 use crate::codes;
-use crate::operations::causes::format_seconds;
 
 /// The speed while the wall clock is ahead. No wrong clock can therefore cost more than half of a retention period.
 const CATCH_UP_FACTOR: u32 = 2;
@@ -90,7 +90,7 @@ impl RetentionTime {
     pub fn note(&self) -> Option<Note> {
         let (wall, is_within) = (since_epoch(self.last.wall), |at, period| self.last.now.since(at) < period);
         let message = if self.differs_since.is_some_and(|since| is_within(since, DIFFERENCE_REPORT_PERIOD)) {
-            let difference = format_seconds(wall.abs_diff(self.time).as_secs());
+            let difference = format_duration(wall.abs_diff(self.time).as_secs());
             if wall > self.time {
                 format!("the clock is {difference} later than expected: it has jumped, or the site was off that long")
             } else {
@@ -98,7 +98,7 @@ impl RetentionTime {
             }
         } else {
             let (_, step) = self.jump.filter(|(at, _)| is_within(*at, JUMP_REPORT_PERIOD))?;
-            let size = format_seconds(u64::try_from(step.unsigned_abs() / 1000).unwrap_or(u64::MAX));
+            let size = format_duration(u64::try_from(step.unsigned_abs() / 1000).unwrap_or(u64::MAX));
             format!("the clock has jumped {} by {size} within the last hour", if step < 0 { "back" } else { "ahead" })
         };
         let remedy = "check the time and its source with `timedatectl status` on the host. No recovery point, hold or \

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::VmId;
 use landfall_proto::message::admission::{Admission, Demand, Supply, Verdict};
 use landfall_proto::message::reading::Note;
@@ -72,9 +73,9 @@ impl GroupAdmission {
         match reserve_memory(&mut verdict.supply, verdict.demand) {
             MemoryGrant::Short(available_bytes) if !self.overcommit => {
                 let message = format!(
-                    "the VM needs {} MiB of memory, but only {} MiB are available",
-                    verdict.demand.bytes >> 20,
-                    available_bytes >> 20
+                    "the VM needs {} of memory, but only {} is available",
+                    format_size(verdict.demand.bytes),
+                    format_size(available_bytes)
                 );
                 let remedy =
                     format!("stop other VMs on {host}, move fewer VMs, or add --overcommit to start the VM anyway");

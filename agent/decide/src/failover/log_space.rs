@@ -5,11 +5,11 @@
 
 use std::path::Path;
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::NodeName;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::replica_host::quota::format_size;
 
 /// Number of blocks in one leaf.
 const LEAF_BLOCKS: u64 = 16;

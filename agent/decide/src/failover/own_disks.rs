@@ -8,6 +8,7 @@ mod notes;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::{DiskTarget, Fqdn, NodeName};
 use landfall_proto::model::Overlap;
 use landfall_proto::planted::{self, Bug};
@@ -17,7 +18,6 @@ use landfall_replica::image::{Image, LEAF_BYTES};
 use landfall_vm::service::VmReport;
 
 use crate::codes;
-use crate::replica_host::quota::format_size;
 
 /// Writes leave 1/N of a file system free, because other VMs also write to it.
 const HEADROOM_DIVISOR: u64 = 50;

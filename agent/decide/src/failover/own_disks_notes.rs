@@ -1,10 +1,10 @@
 //! The notes that describe a disk write plan to the operator.
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::DiskTarget;
 use landfall_replica::image::Image;
 
 use super::{Change, DiskAction, Plan, Purpose, TargetContent, new_image_note};
-use crate::replica_host::quota::format_size;
 
 impl Plan {
     /// Returns the notes that a dry run prints, one sentence each.

@@ -89,26 +89,3 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     });
     causes
 }
-
-/// Formats a duration for display. Rounds up, so that data loss is never understated.
-pub fn format_seconds(seconds: u64) -> String {
-    let hours = seconds.div_ceil(3600);
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds.div_ceil(60)),
-        _ if hours < 48 => format!("{hours} h"),
-        _ if hours.is_multiple_of(24) => format!("{} days", hours / 24),
-        _ => format!("{} days {} h", hours / 24, hours % 24),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_duration_is_rounded_up_and_given_in_days_from_two_days_on() {
-        let shown = [119, 121, 7201, 47 * 3600, 48 * 3600 - 1, 961 * 3600].map(format_seconds);
-        assert_eq!(shown, ["119 s", "3 min", "3 h", "47 h", "2 days", "40 days 1 h"]);
-    }
-}

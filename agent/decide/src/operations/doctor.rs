@@ -7,16 +7,15 @@ use std::time::Duration;
 
 use landfall_api::shapes::doctor::{Finding, Level, Line};
 use landfall_api::shapes::vm::Health;
+use landfall_proto::display::{format_duration, format_size, shell_word};
 use landfall_proto::id::{Fqdn, UnixMillis};
 
 use crate::cluster::peer_list::LIST_LIFETIME;
 use crate::cluster::{disable_notice, duplicate_keys, flapping, levels, rollback};
 use crate::codes;
-use crate::operations::causes::format_seconds;
 use crate::operations::leftover_findings;
 use crate::operations::{cap_address_findings, rotation_findings, storage_name};
 use crate::replica_host::placement::RESERVE_BYTES;
-use crate::replica_host::quota::format_size;
 use crate::vms::health_rules::excessive_skew;
 
 mod facts;
@@ -87,9 +86,9 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     for (vm, adapter, family) in &facts.unmapped_adapters {
         let message =
             format!("adapter '{adapter}' has a static {family} address at the primary site, but no failover address");
-        let [vm_word, adapter_word] = [vm, adapter].map(|name| name.replace('\'', "'\\''"));
+        let [vm_word, adapter_word] = [vm, adapter].map(|name| shell_word(name));
         let remedy = format!(
-            "landfall network set '{vm_word}' --adapter '{adapter_word}' --{family} ADDRESS/BITS; or add a rule for \
+            "landfall network set {vm_word} --adapter {adapter_word} --{family} ADDRESS/BITS; or add a rule for \
              its subnet: landfall network map add FROM TO"
         );
         findings.add(Level::Warning, codes::STATIC_ADAPTER, vm, message, remedy);
@@ -236,8 +235,8 @@ fn check_certificate(host: &str, until: UnixMillis, now: UnixMillis, findings: &
         _ => return,
     };
     let message = format!(
-        "the host's certificate was not renewed and expires in {} h, after which other hosts will reject the host",
-        remaining.as_secs() / 3600
+        "the host's certificate was not renewed and expires in {}, after which other hosts will reject the host",
+        format_duration(remaining.as_secs())
     );
     let remedy = "run `landfall event tail` on that host to see the reason; if the certificate has expired, run `landfall \
          token create` on another host (--witness for a witness), then `landfall cluster join TOKEN` on the \
@@ -254,7 +253,7 @@ fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, findings:
     };
     let message = format!(
         "that site's host list was last confirmed {} ago, and its hosts are refused after 24 h",
-        format_seconds(age.as_secs())
+        format_duration(age.as_secs())
     );
     let remedy =
         "check that the agents of both sites can reach each other's control addresses (see `landfall peer list`)";

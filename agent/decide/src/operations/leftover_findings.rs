@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::display::format_size;
 
 use crate::codes;
-use crate::replica_host::quota::format_size;
 use crate::site::summarize_names;
 
 /// Why a folder is not a replica of this site.

@@ -6,9 +6,9 @@ use landfall_api::shapes::delivery::HeartbeatDue;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::notice::Notice;
 use landfall_api::shapes::readiness::{Readiness, Verdict};
+use landfall_proto::display::format_duration;
 use landfall_proto::model::notified::Notified;
 
-use super::causes::format_seconds;
 use super::notice::AlertUpdate;
 use crate::codes;
 
@@ -140,7 +140,7 @@ fn describe_resolved(resolved: &[(String, u64)], vms: &BTreeSet<String>) -> Vec<
     let lines = conditions.chunk_by(|a, b| a.0.0 == b.0.0).filter_map(|group| {
         let ((code, about), seconds) = group.first()?;
         let others = if group.len() > 1 { " and others" } else { "" };
-        Some(format!("{about}{others}: the alert {code} is resolved after {}", format_seconds(*seconds)))
+        Some(format!("{about}{others}: the alert {code} is resolved after {}", format_duration(*seconds)))
     });
     former_line.into_iter().chain(lines).collect()
 }
@@ -160,14 +160,8 @@ fn fit(mut parts: Vec<String>, bytes: usize, noun: &str) -> Vec<String> {
 
 /// Returns `text` as one line of at most `bytes` bytes, plus an ellipsis if it was cut.
 pub(super) fn shorten(text: &str, bytes: usize) -> String {
-    let mut line = String::new();
-    for character in text.chars() {
-        if line.len() + character.len_utf8() > bytes {
-            return line + "...";
-        }
-        line.push(if character.is_control() { ' ' } else { character });
-    }
-    line
+    let line = text[..text.floor_char_boundary(bytes)].replace(char::is_control, " ");
+    if text.len() > bytes { line + "..." } else { line }
 }
 
 /// Builds the notification for an alert update. `vms` has the names of the site's replicated VMs.

@@ -3,12 +3,12 @@
 //! Hyper-V's broker picks a random node that is up and runs its VM management service. Landfall also requires enough
 //! free space in the storage location.
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::{MemberId, NodeName, StorageName, VmId};
 use landfall_proto::message::broker::PassedOver;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::tree::size_text;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha20Rng;
 
@@ -52,8 +52,8 @@ impl StorageSpace {
         Some(format!(
             "storage '{}' supports files of up to {}, but a disk needs a file of {} (XFS supports that size)",
             self.name,
-            size_text(largest),
-            size_text(needed)
+            format_size(largest),
+            format_size(needed)
         ))
     }
 }
@@ -285,13 +285,16 @@ pub fn rejection_reason(candidate: &Candidate, request: &PlacementRequest) -> Op
     (free_bytes.saturating_sub(*promised_bytes) < needed).then(|| {
         let promised = match promised_bytes {
             0 => String::new(),
-            promised => format!(", {promised} of them reserved for initial replications in progress"),
+            promised => format!(", {} of it reserved for initial replications in progress", format_size(*promised)),
         };
         let held = match request.allocated {
             None => "the disks".to_owned(),
-            Some(held) => format!("the disks, which hold {held} of their {} bytes,", request.bytes),
+            Some(held) => {
+                format!("the disks, which hold {} of their {},", format_size(held), format_size(request.bytes))
+            }
         };
-        format!("storage '{name}' has {free_bytes} bytes free for replicas{promised}, but {held} may need {needed}")
+        let [free, needed] = [*free_bytes, needed].map(format_size);
+        format!("storage '{name}' has {free} free for replicas{promised}, but {held} may need {needed}")
     })
 }
 

@@ -1,5 +1,6 @@
 //! Limits how much a primary site may store on a node, by its quota, other primaries' needs and the failover reserve.
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::NodeName;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
@@ -50,14 +51,6 @@ pub fn reserved_for_others(size: u64, others: usize) -> u64 {
 pub fn must_leave_reserve(own_bytes: u64, others: &[u64]) -> bool {
     let others_total: u128 = others.iter().copied().map(u128::from).sum();
     !others.is_empty() && u128::from(own_bytes) * others.len() as u128 >= others_total
-}
-
-/// Formats a size in MiB, GiB or TiB, rounded down to one decimal.
-pub fn format_size(bytes: u64) -> String {
-    let (unit, shift) =
-        [("TiB", 40), ("GiB", 30)].into_iter().find(|(_, shift)| bytes >> shift > 0).unwrap_or(("MiB", 20));
-    let tenths = (u128::from(bytes) * 10) >> shift;
-    format!("{}.{} {unit}", tenths / 10, tenths % 10)
 }
 
 /// Returns the error for changes of `replica` that need more space than `site` allows. Both sites display it.

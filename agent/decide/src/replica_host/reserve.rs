@@ -1,12 +1,12 @@
 //! Computes the disk space that replication reserves for failed-over VMs, and warns when that space runs low.
 
 use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::display::format_size;
 use landfall_proto::id::MemberId;
 use landfall_proto::message::site::StorageRoom;
 use landfall_store::State;
 use landfall_store::settings::{Values, effective};
 
-use super::quota::format_size;
 use crate::codes;
 
 /// The default reserve is 1/N of a file system, up to [`DEFAULT_MAX`].

@@ -6,6 +6,7 @@
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::unusual_change::UnusualChangeStatus;
+use landfall_proto::display::format_size;
 use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::internal::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
@@ -16,7 +17,6 @@ use landfall_store::internal::{CHANGE_HISTORY_DAYS, ChangeHistory, change_histor
 use landfall_store::settings::effective;
 use landfall_store::state::replaced_points::REPLACED_POINT_MS;
 
-use super::quota::format_size;
 use crate::codes;
 use crate::failover::own_disks::overwrite_options;
 

@@ -4,12 +4,13 @@
 //! usually a mistake and would lose the data beyond the new end, so an operator must decide.
 
 use landfall_api::shapes::doctor::{self, Finding};
+use landfall_proto::display::format_size;
 use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn};
 use landfall_proto::level::Level;
 use landfall_proto::model::{DiskSpec, Frequency};
 use landfall_proto::{Class, Code, Refusal};
-use landfall_replica::image::tree::{check_size, size_text};
+use landfall_replica::image::tree::check_size;
 
 use crate::codes;
 
@@ -30,7 +31,7 @@ pub fn check_limits(disks: &[DiskSpec], site: &Fqdn, level: Level) -> Result<(),
     let message = format!(
         "disk {} is {}, but a host of {site} runs a Landfall version that supports at most 4 TiB",
         huge.target,
-        size_text(huge.bytes)
+        format_size(huge.bytes)
     );
     Err(Refusal::new(Class::Refused, codes::DISK_SIZE, message).field("disk.bytes").remedy(format!(
         "upgrade every host of {site} to Landfall 0.5.0; run `landfall cluster status` at that site to find the \
@@ -50,7 +51,7 @@ pub(crate) fn stall_advice(name: &str, disks: &[DiskSpec], frequency: Frequency)
         about: name.to_owned(),
         message: format!(
             "with {} of disks, replication can stall the VM's disk I/O for about {stall_ms} ms every {seconds} s",
-            size_text(bytes)
+            format_size(bytes)
         ),
         remedy: format!("if older recovery points are acceptable, run `landfall vm set VM --frequency {advised}`"),
     })

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use landfall_proto::display::format_duration;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::{Class, Refusal};
 use landfall_vm::standstill::hold_for;
 
 use crate::codes;
-use crate::operations::causes::format_seconds;
 
 /// Maximum timeout. The VM's other jobs wait for the view, and a dead agent's view lasts this long.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
@@ -30,9 +30,9 @@ impl ViewTimeout {
             return failure;
         }
         self.0 = (timeout * 2).min(TIMEOUT_MAX);
-        let message = format!("reading the VM's disks timed out after {}", format_seconds(timeout.as_secs()));
+        let message = format!("reading the VM's disks timed out after {}", format_duration(timeout.as_secs()));
         Refusal::new(Class::Failed, codes::NOT_ONE_INSTANT, message).remedy(match timeout < TIMEOUT_MAX {
-            true => format!("Landfall retries automatically with a timeout of {}", format_seconds(self.0.as_secs())),
+            true => format!("Landfall retries automatically with a timeout of {}", format_duration(self.0.as_secs())),
             false => "move the VM to faster storage, or exclude its slowest disk".to_owned(),
         })
     }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::estimate::{HostEstimate, SiteEstimate, VmEstimate, kept_bytes};
+use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::room::{SiteRoom, VmUsage};
 use landfall_store::settings::Settings;
 
 use super::warning;
 use crate::codes;
-use crate::replica_host::quota::format_size;
 
 const DAY_SECONDS: u64 = 24 * 3600;
 /// Minimum observation time for a write rate to be representative of a day.

@@ -8,6 +8,7 @@ use landfall_api::shapes::readiness::{Readiness, Verdict};
 use landfall_api::shapes::run::RunState;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
 use landfall_api::shapes::vm::{Health, VmStatus};
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::message::reading::Note;
 use landfall_proto::{Class, Refusal};
@@ -18,7 +19,6 @@ use landfall_vm::launching::Starter;
 use super::run_view::format_vm_count;
 use super::summarize_names;
 use crate::codes;
-use crate::operations::causes::format_seconds;
 
 mod findings;
 #[cfg(test)]
@@ -179,7 +179,7 @@ impl ReadinessInputs<'_> {
         } else if !single_copy.is_empty() {
             (Verdict::NotReady, format!("{} no second copy, {total_loss}", format_names_with_verb(&single_copy)))
         } else {
-            let cost = format_seconds(interval.into());
+            let cost = format_duration(interval.into());
             (Verdict::Ready, format!("The loss of a host would cost about {cost} of the failed-over VMs' writes"))
         };
         Some(Readiness { from: here.clone(), to: here.clone(), verdict, sentence, reasons })

@@ -5,8 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::summarize_names;
-use crate::operations::causes::format_seconds;
-use crate::replica_host::quota::format_size;
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::Primary;
 use landfall_store::State;
@@ -62,7 +61,7 @@ pub fn warnings(vms: &[ElsewhereVm], to: &Fqdn, limit_kbit: Option<u64>, moves: 
             false => format!("{names} will keep replicating to {old}, not to {to}; to change that, add --move"),
         });
         let bytes = vms.iter().map(|vm| vm.bytes).fold(0, u64::saturating_add);
-        let time = format_seconds(bytes.div_ceil(kbit.saturating_mul(125)));
+        let time = format_duration(bytes.div_ceil(kbit.saturating_mul(125)));
         let advice = format!(
             ". To avoid that gap, first run `landfall site protect --to {old} --extend-to {to}`, and move once `landfall \
              status` shows that {to} is current"

@@ -6,10 +6,11 @@ use std::fmt::Display;
 use data_encoding::BASE64;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
+use landfall_proto::display::format_duration;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Goal, Moment, StepOutcome};
 
-use super::run_view::{format_duration, goal_noun, has_downtime};
+use super::run_view::{goal_noun, has_downtime};
 use crate::codes;
 
 const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;max-width:52em;margin:2em auto;padding:0 1em;color:#1a1a1a}\

@@ -2,6 +2,7 @@
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
+use landfall_proto::display::format_duration;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{Goal, Primary, Progress, RunStep, RunVm, SiteRun, StepOutcome};
@@ -15,16 +16,6 @@ use super::summarize_names;
 use crate::codes;
 use crate::operations::unreachable_peer::loss_if_died;
 use crate::vms::health_rules::known_age_ms;
-
-/// Formats seconds in their two largest units, such as "3 min 20 s".
-pub fn format_duration(seconds: u64) -> String {
-    match seconds {
-        0..60 => format!("{seconds} s"),
-        60..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
-        3600..86400 => format!("{} h {} min", seconds / 3600, seconds % 3600 / 60),
-        _ => format!("{} d {} h", seconds / 86400, seconds % 86400 / 3600),
-    }
-}
 
 /// Formats a count as "1 VM" or "N VMs".
 pub fn format_vm_count(count: usize) -> String {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, MemberId, VmName};
 use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
 use landfall_proto::{Class, Refusal};
@@ -12,7 +13,6 @@ use landfall_store::internal::permit_for;
 use crate::codes;
 use crate::failover::own_disks::FileUsage;
 use crate::replica_host::placement::{Candidate, NodeState};
-use crate::replica_host::quota::format_size;
 
 /// Maximum number of file systems listed in one message.
 const LISTED_MAX: usize = 12;

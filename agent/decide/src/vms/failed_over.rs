@@ -3,6 +3,7 @@
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::vm::ReplicationState;
 use landfall_api::shapes::words::Step;
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{PromotionState, Replica};
@@ -17,7 +18,6 @@ use super::versions::describe_second;
 use super::view::Reports;
 use crate::codes;
 use crate::failover::peer_vm::excerpt;
-use crate::operations::causes::format_seconds;
 
 /// Number of intervals without a recovery point after which the VM counts as unprotected.
 const LATE_INTERVALS: u64 = 3;
@@ -156,7 +156,7 @@ fn normal_loss_text(state: &State, replica: &Replica, host: &NodeName, reports: 
         return None;
     }
     if replica.in_sync.len() > 1 {
-        let interval = format_seconds(u32::from(replica.frequency).into());
+        let interval = format_duration(u32::from(replica.frequency).into());
         return Some(format!("; losing {host} would lose about {interval} of writes"));
     }
     (!wants_second_copy(state)).then(|| format!("; no other host has a copy, so {total_loss}"))
@@ -173,7 +173,7 @@ fn add_data_at_risk(reasons: &mut Reasons, state: &State, replica: &Replica, hos
         reasons.warning(codes::POINTS_STOPPED, message, reasons.vm_command("show"));
         reasons.set_remedy(Some(format!("run `{}` to resume replication", reasons.vm_command("resume"))));
     } else if is_late(replica, age) {
-        let lost = format_seconds(reports.failover_loss.and_then(|(lost, _)| lost).unwrap_or(age));
+        let lost = format_duration(reports.failover_loss.and_then(|(lost, _)| lost).unwrap_or(age));
         let message = format!(
             "the VM has had no new recovery point for {lost}, so losing {host} would lose the writes of that \
                  period"

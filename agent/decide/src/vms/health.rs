@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::{HolderFigures, Point, PointState, RunFigures, SenderFigures};
 use landfall_proto::model::{Primary, Replica, Side};
@@ -21,7 +22,6 @@ use super::health_rules as rules;
 pub use super::reason::Verdict;
 use super::reason::{Reasons, missing_copy_remedy};
 use crate::codes;
-use crate::operations::causes::format_seconds;
 use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_api::shapes::words::{Activity, Step};
 
@@ -51,7 +51,7 @@ enum Delay<'a> {
 
 fn check_point_age(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis, delay: Delay<'_>) {
     let Some(age) = rules::age_if_late(point.taken_at, interval, now) else { return };
-    let mut message = format!("the newest recovery point is {} old", format_seconds(age.as_secs()));
+    let mut message = format!("the newest recovery point is {} old", format_duration(age.as_secs()));
     let remedy = match delay {
         Delay::Paused => {
             message += ", because replication is paused";
@@ -88,8 +88,8 @@ fn check_statistics(reasons: &mut Reasons, sender: &SenderFigures, interval: Dur
     }
     if let Some(average) = rules::excessive_latency(&sender.statistics, interval) {
         let message = format!(
-            "replication is slow: a change set takes {} s on average in this monitoring interval",
-            average.as_secs()
+            "replication is slow: a change set takes {} on average in this monitoring interval",
+            format_duration(average.as_secs())
         );
         reasons.warning(codes::LATENCY_HIGH, message, "landfall settings show");
         reasons.advise(

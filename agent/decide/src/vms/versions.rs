@@ -1,6 +1,7 @@
 //! Judges and describes the two versions of a VM after an unplanned failover (invariant R23).
 
 use landfall_api::shapes::resolution::VersionStatus;
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::{FailoverTime, SecondVersion, VersionActivity};
 use landfall_proto::level::Since;
@@ -11,8 +12,6 @@ use landfall_store::State;
 use landfall_store::internal::{choice_remedy, failed_over_at, second_version};
 
 use crate::codes;
-use crate::replica_host::quota::format_size;
-use crate::site::run_view::format_duration;
 
 /// How long ago a failover is assumed to have begun at the latest, if a failback arrives before any notice of it.
 const UNREPORTED_MILLIS: u64 = 10_000;

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::internal::UNSTORED;
 use landfall_proto::message::data::DataRequest;
@@ -384,6 +385,6 @@ impl HomeDisks {
         let growth = disks.iter().map(|disk| disk.growth(log, &self.volumes)).sum::<Result<u64, _>>();
         let bytes = growth.ok().filter(|bytes| *bytes > 0).or_else(|| Some(log.metadata().ok()?.len()));
         let Some(bytes) = bytes else { return why };
-        why.remedy(format!("free {} on the storage of that image", durable::format_mib(bytes)))
+        why.remedy(format!("free {} on the storage of that image", format_size(bytes)))
     }
 }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 pub use landfall_proto::atomic_file::folder_of;
 use landfall_proto::atomic_file::{self, AfterPowerCut, Step};
+use landfall_proto::display::format_size;
 use landfall_proto::refusal::{Class, quoted};
 use landfall_proto::{Code, Refusal};
 use parking_lot::Mutex;
@@ -60,19 +61,14 @@ pub fn total_bytes(path: &Path) -> Result<u64, Refusal> {
     Ok(stats.f_blocks.saturating_mul(stats.f_frsize))
 }
 
-/// Formats `bytes` in MiB, rounded up.
-pub(crate) fn format_mib(bytes: u64) -> String {
-    format!("{} MiB", bytes.div_ceil(1 << 20))
-}
-
 /// Builds a disk-full error: `folder` has `free` bytes, but `what` requires `needed` bytes in addition to the `kept`
 /// bytes reserved for the agent's state.
 pub fn no_room(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> Refusal {
     // Resolve symlinks, or the message would point to the wrong file system.
     let quoted_path = quoted(&folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy());
-    let mut message = format!("{quoted_path} has {} MiB free, but {what} needs {}", free >> 20, format_mib(needed));
+    let mut message = format!("{quoted_path} has {} free, but {what} needs {}", format_size(free), format_size(needed));
     if kept > 0 {
-        message.push_str(&format!(", and {} are reserved for the agent's state", format_mib(kept)));
+        message.push_str(&format!(", and {} are reserved for the agent's state", format_size(kept)));
     }
     Refusal::new(Class::Failed, Code::DiskFull.word(), message)
         .field(if kept > 0 { "data_dir" } else { "path" })

@@ -7,6 +7,7 @@
 
 use blake3::hazmat::{HasherExt, Mode, merge_subtrees_non_root, merge_subtrees_root};
 use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::Class;
@@ -165,20 +166,10 @@ pub fn check_size(target: &DiskTarget, bytes: u64) -> Result<(), Refusal> {
     if (MIN_DISK_BYTES..=MAX_DISK_BYTES).contains(&bytes) {
         return Ok(());
     }
-    let message = format!("disk {target} is {}, but a replicated disk must be 64 KiB to 64 TiB", size_text(bytes));
+    let message = format!("disk {target} is {}, but a replicated disk must be 64 KiB to 64 TiB", format_size(bytes));
     Err(Refusal::new(Class::Refused, codes::DISK_SIZE, message).field("disk.bytes").remedy(format!(
         "run `landfall vm enable VM --to SITE --exclude {target}` to replicate the VM without this disk"
     )))
-}
-
-/// Formats a disk size that violates a limit. Rounds up, so that the size never appears equal to the limit.
-pub fn size_text(bytes: u64) -> String {
-    let rounded = |unit: u64| (bytes as f64 / unit as f64 * 100.0).ceil() / 100.0;
-    match bytes.checked_ilog2().unwrap_or(0) {
-        40.. => format!("{} TiB", rounded(1 << 40)),
-        30.. => format!("{} GiB", rounded(1 << 30)),
-        _ => format!("{bytes} bytes"),
-    }
 }
 
 /// Fails if `disks` is empty or too long, or contains a duplicate name or an unsupported size.

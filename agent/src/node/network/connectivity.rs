@@ -143,6 +143,8 @@ pub async fn handle_reverse_test(node: &Node, caller: &Caller) -> ControlAnswer 
 fn to_reach(outcome: Result<LinkInfo, String>) -> Reach {
     match outcome {
         Ok(LinkInfo { mtu, route }) => Reach { mtu, fault: None, route: Since(route) },
-        Err(why) => Reach { fault: Some(why.chars().take(FAULT_TEXT_MAX / 4).collect()), ..Reach::default() },
+        Err(why) => {
+            Reach { fault: Some(why[..why.floor_char_boundary(FAULT_TEXT_MAX)].to_owned()), ..Reach::default() }
+        }
     }
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{Revision, StorageName, VmId};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::seam::{Clock, Time};
@@ -293,7 +294,7 @@ impl VmSide {
                 let age = self.clock.now().since(at);
                 match &report.degraded {
                     _ if age >= STATUS_LIFETIME => {
-                        VmServiceState::Stopped(format!("no report for {} s", age.as_secs()))
+                        VmServiceState::Stopped(format!("no report for {}", format_duration(age.as_secs())))
                     }
                     Some(reason) => VmServiceState::Degraded(reason.clone()),
                     None => VmServiceState::Running,

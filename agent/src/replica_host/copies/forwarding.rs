@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Session;
+use landfall_proto::display::format_duration;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
@@ -369,7 +370,8 @@ fn stream_error(error: &FrameError) -> Refusal {
 }
 
 fn timeout_error() -> Refusal {
-    let message = format!("the host with the second copy has not answered for {} s", COPY_TIMEOUT.as_secs());
+    let message =
+        format!("the host with the second copy has not answered for {}", format_duration(COPY_TIMEOUT.as_secs()));
     Refusal::new(Class::Unreachable, codes::COPY_LATE, message)
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::room::{RoomNeed, VmLoad};
@@ -17,7 +18,6 @@ use landfall_store::internal::live_chain;
 use super::storage_checks::local_disk_damage;
 use crate::codes;
 use crate::decide::failover::admission;
-use crate::decide::replica_host::quota::format_size;
 use crate::decide::site::space_check;
 use crate::failover::admission::peer::{old_version_warning, request_admission};
 use crate::node::network::answers::{count_fitting, unexpected_response_error};

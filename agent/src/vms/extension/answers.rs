@@ -209,7 +209,7 @@ async fn follow(node: &Node, from: &Fqdn, vm: VmId, chain: Option<&Chain>) -> Re
 }
 
 fn shorten(why: Refusal) -> Refusal {
-    let cut = |text: String| text.char_indices().take_while(|(at, _)| *at < FAULT_TEXT_MAX).map(|(_, c)| c).collect();
+    let cut = |text: String| text[..text.floor_char_boundary(FAULT_TEXT_MAX)].to_owned();
     Refusal { message: cut(why.message), remedy: why.remedy.map(cut), ..why }
 }
 

@@ -15,6 +15,7 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use landfall_proto::display::{format_duration};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
@@ -122,7 +123,7 @@ fn read_launch_error(child: &mut Child) -> Result<Option<Refusal>, String> {
         Ok(Ok(text)) if text.is_empty() => Ok(None),
         Ok(Ok(text)) => Ok(Some(serde_json::from_str(&text).map_err(|_| text.trim().to_owned())?)),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("the launcher did not finish within {} s", LAUNCH_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("the launcher did not finish within {}", format_duration(LAUNCH_TIMEOUT.as_secs()))),
     }
 }
 

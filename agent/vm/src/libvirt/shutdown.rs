@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::display::{format_duration};
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -82,7 +83,7 @@ async fn request_until_off(service: &Inner, vm: VmId) -> Result<(), Refusal> {
     off.unwrap_or_else(|_| {
         // If the last request failed, report that instead of blaming the guest.
         last_error.map_or(Ok(()), Err)?;
-        let message = format!("VM {name} did not shut down within {} s", SHUTDOWN_TIMEOUT.as_secs());
+        let message = format!("VM {name} did not shut down within {}", format_duration(SHUTDOWN_TIMEOUT.as_secs()));
         Err(Refusal::new(Class::Failed, codes::VM_DOES_NOT_STOP, message).field("vm").remedy(format!(
             "shut the VM down from inside the guest, or run `virsh destroy {vm}` to force it off (like a \
                  power cut)"

@@ -13,9 +13,9 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
+use landfall_proto::display::{shell_word};
 use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
-use landfall_proto::refusal::quoted;
 use rustix::fs::{Mode, OFlags, XattrFlags, fgetxattr, fsetxattr};
 use rustix::io::Errno;
 
@@ -77,7 +77,7 @@ pub(crate) fn protect_all(location: &Path, readers: &Readers) -> Option<Note> {
         remedy: format!(
             "keep the replicas themselves, not links to them, on a writable file system with owners and ACLs; check \
              with `findmnt --target {}`. Replication continues meanwhile",
-            quoted(&location.to_string_lossy())
+            shell_word(&location.to_string_lossy())
         ),
     })
 }

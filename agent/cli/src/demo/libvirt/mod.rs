@@ -11,11 +11,12 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use landfall_api::shapes::vm::VmDetail;
 use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 use serde_json::Value;
 
 use super::node::NodeRole;
 use super::nodes::Nodes;
-use super::output::{Output, bytes};
+use super::output::Output;
 use super::scale::Scale;
 use super::scenario::{AWAY_CAP, HOME_CAP, Scenario};
 use super::steps::{clusters, site};
@@ -203,7 +204,7 @@ impl Lab {
         let tracked_disk = detail.reading.iter().flat_map(|reading| &reading.disks).find(|disk| disk.tracked);
         let read_bytes = tracked_disk.map_or(DISK_BYTES, |disk| disk.read_bytes);
         check(read_bytes < DISK_BYTES / 8, || {
-            format!("a replication cycle read {}, more than expected", bytes(read_bytes))
+            format!("a replication cycle read {}, more than expected", format_size(read_bytes))
         })?;
         let folder = scenario.nodes.folder().join(format!("after-{}", self.last_count.get()));
         scenario.run::<Value>(to, &["point", "export", WORKLOAD, &folder.to_string_lossy()]).await?;
@@ -211,7 +212,7 @@ impl Lab {
         check(count > self.last_count.replace(count), || format!("the guest's counter is stuck at {count}"))?;
         scenario.output.result(&format!(
             "the counter is {count} in the latest recovery point; {from} read {} of the disk to create it",
-            bytes(read_bytes)
+            format_size(read_bytes)
         ));
         Ok(boot_count)
     }

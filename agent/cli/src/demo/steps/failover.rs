@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 use serde_json::Value;
 
-use crate::demo::output::bytes;
 use crate::demo::scenario::{AWAY_CAP, Scenario};
 use crate::demo::until::{check, until};
 use crate::demo::vms::WORKLOAD;
@@ -90,7 +90,7 @@ pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
     let _: FailoverStatus =
         scenario.run("r1", &["failover", "reverse", WORKLOAD, "--timeout", COMMAND_TIMEOUT]).await?;
     let sent_home = wait_for_reversal(scenario, "r1").await?;
-    scenario.output.result(&format!("reversed: {} of {} were sent", bytes(sent_home), bytes(disk_bytes)));
+    scenario.output.result(&format!("reversed: {} of {} were sent", format_size(sent_home), format_size(disk_bytes)));
     check(sent_home < disk_bytes / 4, || format!("{sent_home} bytes were sent, a quarter of the disks or more"))?;
     let _: FailoverStatus =
         scenario.run("r1", &["failover", "planned", WORKLOAD, "--yes", "--timeout", COMMAND_TIMEOUT]).await?;
@@ -106,7 +106,7 @@ pub async fn fail_back(scenario: &Scenario) -> Result<(), Refusal> {
     let _: FailoverStatus =
         scenario.run(COMMAND_HOST, &["failover", "reverse", WORKLOAD, "--timeout", COMMAND_TIMEOUT]).await?;
     let sent_back = wait_for_reversal(scenario, COMMAND_HOST).await?;
-    scenario.output.result(&format!("replicating in the first direction again: {} were sent", bytes(sent_back)));
+    scenario.output.result(&format!("replicating in the first direction again: {} were sent", format_size(sent_back)));
     check(sent_back < disk_bytes / 4, || format!("{sent_back} bytes were sent, a quarter of the disks or more"))
 }
 

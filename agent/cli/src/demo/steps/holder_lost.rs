@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 use landfall_proto::message::control::PointState;
 
 use super::authorization::list_authorizations;
 use super::clusters;
 use crate::demo::nodes::NON_NOTIFYING_HOST;
-use crate::demo::output::bytes;
 use crate::demo::scenario::{Scenario, describe_activity};
 use crate::demo::until::{check, until};
 use crate::demo::vms::WORKLOAD;
@@ -64,7 +64,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let sent_bytes = scenario.show("p4").await?.status.sent_bytes.saturating_sub(sent_bytes);
     scenario.output.result(&format!(
         "p4 sent {}: {survivor} still had an older copy, so only the differences were sent",
-        bytes(sent_bytes)
+        format_size(sent_bytes)
     ));
     check_unreachable_points(scenario, &failed_host, survivor, &new_points, newest)?;
     let after = fetch_site_state(scenario, survivor).await?;

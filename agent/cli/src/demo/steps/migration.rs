@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 
 use super::authorization::list_authorizations;
 use super::clusters;
-use crate::demo::output::bytes;
 use crate::demo::scenario::{Scenario, short_host_name};
 use crate::demo::until::{check, io_error};
 use crate::demo::vms::WORKLOAD;
@@ -59,8 +59,8 @@ async fn migrate(scenario: &Scenario, from: &str, to: &str) -> Result<(), Refusa
     scenario.output.result(&format!(
         "{to} does not have {from}'s hash index. It compared hashes with the replica and sent {} of \
          {}, {:.2} %. The first point came {elapsed_ms} ms after the move",
-        bytes(sent_bytes),
-        bytes(total),
+        format_size(sent_bytes),
+        format_size(total),
         sent_bytes as f64 * 100.0 / total as f64
     ));
     let written_bytes = scenario.scale.written_in(started.elapsed());

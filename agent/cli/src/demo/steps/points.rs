@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use landfall_proto::display::format_size;
 use landfall_proto::{Class, Refusal};
 
-use crate::demo::output::bytes;
 use crate::demo::scenario::{RECENT_POINTS, Scenario};
 use crate::demo::until::{io_error, step_failed, until};
 use crate::demo::vms::{GUEST_DISKS, WORKLOAD};
@@ -30,8 +30,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let total: u64 = first.disks.iter().map(|disk| disk.bytes).sum();
     scenario.output.result(&format!(
         "initial replication finished while the VM was running: {} of {} contain data and were sent",
-        bytes(first.status.sent_bytes),
-        bytes(total)
+        format_size(first.status.sent_bytes),
+        format_size(total)
     ));
     until(&format!("{RECENT_POINTS} recovery points"), POINTS_TIMEOUT, async || {
         let count = scenario.list_points("r1").await?.len();

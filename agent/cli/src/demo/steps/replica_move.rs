@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 
 use super::placement::holder;
 use crate::demo::nodes::NON_NOTIFYING_HOST;
-use crate::demo::output::bytes;
 use crate::demo::scenario::{Scenario, describe_activity};
 use crate::demo::until::{check, step_failed, until};
 use crate::demo::vms::WORKLOAD;
@@ -55,8 +55,8 @@ async fn move_replica(scenario: &Scenario, before: &VmDetail, from: &str, to: &s
     let wire_bytes = after.status.wire_bytes.saturating_sub(before.status.wire_bytes);
     scenario.output.result(&format!(
         "meanwhile the primary sent only change sets, {} ({} on the wire): {} bytes in total before, {} after",
-        bytes(sent_bytes),
-        bytes(wire_bytes),
+        format_size(sent_bytes),
+        format_size(wire_bytes),
         before.status.sent_bytes,
         after.status.sent_bytes,
     ));
@@ -99,7 +99,7 @@ pub(super) async fn copied_size(scenario: &Scenario, node: &str, kind: &str) -> 
         let events = scenario.nodes.node_named(node)?.events().await?;
         let event = events.iter().rfind(|event| event.kind == kind);
         let count = event.and_then(|event| event.fields.get("bytes")?.parse::<u64>().ok());
-        count.map(bytes).ok_or_else(|| format!("{node} does not report what it has copied").into())
+        count.map(format_size).ok_or_else(|| format!("{node} does not report what it has copied").into())
     })
     .await
 }

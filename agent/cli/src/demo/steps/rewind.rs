@@ -7,10 +7,10 @@ use std::time::Duration;
 use landfall_api::shapes::rewind::{TrailRow, TrailStatus};
 use landfall_api::shapes::run::RunStatus;
 use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 use serde_json::Value;
 
 use super::site;
-use crate::demo::output::bytes;
 use crate::demo::scenario::Scenario;
 use crate::demo::until::{check, io_error, until};
 use crate::demo::vms;
@@ -37,7 +37,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 
     let trail: TrailStatus = scenario.run("p1", &["point", "list", SHOP, "--from", "10m"]).await?;
     for row in trail.rows.iter().skip(1).filter(|row| row.bytes > 0) {
-        scenario.output.result(&format!("point {} at {} has changed {}", row.point, row.at, bytes(row.bytes)));
+        scenario.output.result(&format!("point {} at {} has changed {}", row.point, row.at, format_size(row.bytes)));
     }
     let before = full_table_point.at.to_string();
     let run: RunStatus = scenario.run("p1", &["vm", "restore", SHOP, "--before", &before, "--yes"]).await?;

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 use landfall_proto::message::control::PointState;
 
 use super::clusters;
 use super::replica_move::copied_size;
-use crate::demo::output::bytes;
 use crate::demo::scenario::{Scenario, describe_activity};
 use crate::demo::until::{check, until};
 use crate::demo::vms::WORKLOAD;
@@ -92,7 +92,7 @@ fn check_no_resend(scenario: &Scenario, before: &VmDetail, after: &VmDetail) -> 
     scenario.output.result(&format!(
         "p4 has since sent {sent} bytes ({wire} on the wire), {acknowledged} of them in acknowledged change sets; the rest was \
          in transit when the host failed. Of the disks ({}), nothing was sent again",
-        bytes(total)
+        format_size(total)
     ));
     check(after.source.as_deref() == Some("index"), || format!("the last changes came from {:?}", after.source))?;
     check(sent.saturating_sub(acknowledged) <= total / RESEND_DIVISOR, || {

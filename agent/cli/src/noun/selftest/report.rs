@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use landfall_api::shapes::failure::ErrorBody;
 use landfall_proto::Refusal;
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::level::Level;
 use serde::Serialize;
@@ -11,7 +12,6 @@ use serde::Serialize;
 use super::domain::Hardware;
 use super::plan::Plan;
 use super::record::Place;
-use crate::amount::seconds;
 use crate::style::Style;
 use crate::table::{Facts, ToText, printable};
 
@@ -85,7 +85,7 @@ impl StepReport {
     /// Returns the line that is printed as soon as the step ends.
     pub(super) fn line(&self) -> String {
         let result = if self.error.is_none() { "ok" } else { "FAILED" };
-        let took = seconds(self.milliseconds.div_ceil(1000));
+        let took = format_duration(self.milliseconds.div_ceil(1000));
         let evidence = printable(self.evidence.as_deref().unwrap_or_default());
         format!("{}\n", format!("{result:6} {:9} {took:>5}  {evidence}", self.step).trim_end())
     }
@@ -158,7 +158,7 @@ impl ToText for Report {
             .fact("to", format!("{}: {remote}", other.site))
             .fact("VM", format!("{machine}, in {storage}"))
             .fact("not tested", self.not_tested.join(", "));
-        let took = seconds(self.steps.iter().map(|step| step.milliseconds).sum::<u64>().div_ceil(1000));
+        let took = format_duration(self.steps.iter().map(|step| step.milliseconds).sum::<u64>().div_ceil(1000));
         let verdict = if self.passed { format!("passed in {took}") } else { "did not pass".to_owned() };
         format!("\n{}\nThe self-test {verdict}.\n", facts.text(style))
     }

@@ -10,6 +10,7 @@ use landfall_api::shapes::point::PointStatus;
 use landfall_api::shapes::rewind::{PointCreate, VmRestore};
 use landfall_api::shapes::run::{Goal, RunRequest, RunSelector, RunStart, RunState, RunStatus};
 use landfall_api::shapes::vm::{RecoveryPoints, VmDetail, VmEnable, VmPower};
+use landfall_proto::display::format_size;
 use landfall_proto::model::Frequency;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::fault;
@@ -22,7 +23,7 @@ use super::plan::Plan;
 use super::removal;
 use super::volume::Volume;
 use super::waiting::Deadline;
-use crate::amount::{HOUR, bytes};
+use crate::amount::HOUR;
 use crate::codes;
 use crate::noun::site_run::run_path;
 use crate::noun::site_text::to_refusal;
@@ -173,7 +174,7 @@ impl<'a> Tester<'a> {
             }
         }
         Ok(match is_trackable {
-            true => format!("3 cycles; the last read {} of {}", bytes(read_bytes), bytes(DISK_BYTES)),
+            true => format!("3 cycles; the last read {} of {}", format_size(read_bytes), format_size(DISK_BYTES)),
             false => "3 cycles; each read the whole raw disk, because of qemu_monitor = false".to_owned(),
         })
     }

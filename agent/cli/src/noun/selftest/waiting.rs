@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use landfall_api::shapes::WaitSeconds;
+use landfall_proto::display::format_duration;
 use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::amount::seconds;
 use crate::codes;
 
 /// The pause between two attempts. The guest writes at about this rate.
@@ -58,7 +58,7 @@ impl Deadline {
 
     /// Returns the error for a `state` that should end by itself, and is a failure if it lasts until the deadline.
     pub(super) fn pending(self, state: &str) -> Refusal {
-        let message = format!("{state} (time limit: {})", seconds(self.limit.as_secs()));
+        let message = format!("{state} (time limit: {})", format_duration(self.limit.as_secs()));
         Refusal::new(Class::Failed, codes::TIMED_OUT, message)
             .remedy("run `landfall doctor` at both sites. If the hosts are only slow, raise the limit with --timeout")
     }

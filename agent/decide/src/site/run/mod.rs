@@ -16,6 +16,7 @@ mod rounds;
 use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_api::shapes::words::Step;
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::message::site::{GuestSigns, Signs};
 use landfall_proto::model::{FailoverStep, Goal, Moment, Progress, PromotionState, RunStep, RunVm, SiteRun};
@@ -27,7 +28,6 @@ use landfall_vm::site::ADDRESSES_NOT_SET;
 
 use crate::codes;
 use crate::failover::pending_start;
-use crate::operations::causes::format_seconds;
 use crate::vms::reason::CHECK_LOG_REMEDY;
 use crate::vms::verb::newer_data_error;
 
@@ -390,7 +390,7 @@ impl RunContext<'_> {
                 let is_expected = is_port || (is_drill && proven.is_some());
                 let minutes = if is_expected || is_drill { UNREACHABLE_MINUTES } else { STEP_TIMEOUT_MINUTES };
                 let message =
-                    format!("no response from {what} for {}", format_seconds(minutes * self.minute_ms / 1000));
+                    format!("no response from {what} for {}", format_duration(minutes * self.minute_ms / 1000));
                 let remedy = "run `landfall site report > report.html` and check the VM's screenshot in the report";
                 self.has_passed(since, minutes).then(|| match is_expected {
                     true => Progress { fault: Some(run_error(codes::NOT_READY, message, remedy)), ..booted },

@@ -13,6 +13,7 @@ use std::time::Duration;
 use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::hops::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
 use landfall_proto::Refusal;
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::internal::{Chain, ChainState, ClaimReport};
 use landfall_proto::model::PromotionId;
@@ -25,7 +26,6 @@ use super::claims::SiteViews;
 use super::health_rules::{forwarding_interval, known_age_ms, late_after};
 use crate::codes;
 use crate::failover::peer_vm::excerpt;
-use crate::operations::causes::format_seconds;
 
 /// The maximum age of the other sites' answers: one round of questions, and its timeouts.
 pub const VIEW_AGE_MAX: Duration = Duration::from_secs(40);
@@ -213,7 +213,7 @@ impl ThreeSites<'_> {
             Some(_) => (ReplicaVerdict::Current, "is current"),
         };
         let captured = age.map(|age| match age {
-            Some(age) => format!("; its newest point was captured {} ago", format_seconds(age)),
+            Some(age) => format!("; its newest point was captured {} ago", format_duration(age)),
             None => "; the age of its newest point is unknown, because a clock is wrong".to_owned(),
         });
         status.sentence = format!("{words}{}", captured.unwrap_or_default());

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::hops::VmHops;
 use landfall_api::shapes::vm::{Health, HealthDetail};
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::internal::{Chain, is_selftest};
 use landfall_store::State;
@@ -14,7 +15,6 @@ use landfall_store::internal::{ChainRole, extension, extensions, is_new_bar, oth
 use super::{Assessment, Flow, HopFacts, ThreeSites};
 use crate::codes;
 use crate::failover::peer_vm::excerpt;
-use crate::operations::causes::format_seconds;
 use crate::site::run_view::format_vm_count;
 use crate::site::summarize_names;
 use crate::vms::health_rules::{forwarding_interval, late_after};
@@ -167,7 +167,7 @@ impl ThreeSites<'_> {
                 // The lag leaves out a late first hop, which has its own finding, and an initial replication.
                 let lag =
                     hops.lag_seconds.filter(|lag| *lag > late_after(forwarding_interval(self.interval())).as_secs())?;
-                let message = format!("{far} is {} behind {near}", format_seconds(lag));
+                let message = format!("{far} is {} behind {near}", format_duration(lag));
                 Some(warning(codes::FORWARDING_LATE, far, message, check))
             }
             _ => None,

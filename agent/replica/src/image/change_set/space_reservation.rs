@@ -99,7 +99,9 @@ mod tests {
         assert!(needed > 100 << 16 && needed < 200 << 16, "{needed} bytes");
         let refusal = writer.seal(None).unwrap_err();
         assert_eq!((refusal.code.as_str(), refusal.field.as_deref()), ("disk_full", Some("data_dir")));
-        for part in [&*folder.path().to_string_lossy(), &format!("needs {} MiB", needed.div_ceil(1 << 20))] {
+        for part in
+            [&*folder.path().to_string_lossy(), &format!("needs {}", landfall_proto::display::format_size(needed))]
+        {
             assert!(refusal.message.contains(part), "{part}: {refusal}");
         }
         drop(writer);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Root, VmId};
 use landfall_proto::internal::RunChoices;
 use landfall_proto::message::control::SenderFigures;
@@ -21,8 +22,6 @@ use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::own_disks::{NO_UNDO_NOTE, check_measured};
 use crate::decide::replica_host::arrival_times::point_name;
-use crate::decide::replica_host::quota::format_size;
-use crate::decide::site::run_view::format_duration;
 use crate::failover::own_disks::damage::ensure_discardable;
 use crate::failover::own_disks::disk_plan::Objections;
 use crate::failover::own_disks::restore::Restores;

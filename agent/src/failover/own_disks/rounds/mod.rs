@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::shapes::words::Step;
+use landfall_proto::display::format_size;
 use landfall_proto::id::VmId;
 use landfall_proto::internal::UNSTORED;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
@@ -39,7 +40,6 @@ use super::replica_writer::run_ended_error;
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::replica_host::copies::single_copy_error;
-use crate::decide::replica_host::quota::format_size;
 use crate::decide::vms::verb::failback_command;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::node::network::answers::unexpected_response_error;

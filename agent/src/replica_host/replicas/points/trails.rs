@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use landfall_api::shapes::Utc;
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::Tip;
@@ -21,7 +22,6 @@ use tokio::time::sleep;
 
 use super::Points;
 use crate::codes;
-use crate::decide::operations::causes::format_seconds;
 use crate::decide::replica_host::holds;
 use crate::decide::replica_host::quota::Limit;
 use crate::node::workers::blocking::blocking;
@@ -159,7 +159,7 @@ impl Points {
 fn pruned_warning(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixMillis) -> Option<Note> {
     let age = |at: UnixMillis| now.0.saturating_sub(at.0) / 1000;
     let (vm, cut_at) = (replica.vm.id, trail.cut_at().filter(|at| age(*at) < rewind.as_secs())?);
-    let reach = format_seconds(trail.legs.first().map_or(0, |leg| age(leg.first.at)));
+    let reach = format_duration(trail.legs.first().map_or(0, |leg| age(leg.first.at)));
     Some(Note {
         vm,
         code: codes::TRAIL_SHORT.to_owned(),
@@ -167,7 +167,7 @@ fn pruned_warning(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixM
             "the VM's rewind points were removed early for lack of disk space, most recently at {}; they cover \
              {reach} instead of {}",
             Utc(cut_at),
-            format_seconds(rewind.as_secs())
+            format_duration(rewind.as_secs())
         ),
         remedy: format!(
             "run `landfall point list {vm} --from 1h` to check for unusually heavy writes, which can indicate \

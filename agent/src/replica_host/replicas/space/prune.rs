@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
+use landfall_proto::display::format_size;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
@@ -16,7 +17,6 @@ use tokio::time::{sleep, timeout};
 
 use super::Space;
 use super::journals::IfTooSmall;
-use crate::decide::replica_host::quota::format_size;
 use crate::decide::replica_host::reserve;
 use crate::node::workers::blocking::blocking;
 

@@ -10,6 +10,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::display::{format_duration};
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::indirect::{is_indirect, stored_in};
@@ -350,7 +351,7 @@ async fn wait_for_server(child: &mut Child, socket: &Path) -> Result<(), String>
             return Err(stderr.trim().replace('\n', ": "));
         }
         if Moment::now() > deadline {
-            return Err(format!("{QEMU_NBD} did not respond within {} s", START_TIMEOUT.as_secs()));
+            return Err(format!("{QEMU_NBD} did not respond within {}", format_duration(START_TIMEOUT.as_secs())));
         }
         sleep(CONNECT_INTERVAL).await;
     }

@@ -10,6 +10,7 @@ use std::process::Stdio;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use landfall_proto::display::{format_duration};
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
@@ -317,7 +318,7 @@ impl Virsh {
             self.call_once(commands).await
         };
         timeout(deadline, call).await.unwrap_or_else(|_| {
-            let said = format!("no answer from libvirt within {} s", deadline.as_secs());
+            let said = format!("no answer from libvirt within {}", format_duration(deadline.as_secs()));
             Err(Failure { trouble: Trouble::Silent, said })
         })
     }

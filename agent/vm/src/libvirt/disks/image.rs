@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use landfall_proto::display::{shell_word};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::indirect::{self, is_encrypted};
@@ -197,7 +198,7 @@ pub(in crate::libvirt) fn inspect(disk: &Disk, path: &Path) -> Result<DiskImage,
             }
             let word = |at: usize| header[at..at + 4].iter().fold(0, |word: u64, byte| (word << 8) | u64::from(*byte));
             if word(4) < 3 {
-                let command = format!("qemu-img amend -f qcow2 -o compat=1.1 {}", shell_quote(path));
+                let command = format!("qemu-img amend -f qcow2 -o compat=1.1 {}", shell_word(&path.to_string_lossy()));
                 let why = "is a qcow2 version 2 image, which cannot store dirty bitmaps";
                 return Err(
                     disk_error(disk, codes::IMAGE_TOO_OLD, why).remedy(format!("stop the VM and run `{command}`"))
@@ -321,7 +322,7 @@ pub(in crate::libvirt) fn untracked_disk_error(domain: &Domain, image: &Image) -
     let mut remedy =
         "remove `qemu_monitor = false` from this host's configuration file and restart the VM service".to_owned();
     if !path.starts_with("/dev") {
-        let copy = shell_quote(&path.with_extension("qcow2"));
+        let copy = shell_word(&path.with_extension("qcow2").to_string_lossy());
         remedy.push_str(&format!(
             "; or convert the disk to qcow2 while the VM runs, with `virsh blockcopy {} {target} --dest {copy} \
              --format qcow2 --transient-job --wait --pivot`",
@@ -338,13 +339,6 @@ fn disk_error(disk: &Disk, code: &str, why: &str) -> Refusal {
 
 fn exclude_hint(disk: &Disk) -> String {
     format!("exclude the disk by passing `--exclude {}` to `landfall vm enable` or `landfall vm set`", disk.target)
-}
-
-/// Quotes `path` as a single shell word.
-fn shell_quote(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:@".contains(&byte));
-    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]
@@ -463,6 +457,5 @@ mod tests {
         assert_eq!(fault_without(Some(refusal.clone()), &excluded[..1]).as_ref(), Some(&refusal));
         assert_eq!(fault_without(None, &excluded), None);
         assert!(refusal.message.contains("'vda'") && refusal.message.contains("'vdb'"), "{refusal}");
-        assert_eq!(shell_quote(Path::new("/a'b c")), r"'/a'\''b c'");
     }
 }

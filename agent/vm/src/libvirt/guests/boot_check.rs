@@ -4,6 +4,8 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
+use procfs_core::FromRead;
+use procfs_core::net::{ArpEntries, RouteEntries};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -111,11 +113,11 @@ fn parse_addresses(table: &str) -> impl Iterator<Item = (String, Ipv4Addr)> {
 /// Returns whether the VM accepts a connection on `port`, or `None` if it has no on-link address. Behind a router,
 /// another machine could answer, such as the production VM.
 async fn is_port_open(domain: &Domain, addresses: Vec<Ipv4Addr>, port: u16) -> Option<bool> {
-    let table = |name: &str| std::fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default();
-    let (routes, mut is_open) = (table("route"), None);
+    let routes = RouteEntries::from_file("/proc/net/route").ok()?;
+    let mut is_open = None;
     for address in addresses.into_iter().filter(|address| is_on_link(&routes, *address)) {
         let is_connected = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await, Ok(Ok(_)));
-        if is_connected && arp_macs(&table("arp"), address).any(|mac| has_mac(domain, mac)) {
+        if is_connected && arp_macs(address).any(|mac| has_mac(domain, &mac)) {
             return Some(true);
         }
         is_open = Some(false);
@@ -123,21 +125,17 @@ async fn is_port_open(domain: &Domain, addresses: Vec<Ipv4Addr>, port: u16) -> O
     is_open
 }
 
-/// Returns true if `routes`, from `/proc/net/route`, reaches `address` without a gateway.
-fn is_on_link(routes: &str, address: Ipv4Addr) -> bool {
-    routes.lines().any(|line| {
-        let number = |column| u32::from_str_radix(line.split_whitespace().nth(column)?, 16).ok();
-        let (Some(network), Some(0), Some(mask @ 1..)) = (number(1), number(2), number(7)) else { return false };
-        u32::from_ne_bytes(address.octets()) & mask == network
-    })
+/// Returns true if `routes` reach `address` without a gateway.
+fn is_on_link(routes: &RouteEntries, address: Ipv4Addr) -> bool {
+    let mut direct = routes.0.iter().filter(|route| route.gateway.is_unspecified() && !route.mask.is_unspecified());
+    direct.any(|route| address & route.mask == route.destination)
 }
 
-/// Returns the MAC addresses that `table`, from `/proc/net/arp`, lists for `address`.
-fn arp_macs(table: &str, address: Ipv4Addr) -> impl Iterator<Item = &str> {
-    table.lines().filter_map(move |line| {
-        let mut words = line.split_whitespace();
-        words.next().filter(|word| word.parse() == Ok(address)).and_then(|_| words.nth(2))
-    })
+/// Returns the MAC addresses that the kernel knows for `address`.
+fn arp_macs(address: Ipv4Addr) -> impl Iterator<Item = String> {
+    let entries = ArpEntries::from_file("/proc/net/arp").into_iter().flat_map(|entries| entries.0);
+    let macs = entries.filter(move |entry| entry.ip_address == address).filter_map(|entry| entry.hw_address);
+    macs.map(|mac| mac.map(|byte| format!("{byte:02x}")).join(":"))
 }
 
 #[cfg(test)]
@@ -157,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn virsh_and_kernel_address_route_and_arp_tables_are_parsed() {
+    fn virsh_and_kernel_address_and_route_tables_are_parsed() {
         let guest = Ipv4Addr::new(10, 77, 0, 50);
         let listed = " lo 00:00:00:00:00:00 ipv4 127.0.0.1/8\n Ethernet 2 52:54:00:AA:bb:01 ipv4 10.77.0.50/24\n \
                       eth0 52:54:00:aa:bb:01 ipv6 fe80::1/64";
@@ -165,10 +163,9 @@ mod tests {
         assert_eq!(parse_os_name("os.id : debian\nos.pretty-name      : Debian 12\u{1b}\n"), "Debian 12");
         assert_eq!(parse_os_name("os.kernel-release   : 6.1.0"), "kernel 6.1.0");
         let hex = |address: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(address));
-        let route = |to, via, mask| format!("br0\t{}\t{}\t0001\t0\t0\t0\t{}\t0\n", hex(to), hex(via), hex(mask));
+        let route = |to, via, mask| format!("br0\t{}\t{}\t0001\t0\t0\t0\t{}\t0\t0\t0\n", hex(to), hex(via), hex(mask));
         let routes = route([0; 4], [10, 0, 0, 1], [0; 4]) + &route([10, 77, 0, 0], [0; 4], [255, 255, 255, 0]);
+        let routes = RouteEntries::from_read(format!("header\n{routes}").as_bytes()).unwrap();
         assert!(is_on_link(&routes, guest) && !is_on_link(&routes, Ipv4Addr::new(10, 78, 0, 50)));
-        let arp = "10.77.0.5 0x1 0x2 52:54:00:00:00:05 * br0\n10.77.0.50 0x1 0x2 52:54:00:aa:bb:01 * br0";
-        assert_eq!(arp_macs(arp, guest).collect::<Vec<_>>(), ["52:54:00:aa:bb:01"]);
     }
 }

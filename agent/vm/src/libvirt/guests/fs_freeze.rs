@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::display::{format_duration};
 use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 use tokio::time::timeout;
@@ -106,7 +107,7 @@ impl FrozenGuest {
         thawed.map_err(|failure| failure.said)?;
         // The guard may have thawed the guest before the point-in-time view was created.
         if is_overdue {
-            return Err(format!("the freeze took longer than {} s", MAX_FREEZE_TIME.as_secs()));
+            return Err(format!("the freeze took longer than {}", format_duration(MAX_FREEZE_TIME.as_secs())));
         }
         Ok(freeze_time)
     }

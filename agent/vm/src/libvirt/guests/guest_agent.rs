@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use landfall_proto::display::{format_duration};
 use data_encoding::BASE64;
 use landfall_proto::id::VmId;
 use serde_json::{Value, json};
@@ -112,6 +113,6 @@ impl GuestAgent<'_> {
             let last_line = last.unwrap_or_default().to_owned();
             return Ok(ExecResult { code: status["exitcode"].as_i64().unwrap_or(-1), output, last_line });
         }
-        Err(format!("{path} did not finish within {} s", EXEC_TIMEOUT.as_secs()))
+        Err(format!("{path} did not finish within {}", format_duration(EXEC_TIMEOUT.as_secs())))
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::time::Duration;
 
+use landfall_proto::display::{format_duration};
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use roxmltree::{Document, Node};
@@ -164,7 +165,7 @@ impl Resource {
 async fn run_command(program: &str, args: &[&str]) -> Result<String, String> {
     let mut command = Command::new(program);
     command.args(args).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
-    let timed_out = |_| format!("no answer from {program} within {} s", COMMAND_TIMEOUT.as_secs());
+    let timed_out = |_| format!("no answer from {program} within {}", format_duration(COMMAND_TIMEOUT.as_secs()));
     let output =
         timeout(COMMAND_TIMEOUT, command.output()).await.map_err(timed_out)?.map_err(|error| error.to_string())?;
     match output.status.success() {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use procfs_core::{FromRead, MountEntry};
 use landfall_proto::refusal::quoted;
 
 use super::machine_disk::under_root;
@@ -33,7 +34,8 @@ impl HugePageMounts {
     /// Reads the mounts under `root`. Returns `None` if the mount table is unreadable. Performs brief blocking I/O.
     pub(super) fn read(root: &Path) -> Option<Self> {
         let table = fs::read(root.join("proc/mounts")).ok()?;
-        let mounted: Vec<_> = String::from_utf8_lossy(&table).lines().filter_map(parse_mount).collect();
+        let mounts = Vec::<MountEntry>::from_read(String::from_utf8_lossy(&table).as_bytes()).ok()?;
+        let mounted: Vec<_> = mounts.iter().filter_map(page_size_and_point).collect();
         let configuration = fs::read_to_string(under_root(root, Path::new(QEMU_CONF))).unwrap_or_default();
         let configured = parse_setting(&configuration);
         let is_prepared = |folder: &Path| under_root(root, folder).join("libvirt/qemu").is_dir();
@@ -69,16 +71,16 @@ impl HugePageMounts {
     }
 }
 
-/// Returns the page size in KiB and the mount point, if `line` of `/proc/mounts` is a hugetlbfs mount.
-fn parse_mount(line: &str) -> Option<(u64, PathBuf)> {
-    let [_, point, "hugetlbfs", options, ..] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+/// Returns the page size in KiB and the mount point, if `mount` is a hugetlbfs mount.
+fn page_size_and_point(mount: &MountEntry) -> Option<(u64, PathBuf)> {
     // The kernel always prints the size, in one of these two units.
-    let size = options.split(',').find_map(|option| option.strip_prefix("pagesize="))?;
+    let size = mount.fs_mntops.get("pagesize").filter(|_| mount.fs_vfstype == "hugetlbfs")?.as_ref()?;
     let kib = match size.strip_suffix('M') {
         Some(mib) => mib.parse::<u64>().ok()?.checked_mul(1024)?,
         None => size.strip_suffix('K')?.parse().ok()?,
     };
-    Some((kib, point.replace("\\040", " ").into()))
+    // procfs-core leaves spaces escaped.
+    Some((kib, mount.fs_file.replace("\\040", " ").into()))
 }
 
 /// Returns the directories in [`MOUNT_SETTING`], which is a string or a list of strings. `None` if it is not set.

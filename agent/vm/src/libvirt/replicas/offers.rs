@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
+use procfs_core::{FromRead, Meminfo};
 use roxmltree::Document;
 
 /// libvirt's list of known x86 CPU features.
@@ -52,10 +53,8 @@ impl Offers {
 
 /// Returns the size in KiB that libvirt gives to `<hugepages/>`. It is fixed at boot. Performs brief blocking I/O.
 pub(super) fn default_huge_page_kib(root: &Path) -> u64 {
-    let text = fs::read_to_string(root.join("proc/meminfo")).unwrap_or_default();
-    let field = text.lines().find_map(|line| line.strip_prefix("Hugepagesize:"));
-    let size = field.and_then(|field| field.split_whitespace().next()?.parse::<u64>().ok());
-    size.filter(|size| *size > 0).unwrap_or(FALLBACK_HUGE_PAGE_KIB)
+    let bytes = Meminfo::from_file(root.join("proc/meminfo")).ok().and_then(|memory| memory.hugepagesize);
+    bytes.filter(|bytes| *bytes > 0).map_or(FALLBACK_HUGE_PAGE_KIB, |bytes| bytes >> 10)
 }
 
 /// Returns the time zone configured under `root`; see `localtime(5)`.

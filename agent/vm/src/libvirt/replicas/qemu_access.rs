@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use landfall_proto::display::{shell_word};
 use landfall_proto::Refusal;
 use landfall_proto::refusal::quoted;
 
@@ -83,7 +84,7 @@ pub(in crate::libvirt) fn access_remedy(folder: &Path, user: u32) -> String {
     format!(
         "give the QEMU user (uid {user}) access to the directory with `setfacl -m u:{user}:x {}`. On a file system \
          without ACLs, give the directory to QEMU's group, with execute permission",
-        quoted(&folder.to_string_lossy())
+        shell_word(&folder.to_string_lossy())
     )
 }
 

@@ -92,7 +92,8 @@ fn huge_pages_without_a_size_have_the_default_size_of_the_host() {
     let root = tempfile::tempdir().unwrap();
     assert_eq!(default_huge_page_kib(root.path()), 2048);
     std::fs::create_dir(root.path().join("proc")).unwrap();
-    std::fs::write(root.path().join("proc/meminfo"), "HugePages_Free:        4\nHugepagesize:    1048576 kB\n")
+    let real = std::fs::read_to_string("/proc/meminfo").unwrap().replace("Hugepagesize", "Replaced");
+    std::fs::write(root.path().join("proc/meminfo"), real + "Hugepagesize:    1048576 kB\n").unwrap();
         .unwrap();
     let page_kib = default_huge_page_kib(root.path());
 
