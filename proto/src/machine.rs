@@ -1,6 +1,6 @@
 //! The real clock, random source and network that the daemon uses, and a seeded random source for reproducible tests.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

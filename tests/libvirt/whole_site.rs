@@ -173,7 +173,7 @@ fn scheduled_dr_drill_on_two_hosts_distinguishes_booted_from_unbootable_guests()
         report.contains("Failed: broken.") && report.matches("data:image/png;base64,iVBOR").count() == 2,
         "{report}"
     );
-    assert!(report.contains("the target of 10 min 0 s for all VMs was missed"), "{report}");
+    assert!(report.contains("the target of 10m for all VMs was missed"), "{report}");
     fs::write(concat!(env!("CARGO_TARGET_TMPDIR"), "/libvirt/drill.html"), report).unwrap();
     eventually(LONG, "the copies to go", || {
         [first, second].iter().all(|host| host.virsh(&["list", "--name"]).is_empty())

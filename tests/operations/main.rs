@@ -112,6 +112,11 @@ fn hosts_with_own_kernels_recover_from_site_loss_under_selinux() {
 }
 
 #[test]
+fn hosts_with_own_kernels_keep_replicas_on_nfs() {
+    run_on_emulated_hosts("nfs", "apparmor");
+}
+
+#[test]
 fn hosts_with_different_cpus_keep_guest_writes_under_kvm() {
     let guest = format!("{FETCHED}/libvirt/packages");
     if !Path::new(&guest).exists() {

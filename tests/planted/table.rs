@@ -168,6 +168,7 @@ fn of_whole_sites() -> Vec<Found> {
         seeded("3..4", line(PartListed, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         seeded("3..4", line(PartOverwritesPoint, "R20", Simulation, TIGHT_HISTORY, "is torn")),
         line(TailsNotRecorded, "R4", Replica, "folder::receiving::direct_tests::data_of_an_abandoned_batch_does_not_reach_the_first_recovery_point", "point 1"),
+        line(ReplacedFolderNotRestored, "R4", Replica, "folder::copying::import_tests::replica_keeps_old_or_new_points_if_its_replacement_stops_at_any_step", "has lost the points"),
         seeded("1", line(ClaimIgnored, "R25", Simulation, "sites::stories::third_site_guards::claim_of_near_refuses_a_failover_at_far", "right: Some(3)")),
         line(EarlyActivation, "R25", Store, "state::extension::home_tests::chain_is_inactive_until_near_has_a_point_of_the_present_replication", "active before Near has a new point"),
         line(MarkIgnored, "R25", Store, "state::extension::forwarding_tests::marked_far_refuses_homes_chain_points_and_removal", "a marked Far follows Home's chain"),

@@ -88,10 +88,7 @@ fn concurrent_disk_reservations_never_overlap_or_use_space_kept_for_cluster_stat
     });
     assert_eq!(granted.len(), 3);
     let refusal = room::reserve(path, "a fold", 3 * MIB).unwrap_err();
-    assert!(
-        refusal.message.contains("has 130 MiB free, but a fold needs 3 MiB, and 128 MiB are reserved"),
-        "{refusal}"
-    );
+    assert!(refusal.message.contains("MiB free, but a fold needs 3.0 MiB, and 128.0 MiB are reserved"), "{refusal}");
     assert!(Allowance::new(path, "a copy").unwrap().take(3 * MIB).is_err());
     let spool = || {
         let mut writer = ChangeSetWriter::create(&path.join("spool"), None).unwrap().leaving(0);

@@ -10,7 +10,7 @@ use super::{hold, planted};
 const SRC: &str = "agent/replica/src/";
 
 /// Each module imports and calls only those after it. `folder/mod.rs` describes them.
-const ORDER: &str = "foreign forwarded copying opening failovers rewind verifying reclaim receiving retention store \
+const ORDER: &str = "foreign forwarded copying opening replacement failovers rewind verifying reclaim receiving retention store \
                      merging branches intake damage trail core reading chains \
                      record leftover open_check identity pins manifest layout";
 

@@ -1,6 +1,5 @@
 //! A client for an agent's local API. It opens one Unix socket connection per request.
 
-use std::fmt::Write;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

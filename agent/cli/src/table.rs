@@ -166,6 +166,13 @@ mod tests {
     }
 
     #[test]
+    fn wide_letters_take_two_columns() {
+        let mut table = Table::new(["VM", "STATE"]);
+        table.row(["数据库".to_owned(), "up".to_owned()]);
+        assert_eq!(table.text(&Style::default()), "VM      STATE\n数据库  up\n");
+    }
+
+    #[test]
     fn terminal_headings_say_host_while_piped_headings_say_node() {
         let terminal = Style { zone: Some(jiff::tz::TimeZone::UTC), ..Style::default() };
         let facts = Facts::default().fact("cluster", "node");

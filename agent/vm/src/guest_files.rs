@@ -15,8 +15,6 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinHandle;
 
 use crate::codes;
-use crate::libvirt::replicas::definition::tree::Element;
-use crate::libvirt::replicas::machine_disk;
 use crate::site::{FilesQuestion, FoundFiles};
 
 /// The maximum size of a directory listing, which must fit into one protocol frame.
@@ -30,8 +28,9 @@ const UNPACK_HINT: &str = "The archive includes owners, ACLs, extended attribute
 const CONTENT_ONLY_HINT: &str = "Only the file's content was copied. To keep its owner, ACL, extended attributes and SELinux label, copy its \
      directory instead.";
 
-/// Lists or copies a guest file or directory. Dropping the future kills `guestfish`.
-pub(crate) async fn list_or_copy(query: &FilesQuestion) -> Result<FoundFiles, Refusal> {
+/// Lists or copies a guest file or directory. Dropping the future kills `guestfish`. `native_4k` names the disks that
+/// have sectors of 4 KiB.
+pub(crate) async fn list_or_copy(query: &FilesQuestion, native_4k: &[String]) -> Result<FoundFiles, Refusal> {
     let (drive, path) = normalize_guest_path(&query.path)?;
     let name = Path::new(&path).file_name().map_or("root".into(), |name| name.to_string_lossy());
     // Copy a directory as a tar archive, because the guest controls its names, links and owners.
@@ -46,10 +45,7 @@ pub(crate) async fn list_or_copy(query: &FilesQuestion) -> Result<FoundFiles, Re
         let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, message).field("dir");
         return Err(refusal.remedy("copy to another directory, or move the existing file away"));
     }
-    let disks = {
-        let query = query.clone();
-        crate::aside::blocking(move || Ok(disk_arguments(&query))).await?
-    };
+    let disks = disk_arguments(query, native_4k);
     if let Some(drive) = drive.filter(|drive| *drive != 'C' && query.file_system.is_none()) {
         let cause = format!("Landfall does not know which one is drive {drive}:");
         return Err(mount_error(&cause, &list_file_systems(&disks).await?));
@@ -148,17 +144,12 @@ fn not_found_error(path: &str, stderr: &str) -> Refusal {
     )
 }
 
-/// Returns the arguments that add the disks to `guestfish`. Performs blocking I/O.
-fn disk_arguments(query: &FilesQuestion) -> Vec<OsString> {
-    let machine = query.machine.as_deref().and_then(|image| machine_disk::read(image).ok());
-    let domain = machine.and_then(|machine| Element::domain(&machine.xml).ok());
-    let disks = domain.iter().flat_map(|domain| domain.all("devices/disk"));
-    let native_4k = disks.filter(|disk| disk.of_child("blockio", "logical_block_size") == Some("4096"));
-    let native_4k: Vec<&str> = native_4k.filter_map(|disk| disk.of_child("target", "dev")).collect();
+/// Returns the arguments that add the disks to `guestfish`.
+fn disk_arguments(query: &FilesQuestion, native_4k: &[String]) -> Vec<OsString> {
     let mut arguments = Vec::new();
     for (number, disk) in query.disks.iter().enumerate() {
         // A partition table counts in sectors. The option applies to all following disks.
-        let is_4k = query.targets.get(number).is_some_and(|target| native_4k.contains(&target.as_str()));
+        let is_4k = query.targets.get(number).is_some_and(|target| native_4k.contains(target));
         let option = if is_4k { "--blocksize=4096" } else { "--blocksize=512" };
         arguments.extend((!native_4k.is_empty()).then(|| option.into()));
         arguments.extend(["--add".into(), disk.into()]);
@@ -272,6 +263,21 @@ mod tests {
         let uninspected = mount_error("guestfish: no operating system was found on this disk", "/dev/sda2: ntfs");
         assert_eq!(refused.code, "ntfs_unsupported");
         assert!([refused, uninspected].iter().all(|one| one.remedy.as_ref().unwrap().contains("point export")));
+    }
+
+    #[test]
+    fn each_disk_gets_its_own_sector_size() {
+        let query = FilesQuestion {
+            disks: vec!["/a".into(), "/b".into()],
+            targets: vec!["vda".to_owned(), "vdb".to_owned()],
+            machine: None,
+            path: String::new(),
+            file_system: None,
+            folder: None,
+        };
+        assert_eq!(disk_arguments(&query, &[]), ["--add", "/a", "--add", "/b"]);
+        let expected = ["--blocksize=4096", "--add", "/a", "--blocksize=512", "--add", "/b"];
+        assert_eq!(disk_arguments(&query, &["vda".to_owned()]), expected);
     }
 
     #[test]

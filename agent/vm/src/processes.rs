@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use procfs_core::FromRead;
-use procfs_core::process::Stat;
 use nix::unistd::{Pid, getsid};
 use parking_lot::Mutex;
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 
 /// One process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -302,7 +302,7 @@ pub trait VmService: Send + Sync + 'static {
 
     /// Lists or copies a file of a guest.
     async fn files(&self, query: &FilesQuestion) -> Result<FoundFiles, Refusal> {
-        crate::guest_files::list_or_copy(query).await
+        crate::guest_files::list_or_copy(query, &[]).await
     }
 
     /// Returns an ID that changes with each boot of this host. No VM started under an earlier ID is still running.

@@ -4,13 +4,13 @@
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use procfs_core::{FromRead, Meminfo};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 pub use landfall_proto::message::site::FoundFiles;
 use landfall_proto::model::HostAddress;
 use landfall_replica::evidence::{self, Uses};
 pub use landfall_replica::evidence::{FileUse, User};
+use procfs_core::{FromRead, Meminfo};
 use serde::{Deserialize, Serialize};
 
 use crate::codes;

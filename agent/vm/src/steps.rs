@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use landfall_proto::display::{format_duration};
+use landfall_proto::display::format_duration;
 use landfall_proto::model::{StepFile, StepOutcome};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -249,7 +249,7 @@ mod tests {
                 && chatty.output.len() == StepOutcome::OUTPUT_MAX
         );
         let hung = run("sleep 600 & echo $!; wait", 1).await;
-        assert!(hung.code.is_none() && hung.output.ends_with("the script timed out after 1 s"), "{hung:?}");
+        assert!(hung.code.is_none() && hung.output.ends_with("the script timed out after 1s"), "{hung:?}");
         let state = format!("/proc/{}/stat", hung.output.lines().next().unwrap());
         while fs::read_to_string(&state).is_ok_and(|state| state.contains("(sleep) S")) {
             tokio::task::yield_now().await;

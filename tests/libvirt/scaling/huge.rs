@@ -119,7 +119,7 @@ fn oversized_disk_is_refused_and_vm_list_shows_replica_host_preparing_for_a_64_t
     };
     until_said(
         &format!("vm enable {VM} --to {R_CAP}"),
-        "disk vdb is 65 TiB, but a replicated disk must be 64 KiB to 64 TiB",
+        "disk vdb is 65.0 TiB, but a replicated disk must be 64 KiB to 64 TiB",
     );
     assert_eq!(r.first().cli(["vm", "list"]), serde_json::json!([]));
     eventually(LONG, "a replica", || p.first().try_cli(["vm", "enable", VM, "--to", R_CAP, "--exclude", "vdb"]));
@@ -127,7 +127,7 @@ fn oversized_disk_is_refused_and_vm_list_shows_replica_host_preparing_for_a_64_t
     // libvirt refuses these while the job of a cycle is open.
     let virsh = |words: &[&str]| eventually(LONG, words[0], || home.try_virsh(words));
     virsh(&["attach-disk", VM, path(&machine.image("vdc", "65T")), "vdc", "--subdriver", "qcow2", "--persistent"]);
-    until_said("vm list", "a new disk is not in the recovery points: disk vdc is 65 TiB");
+    until_said("vm list", "a new disk is not in the recovery points: disk vdc is 65.0 TiB");
     virsh(&["blockresize", VM, "vda", "128M"]);
     let manifest = Metered { host: away, node: r.first() }.folders()[1].join(uuid(VM)).join("manifest");
     eventually(LONG, "a point of the grown disk", || {

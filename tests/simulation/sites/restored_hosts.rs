@@ -307,7 +307,7 @@ fn host_restored_from_backup_suspends_replication_until_vms_get_newer_data() {
                 let newer = history.restore_and_wait(backup).await;
                 history.vms().for_each(|vm| _ = history.hypervisors().start(HOST, history.id(vm)));
                 let plan = history.expect(HOME, "vm restore --behind --dry-run", 0).await;
-                assert!(plan.contains("needs a resync") && !plan.contains("0.0 MiB differ"), "{plan}");
+                assert!(plan.contains("needs a resync") && !plan.contains(" 0 B differ"), "{plan}");
                 history.expect(HOME, "vm restore --behind", 3).await;
                 history.pass(A_WHILE).await;
                 assert!(history.newest_states() == newer, "a plan replaces the newer data");

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use landfall_proto::display::format_duration;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +50,7 @@ pub fn timed_out(committed: &str, missing: &str, wait: WaitSeconds) -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::TIMED_OUT,
-        format!("{committed}; timed out after waiting {} s: {missing}", wait.0),
+        format!("{committed}; timed out after waiting {}: {missing}", format_duration(wait.0.into())),
     )
     .field("wait_seconds")
     .remedy("the operation continues in the background. Check again later, or wait longer with --timeout")

@@ -201,7 +201,7 @@ impl ToText for Vec<AuthorizationStatus> {
                 primary.to_string(),
                 storage.to_string(),
                 trust_group.to_string(),
-                status.quota_bytes.map_or_else(|| "unlimited".to_owned(), bytes),
+                status.quota_bytes.map_or_else(|| "unlimited".to_owned(), format_size),
                 format_networks(status),
                 if status.trusted { "yes" } else { "no" }.to_owned(),
             ]);

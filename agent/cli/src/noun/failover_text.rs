@@ -5,7 +5,7 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverReque
 use landfall_api::shapes::loss::{self, LossIfDied};
 use landfall_api::shapes::next::{Need, Phase};
 use landfall_api::shapes::words::Step;
-use landfall_proto::display::format_size;
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::model::Side;
 
 use super::vm_brief::with_next;
@@ -193,7 +193,7 @@ impl ToText for FailoverPlan {
 
 /// Formats the data loss as a time. A loss without an `age` is unknown, because a clock is wrong.
 fn format_lost_time(has_loss: bool, age: Option<u64>, if_died: Option<LossIfDied>) -> String {
-    or_dash(age.map(|age| loss::text(age, if_died, seconds)).or(has_loss.then(|| "unknown".to_owned())))
+    or_dash(age.map(|age| loss::text(age, if_died, format_duration)).or(has_loss.then(|| "unknown".to_owned())))
 }
 
 /// Formats the size of the lost changes. Only replicated changes can be counted, so zero may mean unknown.

@@ -266,6 +266,22 @@ fn format_email(to: &str, notice: &Notice) -> String {
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn hook_that_is_abandoned_is_killed_with_the_programs_that_it_started() {
+        let (mut output, pipe) = std::io::pipe().unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", "sleep 1000 & echo >&2; wait"]).stderr(pipe);
+        let started =
+            tokio::task::spawn_blocking(move || std::io::Read::read_exact(&mut output, &mut [0]).map(|()| output));
+        let output = tokio::select! {
+            result = run_with_input(&mut command, "") => panic!("{result:?}"),
+            output = started => output.unwrap().unwrap(),
+        };
+        drop(command);
+        // The pipe ends only when `sleep` has exited too.
+        assert_eq!(std::io::read_to_string(output).unwrap(), "");
+    }
+
     #[test]
     fn email_subject_is_encoded_and_cannot_inject_headers() {
         let mail = |subject: &str| {

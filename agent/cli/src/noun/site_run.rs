@@ -205,7 +205,8 @@ async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, 
                 .as_ref()
                 .and_then(|obstacle| Some(format!("; {}", obstacle.remedy.as_ref()?)))
                 .unwrap_or_default();
-            let line = printable(&format!("{:width$}  {}{obstacle_text}{remedy}", vm.name, vm.words));
+            let line =
+                printable(&format!("{}  {}{obstacle_text}{remedy}", crate::table::pad(&vm.name, width), vm.words));
             if last_lines.insert(vm.uuid, line.clone()).as_ref() != Some(&line) {
                 session.console().hint(&format!("{}  {line}", jiff::Zoned::now().strftime("%T")));
             }

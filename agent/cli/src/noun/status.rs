@@ -76,7 +76,7 @@ impl Overview {
             Some((_, vm)) if vm.age_unknown => format!("unknown for {}, because a clock is wrong", vm.name),
             Some((u64::MAX, vm)) => format!("this site knows of no recovery point for {}", vm.name),
             Some((age, vm)) if vm.loss_if_died.is_some() => {
-                format!("{} would lose {}", vm.name, loss::text(age, vm.loss_if_died, seconds))
+                format!("{} would lose {}", vm.name, loss::text(age, vm.loss_if_died, format_duration))
             }
             Some((age, vm)) => format!("at most {} would be lost ({})", format_duration(age), vm.name),
         }

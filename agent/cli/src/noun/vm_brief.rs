@@ -174,7 +174,7 @@ fn newest_point(vm: &VmStatus) -> Option<String> {
         Some(Consistency::Off) => ", with the VM off",
         Some(Consistency::Crash) | None => "",
     };
-    let loss_text = vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds));
+    let loss_text = vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, format_duration));
     let loss_text = loss_text.or(vm.age_unknown.then(|| "unknown".to_owned()));
     let loss_text = loss_text.map_or_else(String::new, |loss_text| format!("; a failover would lose {loss_text}"));
     Some(format!("{}{kind}{loss_text}", vm.last_point_at?))

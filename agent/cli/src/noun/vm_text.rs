@@ -172,7 +172,7 @@ fn status_facts(vm: &VmStatus, style: &Style) -> Facts {
         .fact("lag", age_text(vm, vm.lag_seconds.map(format_duration)))
         .fact(
             "recoverable rpo",
-            age_text(vm, vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, seconds))),
+            age_text(vm, vm.recoverable_rpo_seconds.map(|age| loss::text(age, vm.loss_if_died, format_duration))),
         )
         .each("boot order", vm.order)
         .each("ready at port", vm.port)

@@ -158,8 +158,8 @@ fn recovery_time_is_shown_only_for_test_or_real_failover_and_not_before_confirma
 #[test]
 fn failover_status_shows_long_data_loss_in_days_and_omits_an_equal_second_estimate() {
     let mut status = samples::failover_status();
-    status.loss_seconds = Some(961 * 3600 + 20);
-    status.loss_if_died = Some(LossIfDied { at: samples::at(), seconds: 961 * 3600 });
+    status.loss_seconds = Some(961 * 3600 - 20);
+    status.loss_if_died = Some(LossIfDied { at: samples::at(), seconds: 961 * 3600 - 40 });
     let shown = status.text(&Style::default());
     assert!(shown.contains(" 40d01h\n") && !shown.contains("if only the link is down"), "{shown}");
     status.loss_if_died = Some(LossIfDied { at: samples::at(), seconds: 14 });

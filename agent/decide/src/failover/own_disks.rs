@@ -231,8 +231,8 @@ pub fn growth_shortage_error(file: &Path, needed_bytes: u64, free_bytes: u64) ->
         format_size(free_bytes),
         format_size(needed_bytes)
     );
-    let missing_mib = needed_bytes.saturating_sub(free_bytes).div_ceil(1 << 20).max(1);
-    Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(format!("free {missing_mib} MiB on that file system"))
+    let missing = format_size(needed_bytes.saturating_sub(free_bytes).max(1).next_multiple_of(1 << 20));
+    Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(format!("free {missing} on that file system"))
 }
 
 /// Plans the action for each disk. If this fails, nothing may be written.

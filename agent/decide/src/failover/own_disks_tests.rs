@@ -64,7 +64,7 @@ fn restore_writes_only_disks_in_the_recovery_point_and_lists_skipped_ones() {
     let excluded = changed("vdc", |disk, _| disk.is_excluded = true);
     let plan = planned(restore(), &[disk("vda", 9), added.clone(), excluded, gone.clone()]).unwrap();
     assert_eq!(plan.overwritten_images().map(|image| image.target.as_str()).collect::<Vec<_>>(), ["vda"]);
-    assert_eq!(plan.notes()[0], "/vda will be overwritten: up to 0.1 MiB differ; the file grows by up to 0.1 MiB");
+    assert_eq!(plan.notes()[0], "/vda will be overwritten: up to 102.8 KiB differ; the file grows by up to 102.4 KiB");
     assert_eq!(plan.skipped_disk_notes().len(), 2);
     assert_eq!(planned(restore(), &[added, gone]), Err("disks_changed".to_owned()));
 }

@@ -109,9 +109,9 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
 
 fn check_clock(host: &str, ahead_ms: i64, findings: &mut Findings) {
     let Some(ahead) = excessive_skew(ahead_ms) else { return };
-    let (seconds, word) = (ahead.unsigned_abs() / 1000, if ahead < 0 { "behind" } else { "ahead of" });
+    let (skew, word) = (format_duration(ahead.unsigned_abs() / 1000), if ahead < 0 { "behind" } else { "ahead of" });
     let message = format!(
-        "the clock is {seconds} s {word} this host's clock, so the times and ages of recovery points are inaccurate"
+        "the clock is {skew} {word} this host's clock, so the times and ages of recovery points are inaccurate"
     );
     let remedy = "synchronize both clocks with NTP, and check them with `timedatectl status`";
     findings.add(Level::Warning, codes::CLOCK_SKEW, host, message, remedy);

@@ -275,6 +275,6 @@ mod tests {
         let Notice { subject, text, .. } = notice(Vec::new(), resolved.to_vec());
         assert!(subject.starts_with("[R] db: no longer replicated"), "{subject}");
         assert!(!text.contains("db: the alert") && text.contains("vm1: the alert no_sender is resolved"), "{text}");
-        assert!(text.contains("r2: the alert node_down is resolved after 39 s"), "{text}");
+        assert!(text.contains("r2: the alert node_down is resolved after 39s"), "{text}");
     }
 }

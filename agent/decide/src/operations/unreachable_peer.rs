@@ -83,7 +83,7 @@ pub fn slow_link_finding(link: String, round_trip: Duration) -> Option<Finding> 
         level: Level::Warning,
         code: codes::SLOW_LINE.to_owned(),
         about: link,
-        message: format!("the link is slow: a round trip takes {:.1} s", round_trip.as_secs_f32()),
+        message: format!("the link is slow: a round trip takes {:.1}s", round_trip.as_secs_f32()),
         remedy: "find out what is saturating the link, or enable queue management (SQM) on the router; replication \
              continues"
             .to_owned(),

@@ -79,7 +79,7 @@ fn missing_redundant_replica_copy_is_created_only_on_an_eligible_host() {
     let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
     let (_, report) = next_step(&replica(&[1]), 2, false, site, [5; 32]);
     let reason = |node: &str| report.iter().find(|one| one.node.as_str() == node).unwrap().reason.clone();
-    assert!(reason("r2").contains("witness") && reason("r3").contains("bytes free"), "{report:?}");
+    assert!(reason("r2").contains("witness") && reason("r3").contains("free for replicas"), "{report:?}");
     assert!(reason("r1").contains("has it already"), "{report:?}");
     cluster.resting = set(&[4]);
     assert_eq!(cluster.next(&replica(&[1]), 2), None, "one that failed a moment ago rests");

@@ -55,7 +55,7 @@ fn replica_placement_never_chooses_an_ineligible_host_and_reports_why() {
         ("rolled back", Candidate { exclusion_reason: Some("was rolled back".to_owned()), ..candidate(5) }),
         ("VM service", Candidate { vm_service_fault: Some("is stopped".to_owned()), ..candidate(6) }),
         ("no storage location", Candidate { locations: vec![], ..candidate(7) }),
-        ("bytes free", {
+        ("free for replicas", {
             let mut full = candidate(8);
             full.locations[0].free_bytes = 1 << 30;
             full
@@ -86,8 +86,8 @@ fn thin_disk_needs_space_for_data_plus_growth_up_to_its_size() {
     let (held, needed) = (2 << 30, (4 << 30) + (1 << 40) / 2000 + RESERVE_BYTES);
     assert_eq!(thin(Some(held), needed), None);
     let refused = thin(Some(held), needed - 1).unwrap();
-    assert!(refused.contains(&format!("hold {held} of their {} bytes", 1_u64 << 40)), "{refused}");
-    assert!(refused.ends_with(&format!("may need {needed}")), "{refused}");
+    assert!(refused.contains("hold 2.0 GiB of their 1.0 TiB"), "{refused}");
+    assert!(refused.ends_with("may need 4.5 GiB"), "{refused}");
     assert!(thin(None, needed).is_some(), "a primary that does not say");
     assert_eq!(thin(Some((1 << 40) - 1), (1 << 40) + RESERVE_BYTES), None);
 }
@@ -181,7 +181,7 @@ fn disk_is_placed_only_where_maximum_file_size_allows() {
     check_storable_somewhere(&[ext4.clone(), candidate(9)], &huge).unwrap();
     let against = |largest_disk| rejection_reason(&ext4, &PlacementRequest { largest_disk, ..placement_request() });
     assert_eq!(against(15 << 40), None);
-    assert!(against(16 << 40).unwrap().contains("up to 16 TiB, but a disk needs a file of 16.01 TiB"));
+    assert!(against(16 << 40).unwrap().contains("up to 15.9 TiB, but a disk needs a file of 16.0 TiB"));
 }
 
 /// Pearson's statistic for 3,000 placements on four nodes; 16.27 is the 0.1 % point for three degrees of freedom.

@@ -129,7 +129,7 @@ impl StorageLimits {
         ];
         let lacks: Vec<&str> = consequences.iter().filter(|(applies, _)| *applies).map(|(_, text)| *text).collect();
         if !lacks.is_empty() {
-            let message = format!("the file system of {path} lacks {}", lacks.join("; and "));
+            let message = format!("on {host}, the file system of {path} lacks {}", lacks.join("; and "));
             let remedy = "no action is needed; local file systems and NFS 4.2 have none of these limits";
             findings.push(finding(Level::Ok, codes::STORAGE_LIMITED, message, remedy.to_owned()));
         }

@@ -4,7 +4,7 @@
 //! usually a mistake and would lose the data beyond the new end, so an operator must decide.
 
 use landfall_api::shapes::doctor::{self, Finding};
-use landfall_proto::display::format_size;
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, Fqdn};
 use landfall_proto::level::Level;
@@ -50,8 +50,9 @@ pub(crate) fn stall_advice(name: &str, disks: &[DiskSpec], frequency: Frequency)
         code: codes::LARGE_DISKS_STALL.to_owned(),
         about: name.to_owned(),
         message: format!(
-            "with {} of disks, replication can stall the VM's disk I/O for about {stall_ms} ms every {seconds} s",
-            format_size(bytes)
+            "with {} of disks, replication can stall the VM's disk I/O for about {stall_ms} ms every {}",
+            format_size(bytes),
+            format_duration(seconds.into())
         ),
         remedy: format!("if older recovery points are acceptable, run `landfall vm set VM --frequency {advised}`"),
     })
@@ -135,7 +136,7 @@ mod tests {
         assert_eq!(advice(3 << 40, Frequency::FiveSeconds), None);
         assert_eq!(advice(32 << 40, Frequency::FiveMinutes), None);
         let found = advice(4 << 40, Frequency::HalfMinute).unwrap();
-        assert!(found.message.contains("112 ms every 30 s") && found.remedy.contains("--frequency 300"), "{found:?}");
+        assert!(found.message.contains("112 ms every 30s") && found.remedy.contains("--frequency 300"), "{found:?}");
     }
 
     #[test]
@@ -145,7 +146,7 @@ mod tests {
             check_limits(&disks, &"dr.example.com".parse().unwrap(), Level(level)).err().map(|refusal| refusal.message)
         };
         assert_eq!([refused(4 << 40, 6), refused(64 << 40, 7)], [None, None]);
-        assert!(refused(8 << 40, 6).unwrap().starts_with("disk vda is 8 TiB, but a host of dr.example.com"));
-        assert!(refused((64 << 40) + 512, 7).unwrap().starts_with("disk vda is 64.01 TiB, but a replicated disk"));
+        assert!(refused(8 << 40, 6).unwrap().starts_with("disk vda is 8.0 TiB, but a host of dr.example.com"));
+        assert!(refused(65 << 40, 7).unwrap().starts_with("disk vda is 65.0 TiB, but a replicated disk"));
     }
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
@@ -146,8 +147,8 @@ impl RoundHistory {
         );
         Some(Refusal::new(Class::Failed, codes::LINE_TOO_SLOW, message).remedy(format!(
             "add bandwidth or raise the limit (see `landfall vm show {vm}`), exclude the VM's busiest disk, or \
-             provide {} MiB of free space in this host's work_dir; the transfer continues meanwhile",
-            (last.bytes + last.bytes / 8).div_ceil(1 << 20),
+             provide {} of free space in this host's work_dir; the transfer continues meanwhile",
+            format_size(last.bytes + last.bytes / 8),
         )))
     }
 }

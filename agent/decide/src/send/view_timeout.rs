@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(patience.timeout_for(&[]), first);
         assert_eq!(
             patience.handle_read_failure(closed(), first, first).message,
-            "reading the VM's disks timed out after 5 s"
+            "reading the VM's disks timed out after 5s"
         );
         assert_eq!(patience.timeout_for(&[]), first * 2);
         patience.handle_read_failure(closed(), TIMEOUT_MAX, TIMEOUT_MAX);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::estimate::{HostEstimate, SiteEstimate, VmEstimate, kept_bytes};
-use landfall_proto::display::format_size;
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::room::{SiteRoom, VmUsage};
 use landfall_store::settings::Settings;
@@ -116,7 +116,13 @@ pub fn preparation_minutes(bytes: u64) -> u64 {
 fn preparation_note(vms: &[CountedVm]) -> Option<String> {
     let largest = vms.iter().filter(|vm| !vm.is_replicated).max_by_key(|vm| vm.usage.disk_bytes)?;
     let minutes = preparation_minutes(largest.usage.disk_bytes);
-    (minutes > 1).then(|| format!("{} may wait up to {minutes} min for its initial replication, while each host prepares once for large disks", largest.name))
+    (minutes > 1).then(|| {
+        format!(
+            "{} may wait up to {} for its initial replication, while each host prepares once for large disks",
+            largest.name,
+            format_duration(60 * minutes)
+        )
+    })
 }
 
 fn local_hosts(vms: &[CountedVm]) -> Vec<HostEstimate> {
@@ -259,7 +265,7 @@ mod tests {
         };
         assert_eq!(Vec::from_iter(sums.hosts.iter().map(in_gib)), [[12, 0, 350], [6247, 125, 1050], [6247, 125, 1050]]);
         assert!(
-            matches!(&sums.notes[..], [seed, wait] if seed.contains("vm seed export") && wait.contains("28 min")),
+            matches!(&sums.notes[..], [seed, wait] if seed.contains("vm seed export") && wait.contains("28m")),
             "{:?}",
             sums.notes
         );

@@ -97,7 +97,7 @@ mod tests {
         let [home, _] = Sites::new().states;
         let lines = warnings_at(&home, "far.test", false);
         assert_eq!(lines[0], "web will keep replicating to away.test, not to far.test; to change that, add --move");
-        assert!(lines[1].contains("up to 1.0 GiB, or 58 min at 2.5 Mbit/s"), "{lines:?}");
+        assert!(lines[1].contains("up to 1.0 GiB, or 57m16s at 2.5 Mbit/s"), "{lines:?}");
         assert!(lines[1].contains("`landfall site protect --to away.test --extend-to far.test`"), "{lines:?}");
 
         let moved = warnings_at(&home, "far.test", true);
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn move_of_an_extended_vm_to_a_fourth_site_does_not_advise_another_extension() {
         let lines = warnings_at(&extended_home(), "fourth.test", true);
-        assert!(lines[1].ends_with("up to 1.0 GiB, or 58 min at 2.5 Mbit/s"), "{lines:?}");
+        assert!(lines[1].ends_with("up to 1.0 GiB, or 57m16s at 2.5 Mbit/s"), "{lines:?}");
     }
 
     #[test]
@@ -132,7 +132,7 @@ mod tests {
             let lines = warnings(&vms, &name("far.test"), limit, false);
             assert_eq!(lines.len(), 4, "{lines:?}");
             assert!(lines[0].starts_with("db, web will keep replicating to a.test"), "{lines:?}");
-            assert!(lines[1].contains("up to 2.0 GiB, or 3 min at 100 Mbit/s"), "{lines:?}");
+            assert!(lines[1].contains("up to 2.0 GiB, or 2m52s at 100 Mbit/s"), "{lines:?}");
             assert!(lines[2].starts_with("mail will keep replicating to b.test"), "{lines:?}");
         }
     }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, Root, UnixMillis, VmId};
 use landfall_proto::internal::{ClaimReport, ExtensionStep};
 use landfall_proto::model::{FailoverStep, PointName, PromotionId, Rival};
@@ -180,9 +181,9 @@ pub fn check_failover(facts: FailoverFacts<'_>) -> PlanCheck {
     let newer_ms = report.captured_at.zip(captured_at).and_then(|(there, here)| there.0.checked_sub(here.0));
     let newer_warning = newer_ms.filter(|millis| *millis > 0 && report.claim.is_none()).map(|millis| {
         format!(
-            "{other} has a recovery point that is {} s newer; to lose less data, run `landfall site failover {home}` \
+            "{other} has a recovery point that is {} newer; to lose less data, run `landfall site failover {home}` \
              there instead",
-            millis.div_ceil(1000)
+            format_duration(millis.div_ceil(1000))
         )
     });
     let forced_warning = blocker.as_ref().filter(|_| force).map(|why| format!("{} (split brain)", why.message));

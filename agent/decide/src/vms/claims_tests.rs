@@ -204,7 +204,7 @@ fn failover_warns_if_the_other_replica_site_has_a_newer_point_and_does_not_run_t
         let near = view(ClaimReport { captured_at: Some(UnixMillis(captured_at)), ..report });
         failover_check(&near, false, false).warnings
     };
-    let advice = "away.test has a recovery point that is 3 s newer; to lose less data, run `landfall site failover \
+    let advice = "away.test has a recovery point that is 3s newer; to lose less data, run `landfall site failover \
                   home.test` there instead";
     assert_eq!(warnings(12_001, idle()), [advice]);
     for (captured_at, report) in [(10_000, idle()), (9_000, idle()), (12_001, failed_over(1))] {

@@ -104,7 +104,7 @@ fn check_statistics(reasons: &mut Reasons, sender: &SenderFigures, interval: Dur
         let command = reasons.vm_command("show");
         let seconds = pause.as_millis() / 100;
         let message =
-            format!("the VM was paused for {}.{} s while its latest changes were captured", seconds / 10, seconds % 10);
+            format!("the VM was paused for {}.{}s while its latest changes were captured", seconds / 10, seconds % 10);
         reasons.warning(codes::STOOD_STILL, message, command);
         let remedy = "to shorten the pause, put its images on a file system with reflinks (XFS, btrfs)";
         reasons.set_remedy((sender.freeze.as_deref() == Some("stopped")).then(|| remedy.to_owned()));

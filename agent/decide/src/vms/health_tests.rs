@@ -117,7 +117,7 @@ fn primary_health_lists_each_problem_code_in_severity_order() {
     let warning = |code| (code, Health::Warning);
     let expected = ["point_late", "cycles_missed", "latency_high", "clock_skew"].map(warning);
     assert_eq!(codes(&all), [&[("cannot_send", Health::Critical)], &expected[..]].concat());
-    assert!(all.reasons()[4].contains("60 s behind"), "{all:?}");
+    assert!(all.reasons()[4].contains("1m behind"), "{all:?}");
     assert!(all.details.iter().all(|detail| !detail.command.is_empty()));
 
     let returning = of(SenderFigures { fault: fault("returning"), ..sender(1) });
@@ -155,7 +155,7 @@ fn vm_paused_for_seconds_to_capture_disk_changes_gets_a_health_warning() {
     let slow = SenderFigures { frozen_micros: 2_340_000, freeze: Some("stopped".to_owned()), ..sender(1) };
     let verdict = of_primary(&primary(), Some(&slow), NOW);
     assert_eq!(codes(&verdict), [("stood_still", Health::Warning)]);
-    assert!(verdict.reasons()[0].contains("2.3 s") && verdict.details[0].remedy.is_some(), "{verdict:?}");
+    assert!(verdict.reasons()[0].contains("2.3s") && verdict.details[0].remedy.is_some(), "{verdict:?}");
 }
 
 #[test]
@@ -321,10 +321,10 @@ fn late_recovery_point_warning_names_its_cause_instead_of_suggesting_the_doctor_
         format!("{}; {}", detail.message, detail.remedy.unwrap())
     };
     let paused = late(&Primary { paused: Some(NOW), ..primary() }, sender(961 * 3600));
-    assert!(paused.contains("40 days 1 h old, because replication is paused; run `landfall vm resume"), "{paused}");
+    assert!(paused.contains("40d01h old, because replication is paused; run `landfall vm resume"), "{paused}");
     let fault = Some(Refusal::new(Class::Failed, "disk_full", "the disk is full"));
     let failing = late(&primary(), SenderFigures { fault, ..sender(200) });
-    assert!(failing.contains("4 min old") && failing.contains("the disk is full"), "{failing}");
+    assert!(failing.contains("3m20s old") && failing.contains("the disk is full"), "{failing}");
     let unexplained = late(&primary(), sender(200));
     assert!(unexplained.contains("`landfall event tail"), "{unexplained}");
     assert!([paused, failing, unexplained].iter().all(|text| !text.contains("doctor")));

@@ -2,6 +2,7 @@
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState};
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Side, Stop};
 
@@ -109,9 +110,10 @@ impl Reasons {
 
     /// Adds a clock skew warning. The clock named by `whose` is `ahead_ms` ahead of this site's.
     pub(crate) fn add_clock_skew(&mut self, whose: &str, ahead_ms: i64) {
-        let (seconds, word) = (ahead_ms.unsigned_abs() / 1000, if ahead_ms < 0 { "behind" } else { "ahead of" });
+        let (skew, word) =
+            (format_duration(ahead_ms.unsigned_abs() / 1000), if ahead_ms < 0 { "behind" } else { "ahead of" });
         let message = format!(
-            "{whose} clock is {seconds} s {word} this site's, so the times and ages of recovery points are \
+            "{whose} clock is {skew} {word} this site's, so the times and ages of recovery points are \
              inaccurate"
         );
         self.warning(codes::CLOCK_SKEW, message, "timedatectl status");

@@ -164,10 +164,10 @@ mod tests {
         let text = |hosts: &[Option<VersionActivity>]| describe_activity(&site, &sum_activities(hosts.iter().copied()));
         assert_eq!(
             text(&[Some(ran(90_000))]),
-            "the version at home.example.com has run for 1 min 30 s since the failover; it wrote about 3.0 GiB before \
+            "the version at home.example.com has run for 1m30s since the failover; it wrote about 3.0 GiB before \
              its last minute, and is off now"
         );
-        assert!(text(&[Some(ran(90_000)), None]).contains("at least 1 min 30 s"));
+        assert!(text(&[Some(ran(90_000)), None]).contains("at least 1m30s"));
         assert!(text(&[Some(ran(0))]).ends_with("has not run since the failover"));
         assert!(text(&[Some(ran(0)), None]).contains("not every host there has a record"));
         assert!(text(&[Some(VersionActivity { written_bytes: None, ..ran(1) })]).ends_with("; it is off now"));

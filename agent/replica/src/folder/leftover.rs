@@ -10,12 +10,11 @@ use std::path::{Path, PathBuf};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 
-use super::branches::branch::list_names;
-pub use super::copying::replacement::settle_replacements;
 use super::layout::{Layout, MANIFEST};
 use super::manifest::Manifest;
+use super::open_check::list_names;
 use super::pins::FolderLock;
-use crate::image::durable::{self, fault, none_if_missing};
+use crate::image::durable::{self, none_if_missing};
 
 /// Name suffix of a folder that is being removed.
 pub const REMOVED: &str = ".removed";

@@ -42,6 +42,7 @@
 //! | `forwarded` | records which points of a third site the folder may replace |
 //! | `copying` | copies the folder to another host or storage location |
 //! | `opening` | opens a store, and recovers from a crash |
+//! | `replacement` | puts a copy in the place of the folder |
 //! | `failovers` | begins runs, forks, prunes, and records a VM's own images |
 //! | `rewind` | lists replayed rewind points |
 //! | `verifying` | acts on the results of verification, and repairs |
@@ -89,6 +90,7 @@ mod reading;
 mod receiving;
 pub(crate) mod reclaim;
 pub(crate) mod record;
+mod replacement;
 pub mod retention;
 mod rewind;
 pub mod store;
@@ -105,6 +107,8 @@ mod foreign_tests;
 mod kill_tests;
 #[cfg(test)]
 mod matrix_tests;
+#[cfg(test)]
+mod nas_tests;
 #[cfg(test)]
 mod open_check_tests;
 #[cfg(test)]
@@ -136,5 +140,6 @@ pub use reading::{changes, diff, export};
 pub use receiving::agreed::StagedLog;
 pub use receiving::stage::Begun;
 pub use receiving::{agreed, fill, landing, local, stage};
+pub use replacement::settle_replacements;
 pub use store::{Epochs, ReplicaState, ReplicaStore, check_acknowledged, make_folder};
 pub use verifying::repair;

@@ -12,7 +12,7 @@ use landfall_proto::refusal::{Class, quoted};
 use super::layout::{FILES_MAX, LOGS, Layout, MANIFEST, is_point_name};
 use super::manifest::{self, Manifest};
 use crate::codes;
-use crate::image::durable::fault;
+use crate::image::durable::{self, fault, none_if_missing};
 
 /// Creates a replica's folder if it is missing. The folder is durable only once its store has been opened.
 ///
@@ -59,6 +59,13 @@ pub(super) fn load_manifest(layout: &Layout, vm: VmId) -> Result<Manifest, Refus
         }
         None => Ok(Manifest::empty(vm)),
     }
+}
+
+/// Returns the names in `folder`, or none if it does not exist.
+pub(super) fn list_names(folder: &Path) -> Result<Vec<String>, Refusal> {
+    let listed = durable::read_folder(folder).and_then(|entries| entries.collect::<Result<Vec<_>, _>>());
+    let entries = none_if_missing("list", folder, listed)?.unwrap_or_default();
+    Ok(entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }
 
 /// Returns the file names in a replica's folder.

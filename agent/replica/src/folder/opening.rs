@@ -8,7 +8,6 @@ use landfall_proto::id::VmId;
 use landfall_proto::refusal::Class;
 
 use super::branches::{Branches, branch, run};
-use super::copying::replacement;
 use super::core::Core;
 use super::damage::Verifier;
 use super::identity::FolderIdentity;
@@ -20,7 +19,7 @@ use super::open_check::{check_acknowledged, list_folder, make_folder};
 use super::pins::{Nothing, Wants};
 use super::store::ReplicaStore;
 use super::trail::recording::{Journal, reconcile_journal};
-use super::{leftover, manifest};
+use super::{leftover, manifest, replacement};
 use crate::codes;
 use crate::image::change_set::ChangeSetReader;
 use crate::image::durable;

@@ -385,6 +385,6 @@ impl HomeDisks {
         let growth = disks.iter().map(|disk| disk.growth(log, &self.volumes)).sum::<Result<u64, _>>();
         let bytes = growth.ok().filter(|bytes| *bytes > 0).or_else(|| Some(log.metadata().ok()?.len()));
         let Some(bytes) = bytes else { return why };
-        why.remedy(format!("free {} on the storage of that image", format_size(bytes)))
+        why.remedy(format!("free {} on the storage of that image", format_size(bytes.next_multiple_of(1 << 20))))
     }
 }

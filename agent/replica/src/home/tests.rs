@@ -330,5 +330,5 @@ fn failback_write_that_runs_out_of_space_says_how_much_to_free() {
         why.code == "disk_full" && why.message.starts_with("cannot write") && why.message.contains("thin"),
         "{why}"
     );
-    assert_eq!(why.remedy.unwrap(), "free 7 MiB on the storage of that image");
+    assert_eq!(why.remedy.unwrap(), "free 7.0 MiB on the storage of that image");
 }

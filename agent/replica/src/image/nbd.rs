@@ -178,7 +178,7 @@ impl Connection {
     fn close(&self, error: &io::Error, deadline: Duration) -> String {
         let describe = || match error.kind() {
             ErrorKind::TimedOut | ErrorKind::WouldBlock => {
-                format!("the server did not answer within {} s", deadline.as_secs_f32())
+                format!("the server did not answer within {}s", deadline.as_secs_f32())
             }
             ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => {
                 "the server closed the connection".to_owned()

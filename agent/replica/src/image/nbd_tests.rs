@@ -168,8 +168,8 @@ fn malformed_or_missing_nbd_reply_fails_within_the_timeout() {
     assert_eq!(says("parts", greeting(), parts).unwrap(), [7; 4096]);
 
     let answers: [(&str, Answer, &str); 11] = [
-        ("silence", |_| Vec::new(), "did not answer within 3 s"),
-        ("half", |handle| data(handle, 1, 8192, &[7; 4096])[..1000].to_vec(), "did not answer within 3 s"),
+        ("silence", |_| Vec::new(), "did not answer within 3s"),
+        ("half", |handle| data(handle, 1, 8192, &[7; 4096])[..1000].to_vec(), "did not answer within 3s"),
         ("short", |handle| data(handle, 1, 8192, &[7; 4095]), "lacks bytes"),
         ("long", |handle| data(handle, 1, 8192, &[7; 4097]), "not asked for"),
         ("before", |handle| data(handle, 1, 0, &[7; 4096]), "not asked for"),

@@ -26,7 +26,7 @@ pub(crate) fn require_level(node: &Node, what: &str, needed: Level) -> Result<()
 
 /// Fails if this cluster or the paired site `to` is too old to support `frequency`.
 pub(crate) fn check_frequency(node: &Node, to: &Fqdn, frequency: Frequency) -> Result<(), Refusal> {
-    let (what, needed) = (format!("a frequency of {} s", u32::from(frequency)), frequency.level());
+    let (what, needed) = (format!("a frequency of {}s", u32::from(frequency)), frequency.level());
     require_level(node, &what, needed).map_err(|refusal| refusal.field("frequency"))?;
     let peer_level = node.state().peers.get(to).map(|peer| peer.list.level.0);
     let Some(level) = peer_level.filter(|level| *level < needed) else { return Ok(()) };

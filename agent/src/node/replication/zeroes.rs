@@ -81,7 +81,7 @@ fn check_covered(host: &NodeName, covered: u64, disk: &DiskSpec) -> Result<(), R
         return Ok(());
     }
     let message = format!(
-        "{host} is preparing for the large disk {}: {} %, about {} min left. This happens once, and the VM \
+        "{host} is preparing for the large disk {}: {} %, about {}m left. This happens once, and the VM \
          is unprotected until then",
         disk.target,
         covered * 100 / disk.bytes,

@@ -20,7 +20,7 @@ use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, Position, VmId};
 use landfall_proto::model::{Command, Replica};
 use landfall_proto::{Class, Code, Refusal};
-use landfall_replica::folder::{Import, leftover};
+use landfall_replica::folder::{Import, leftover, settle_replacements};
 use tokio::time::sleep;
 
 pub use self::source::{CopyParams, serve_copy};
@@ -79,7 +79,7 @@ pub async fn start(replicas: Replicas) {
 async fn remove_stale_imports(node: &Node) {
     for location in &node.config.storage {
         let path = location.path.clone();
-        let clean_up = move || leftover::settle_replacements(&path).and(leftover::clear(&path, leftover::IMPORT));
+        let clean_up = move || settle_replacements(&path).and(leftover::clear(&path, leftover::IMPORT));
         if let Err(refusal) = blocking(clean_up).await {
             tracing::warn!(location = %location.name, %refusal, "failed to clean up an incomplete copy of a replica");
         }

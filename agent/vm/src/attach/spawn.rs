@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use landfall_proto::display::{format_duration};
+use landfall_proto::display::format_duration;
 use landfall_proto::{Class, Refusal};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
@@ -77,7 +77,10 @@ impl Spawn {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(self.start_error(&format!("process {pid} did not respond within {}", format_duration(STARTUP_TIMEOUT.as_secs()))))
+        Err(self.start_error(&format!(
+            "process {pid} did not respond within {}",
+            format_duration(STARTUP_TIMEOUT.as_secs())
+        )))
     }
 
     /// Fails if a service is still running with its directory hidden by a mount. Waits briefly first, because such a

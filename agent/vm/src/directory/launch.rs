@@ -15,7 +15,7 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use landfall_proto::display::{format_duration};
+use landfall_proto::display::format_duration;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};

@@ -37,8 +37,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use landfall_proto::display::{format_duration};
 use async_trait::async_trait;
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{NodeName, StorageName, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_proto::seam::{Clock, Time};
@@ -252,8 +252,9 @@ impl VmService for Directory {
         let fault = self.inner.vm_location.report(&*self.inner.options.clock).fault;
         let (scanned_at, refusal) = self.inner.last_scan.lock().clone();
         let scan_age = now.since(scanned_at);
-        let slow_scan_error = (scan_age > SLOW_SCAN_THRESHOLD + self.inner.options.scan_every)
-            .then(|| format!("the scan of the VM directories has been stuck for {}", format_duration(scan_age.as_secs())));
+        let slow_scan_error = (scan_age > SLOW_SCAN_THRESHOLD + self.inner.options.scan_every).then(|| {
+            format!("the scan of the VM directories has been stuck for {}", format_duration(scan_age.as_secs()))
+        });
         match fault.or(slow_scan_error) {
             _ if refusal.is_some() => refusal.map_or(Ok(()), Err),
             Some(why) => Err(Refusal::new(Class::Failed, codes::VM_PATH_UNUSABLE, why)

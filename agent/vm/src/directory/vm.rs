@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use landfall_proto::display::format_duration;
 use landfall_proto::id::VmId;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Code, Refusal};
@@ -335,8 +336,11 @@ impl Vm {
             self.check_started_at.lock().map(|since| now.since(since)).filter(|age| *age > SLOW_CHECK_THRESHOLD);
         if let Some(age) = blocked_for {
             let mut report = self.report.lock();
-            let message =
-                format!("the disk images of VM {} have not responded for {} s", report.vm.name, age.as_secs());
+            let message = format!(
+                "the disk images of VM {} have not responded for {}",
+                report.vm.name,
+                format_duration(age.as_secs())
+            );
             let fault = Refusal::new(Class::Failed, codes::IMAGE_UNUSABLE, message)
                 .field("disk.path")
                 .remedy("check the storage that holds the images");

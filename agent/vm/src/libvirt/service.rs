@@ -449,6 +449,13 @@ impl VmService for Libvirt {
         retired
     }
 
+    async fn files(&self, query: &crate::site::FilesQuestion) -> Result<crate::site::FoundFiles, Refusal> {
+        let machine = query.machine.clone();
+        // A damaged definition must not keep files from being recovered.
+        let read = move || Ok(machine.and_then(|image| super::replicas::machine_disk::native_4k_disks(&image).ok()));
+        crate::guest_files::list_or_copy(query, &blocking(read).await?.unwrap_or_default()).await
+    }
+
     async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         self.inner.replicas.admit(vm, candidate).await
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use landfall_proto::display::{format_duration};
+use landfall_proto::display::format_duration;
 use landfall_proto::seam::{Clock, Time};
 use landfall_replica::folder::layout::STAGED;
 use parking_lot::Mutex;
@@ -107,9 +107,10 @@ impl Location {
             state.started_at.map(|since| clock.now().since(since)).filter(|age| *age > SLOW_PROBE_THRESHOLD);
         let path = self.config.path.display();
         let fault = match stuck_for {
-            Some(age) => {
-                Some(format!("a write to {path} has been stuck for {}; check the underlying disk", format_duration(age.as_secs())))
-            }
+            Some(age) => Some(format!(
+                "a write to {path} has been stuck for {}; check the underlying disk",
+                format_duration(age.as_secs())
+            )),
             None if !state.probed => Some(format!("{path}: not checked yet")),
             None => state.error.clone(),
         };

@@ -13,7 +13,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
-use landfall_proto::display::{shell_word};
+use landfall_proto::display::shell_word;
 use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 use rustix::fs::{Mode, OFlags, XattrFlags, fgetxattr, fsetxattr};

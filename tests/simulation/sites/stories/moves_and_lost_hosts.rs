@@ -212,7 +212,7 @@ fn planned_failover_is_refused_if_another_failover_in_progress_needs_the_memory(
             history.hypervisors().hosts[0].holds_shutdowns = true;
             history.expect(0, "failover planned db --yes", 0).await;
             let output = history.expect(0, "failover planned web --yes", 3).await;
-            assert!(output.contains("needs 8192 MiB") && output.contains("--overcommit"), "{output}");
+            assert!(output.contains("needs 8.0 GiB") && output.contains("--overcommit"), "{output}");
 
             history.expect(0, "failover planned web --yes --overcommit", 0).await;
             history.hypervisors().hosts[0].holds_shutdowns = false;
@@ -251,12 +251,12 @@ fn test_and_unplanned_failover_warn_of_missing_memory_without_being_refused() {
             history.hypervisors().hosts[1].equipment.memory = Some(8);
             history.pass(MINUTE).await;
             let plan = history.expect(1, "failover test db --dry-run", 0).await;
-            assert!(plan.contains("needs 12288 MiB"), "{plan}");
+            assert!(plan.contains("needs 12.0 GiB"), "{plan}");
 
             history.lose(0).await;
             history.pass(A_WHILE).await;
             let plan = history.expect(1, "failover unplanned db --dry-run", 0).await;
-            assert!(plan.contains("needs 12288 MiB"), "{plan}");
+            assert!(plan.contains("needs 12.0 GiB"), "{plan}");
             history.expect(1, "failover unplanned db --yes --wait", 0).await;
             assert_eq!(history.host_of_db(), 1);
         })

@@ -131,7 +131,7 @@ fn move_to_a_site_without_replicas_gives_the_time_without_new_points() {
     let (inventory, mut first_hop) = (inventory(), at_far(1, Some(9 << 40)));
     let gap = inventory.add_moved_vms(&plan("far", &inventory.figures), &mut first_hop).unwrap();
     assert_eq!((first_hop.vms.len(), first_hop.hosts[0].needed_bytes / GIB), (2, 6247));
-    let expected = "After the move, db, files would get no new recovery points for about 15d05h.\n";
+    let expected = "After the move, db, files would get no new recovery points for about 15d06h.\n";
     assert_eq!(gap.text(&Style::default()), expected);
 }
 

@@ -276,3 +276,22 @@ fn verdict_gives_the_command_that_trusts_a_site_whose_start_commands_are_refused
     assert!(verdict.reasons[0].remedy.contains("`landfall authorization add home.test --trusted`"), "{verdict:?}");
     assert_eq!(site.alerts_in_an_hour(), [[codes::REPLICA_FAULT]]);
 }
+
+#[test]
+fn lost_firmware_state_and_untried_parts_make_both_sites_verdicts_unproven() {
+    for (cause, reasons) in [
+        (codes::UEFI_VARIABLES_LEFT_OUT, &[codes::FIRMWARE_STATE_LOST][..]),
+        (codes::TPM_LEFT_OUT, &[codes::FIRMWARE_STATE_LOST, codes::RECOVERY_KEY_NEEDED]),
+        (codes::RECOVERY_KEY_NEEDED, &[codes::RECOVERY_KEY_NEEDED]),
+        (codes::PARTS_UNTRIED, &[codes::PARTS_UNTRIED]),
+    ] {
+        let note = Note { vm: VM, code: cause.to_owned(), message: String::new(), remedy: String::new() };
+        let away = Site::new(true, |site| site.notes.push(note)).verdict();
+        let shared = Some(shared_obstacles(away.clone()));
+        let home = Site::new(false, |site| drop(site.obstacles.insert(name("away.test"), shared))).verdict();
+        for verdict in [away, home] {
+            let found: Vec<&str> = verdict.reasons.iter().map(|reason| reason.code.as_str()).collect();
+            assert!(verdict.verdict == Verdict::Unproven && found.starts_with(reasons), "{verdict:?}");
+        }
+    }
+}

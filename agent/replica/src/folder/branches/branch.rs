@@ -27,8 +27,9 @@ use crate::evidence::{self, Data, Evidence, Uses};
 use crate::folder::core::Core;
 use crate::folder::damage::Verifier;
 use crate::folder::layout::{Layout, is_plain};
+use crate::folder::open_check::list_names;
 use crate::folder::pins::{BranchPin, FolderLock, Shared};
-use crate::image::durable::{self, fault, none_if_missing};
+use crate::image::durable::{self, fault};
 
 /// The name prefix of a branch folder.
 const BRANCH_PREFIX: &str = "branch-";
@@ -126,13 +127,6 @@ fn retain_base(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<BranchPin
 
 fn folder_name(id: PromotionId) -> String {
     format!("{BRANCH_PREFIX}{id}")
-}
-
-/// Returns the names in `folder`, or none if it does not exist.
-pub(in crate::folder) fn list_names(folder: &Path) -> Result<Vec<String>, Refusal> {
-    let listed = durable::read_folder(folder).and_then(|entries| entries.collect::<Result<Vec<_>, _>>());
-    let entries = none_if_missing("list", folder, listed)?.unwrap_or_default();
-    Ok(entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }
 
 /// Like [`branches_in`], but fails if `folder` cannot be listed. Use this before deleting what a branch may need.

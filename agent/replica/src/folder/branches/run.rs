@@ -26,7 +26,7 @@ use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::{Class, Refusal};
 
 use super::Branches;
-use super::branch::{EXPIRY_FILE, list_branches, list_names};
+use super::branch::{EXPIRY_FILE, list_branches};
 use super::branch_disks::{origin_branch, origin_file};
 pub use super::own_disks::OwnDisks;
 use super::own_disks::{OWN_DISKS_FILE, read_own_disks};
@@ -39,6 +39,7 @@ use crate::folder::damage::overwritten::marked_in;
 use crate::folder::layout::Layout;
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::open_check::list_folder;
+use crate::folder::open_check::list_names;
 use crate::folder::pins::{Pin, Shared};
 use crate::folder::reading::export::PinnedPoint;
 use crate::image::durable::{self, fault, none_if_missing};

@@ -39,8 +39,9 @@ const L1_TABLE_BYTES_MAX: u64 = 256 << 10;
 /// Preferred maximum number of clusters in a base image, which corresponds to 2 MiB of tables.
 const BASE_CLUSTERS_MAX: u64 = 1 << 18;
 
-/// Maximum size at which the image library creates a base. `growth` adds the rest, many times faster.
-const INITIAL_BASE_BYTES_MAX: u64 = 2 << 30;
+/// Maximum size at which the image library creates a base. `growth` adds the rest, many times faster. Without hole
+/// punching, the library would also write zeroes to parts of a larger base.
+const INITIAL_BASE_BYTES_MAX: u64 = 64 << 20;
 
 type ImagoFile = imago::file::File;
 

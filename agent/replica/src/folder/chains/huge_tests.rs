@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 
 use super::chain::{self, Overlay, PointDisk};
 use crate::folder::layout::Layout;
-use crate::image::{Readable, room};
+use crate::image::{Readable, probe};
 
 const BYTES: u64 = (8 << 40) + 4608;
 const WINDOW: usize = (512 << 10) + 512;
@@ -51,7 +51,7 @@ fn random_writes_to_8_tib_disk_preserve_adjacent_blocks_across_merges() {
 #[test]
 fn reported_maximum_file_size_is_the_exact_file_system_limit() {
     let folder = tempfile::tempdir().unwrap();
-    let largest = crate::image::probe::largest_file(folder.path()).unwrap();
+    let largest = probe::largest_file(folder.path()).unwrap();
     let file = tempfile::tempfile_in(folder.path()).unwrap();
     file.set_len(largest).unwrap();
     assert!(file.set_len(largest + 1).is_err(), "{largest}");

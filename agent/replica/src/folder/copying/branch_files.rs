@@ -3,7 +3,7 @@
 //! Branches have no hashes, so each file is read back and compared. Their overlays name backing files by relative
 //! paths, which remain valid.
 
-use std::fs::{self, File};
+use std::fs::{self, File, FileTimes};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -93,7 +93,8 @@ impl BranchCopy {
     fn sync(&self, file: &BranchFile, copy: &File, path: &Path) -> io::Result<()> {
         copy.set_len(file.bytes)?;
         // A branch expires only if its images are not newer than its expiry file.
-        copy.set_modified(file.modified)?;
+        // Some FUSE file systems set the two times only together.
+        copy.set_times(FileTimes::new().set_accessed(file.modified).set_modified(file.modified))?;
         copy.sync_all()?;
         durable::uncache_if_large(copy);
         let mut folders = path.ancestors().skip(1).take_while(|folder| *folder != self.to);

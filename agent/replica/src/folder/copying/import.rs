@@ -24,20 +24,19 @@ use landfall_proto::{Code, Refusal};
 
 use super::alike::FetchRanges;
 use super::check::CopyVerifier;
-use super::replacement;
 use crate::codes;
 use crate::folder::branches::branch::ensure_no_vm_images;
 use crate::folder::branches::run::remove_folder;
 use crate::folder::chains::chain;
 use crate::folder::damage::proofs::{Damage, Proofs};
 use crate::folder::layout::{FILES_MAX, Layout, MANIFEST, is_plain};
-use crate::folder::leftover;
 use crate::folder::manifest::{self, Manifest, POINTS_MAX, PointEntry};
 use crate::folder::open_check::make_folder;
 use crate::folder::pins::FolderLock;
 use crate::folder::trail::leg::{LOGS_EXTENSION, TICKS_EXTENSION};
 use crate::folder::trail::transfer::is_journal_metadata;
 use crate::folder::trail::{Leg, Tick, Trail};
+use crate::folder::{leftover, replacement};
 use crate::image::durable::{self, fault};
 use crate::image::{hash_log, tree};
 

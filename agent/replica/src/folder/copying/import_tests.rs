@@ -320,3 +320,35 @@ fn child_process_copies_until_killed() {
     faults::kill_at(std::env::var(STEP).unwrap().parse().unwrap());
     copy_once(Path::new(&folder)).unwrap();
 }
+
+#[test]
+fn replica_keeps_old_or_new_points_if_its_replacement_stops_at_any_step() {
+    let mut site = Site::new(&[200_000]);
+    let prepare = |site: &mut Site| {
+        let mut source = site.store.copy_source(false).unwrap();
+        let mut import = begin(&site.target(), &source).unwrap();
+        fetch(&mut import, &mut source, usize::MAX).unwrap();
+        import
+    };
+    prepare(&mut site).finish().unwrap();
+    let mut times_without_folder = 0;
+    for step in 0.. {
+        let old = leftover::manifest_of(&site.target(), VM).unwrap().newest().unwrap().sequence;
+        site.point();
+        let import = prepare(&mut site);
+        faults::fail_from(Some(step), 5);
+        drop(import.finish());
+        let was_interrupted = faults::taken() > step;
+        faults::fail_from(None, 0);
+        times_without_folder += u32::from(!site.target().exists());
+        let copy = ReplicaStore::open(&site.target(), VM).unwrap();
+        let newest = listed(&copy).last().copied();
+        assert!([Some(old), Some(site.primary.sequence)].contains(&newest), "step {step} has lost the points");
+        check_points(&copy, &site.primary.history);
+        if !was_interrupted {
+            break;
+        }
+    }
+    assert!(times_without_folder > 0);
+    site.check_copy();
+}

@@ -7,7 +7,6 @@ pub(super) mod check;
 pub mod copy;
 pub mod import;
 pub(crate) mod relocation;
-pub(super) mod replacement;
 
 #[cfg(test)]
 mod import_tests;

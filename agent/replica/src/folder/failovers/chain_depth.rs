@@ -6,6 +6,7 @@
 //! The file of the run's point is rewritten to include the overlays below it, and rebased on a lower file. Its content
 //! does not change. The points in between keep their own files.
 
+use landfall_proto::display::format_size;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
@@ -56,7 +57,7 @@ fn require_free_space(core: &Core, min_free: u64) -> Result<(), Refusal> {
         return Ok(());
     }
     let message =
-        format!("shortening the backing chain needs more than half of the {} MiB of free space", (2 * min_free) >> 20);
+        format!("shortening the backing chain needs more than half of the {} of free space", format_size(2 * min_free));
     Err(Refusal::new(Class::Refused, codes::NO_ROOM, message)
         .remedy("if the VM does not start, free up space on the replica's storage"))
 }

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::data::Tip;
 use landfall_proto::model::DiskSpec;
@@ -141,10 +142,10 @@ impl Replay {
         let logged_bytes: u64 = self.ticks_to_replay().map(|tick| tick.bytes).sum();
         let disk_bytes: u64 = self.start.entry().disks.iter().map(|disk| disk.bytes).sum();
         let message = format!(
-            "{} has too little free space to prepare rewind point {}, which needs about {} MiB",
+            "{} has too little free space to prepare rewind point {}, which needs about {}",
             quoted(&self.start.layout().folder().to_string_lossy()),
             self.tick.tip.sequence,
-            logged_bytes.min(disk_bytes).div_ceil(1 << 20)
+            format_size(logged_bytes.min(disk_bytes).next_multiple_of(1 << 20))
         );
         Refusal { message, ..why }.remedy(
             "free space on that file system or enlarge it, then repeat the command; or choose a recovery point from \

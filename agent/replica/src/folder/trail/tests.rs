@@ -492,7 +492,7 @@ fn journal_replay_on_full_storage_reports_required_space_and_can_be_retried() {
     let refusal = replay.run().unwrap_err();
     faults::fail_from(None, 0);
     assert_eq!(refusal.code, "disk_full");
-    assert!(refusal.message.ends_with("to prepare rewind point 3, which needs about 1 MiB"), "{refusal}");
+    assert!(refusal.message.ends_with("to prepare rewind point 3, which needs about 1.0 MiB"), "{refusal}");
     assert!(refusal.remedy.unwrap().contains("repeat the command"));
     holder.check([3]);
 }

@@ -118,7 +118,7 @@ async fn find_route(network: &Mutex<Network>, vm: VmId, port: u16) -> Result<Gue
         }
     }
     let message = format!(
-        "the drill's test VM did not respond on port {port} within {} s",
+        "the drill's test VM did not respond on port {port} within {}s",
         (REQUEST_TIMEOUT * MAX_PROBES).as_secs()
     );
     Err(Refusal::new(Class::Unreachable, codes::PORT_SILENT, message).remedy(

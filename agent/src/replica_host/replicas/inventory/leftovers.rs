@@ -13,10 +13,10 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
-use landfall_replica::folder::Manifest;
 use landfall_replica::folder::branch::branches_in;
-use landfall_replica::folder::leftover::{REMOVED, clear, manifest_of, remove, settle_replacements};
+use landfall_replica::folder::leftover::{REMOVED, clear, manifest_of, remove};
 use landfall_replica::folder::run::has_failovers;
+use landfall_replica::folder::{Manifest, settle_replacements};
 use landfall_vm::service::VmRole;
 
 use crate::decide::replica_host::leftover;

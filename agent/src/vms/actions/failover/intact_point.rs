@@ -38,7 +38,7 @@ pub(super) fn plan_verification(
     } else {
         let step = match may_start_early(state, request.action) {
             true => format!(
-                "verify the recovery point for up to {START_FIRST_SECONDS} s, and finish verifying while the VM runs"
+                "verify the recovery point for up to {START_FIRST_SECONDS}s, and finish verifying while the VM runs"
             ),
             false => "verify the recovery point against its checksums".to_owned(),
         };

@@ -9,6 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use landfall_proto::display::format_size;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
@@ -68,9 +69,8 @@ impl Scratch {
         if free >= MIN_FREE_BYTES {
             return Ok(free / 2);
         }
-        let (dir, free, required) = (self.folder.display(), free >> 20, MIN_FREE_BYTES >> 20);
-        let message =
-            format!("{dir} has {free} MiB free, but replicating a running VM needs {required} MiB of scratch space");
+        let (dir, free, required) = (self.folder.display(), format_size(free), format_size(MIN_FREE_BYTES));
+        let message = format!("{dir} has {free} free, but replicating a running VM needs {required} of scratch space");
         Err(Refusal::new(Class::Failed, codes::SCRATCH_FULL, message)
             .field("vm_service.path")
             .remedy("free up space on that file system, or enlarge it; replication then resumes automatically"))
@@ -105,7 +105,7 @@ mod tests {
         let qemu = (64055, 64055);
         let refusal = scratch.check_reachable(qemu).unwrap_err();
         let remedy = refusal.remedy.unwrap();
-        assert!(remedy.contains(&format!("`setfacl -m u:64055:x '{}'`", closed.display())), "{remedy}");
+        assert!(remedy.contains(&format!("`setfacl -m u:64055:x {}`", closed.display())), "{remedy}");
         assert_eq!(scratch.check_reachable((0, 0)), Ok(()));
         fs::set_permissions(&closed, Permissions::from_mode(0o701)).unwrap();
         assert_eq!(scratch.check_reachable(qemu), Ok(()));

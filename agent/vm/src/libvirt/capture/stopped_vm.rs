@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::display::{format_duration};
+use landfall_proto::display::format_duration;
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::indirect::{is_indirect, stored_in};

@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use landfall_proto::display::{format_duration};
+use landfall_proto::display::format_duration;
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;

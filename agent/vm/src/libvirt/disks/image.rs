@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use landfall_proto::display::{shell_word};
+use landfall_proto::display::{format_size, shell_word};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::indirect::{self, is_encrypted};
@@ -311,11 +311,7 @@ fn unencrypted_replica_error(disk: &DiskImage) -> Refusal {
 /// Builds the error for a disk without change tracking, with instructions for enabling it.
 pub(in crate::libvirt) fn untracked_disk_error(domain: &Domain, image: &Image) -> Refusal {
     let (target, path) = (&image.target, &image.path);
-    let size = if image.bytes < 1 << 30 {
-        format!("{} MiB", image.bytes.div_ceil(1 << 20))
-    } else {
-        format!("{} GiB", image.bytes.div_ceil(1 << 30))
-    };
+    let size = format_size(image.bytes);
     let why = format!(
         "disk '{target}' is a raw image without change tracking, so all {size} are read for each recovery point"
     );

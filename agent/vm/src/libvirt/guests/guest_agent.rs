@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use landfall_proto::display::{format_duration};
 use data_encoding::BASE64;
+use landfall_proto::display::format_duration;
 use landfall_proto::id::VmId;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::display::format_duration;
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -331,8 +332,11 @@ impl Pacemaker {
 }
 
 fn timeout_error(resource: &Resource, action: &str) -> Refusal {
-    let message =
-        format!("Pacemaker has not {action} its resource {} within {} s", resource.id, ACTION_TIMEOUT.as_secs());
+    let message = format!(
+        "Pacemaker has not {action} its resource {} within {}",
+        resource.id,
+        format_duration(ACTION_TIMEOUT.as_secs())
+    );
     Refusal::new(Class::Failed, codes::PACEMAKER_FAILED, message).remedy("run `crm_mon -1rf` to find the cause")
 }
 

@@ -133,6 +133,20 @@ mod tests {
     }
 
     #[test]
+    fn failback_backs_up_a_varstore_and_puts_the_new_variables_into_it() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        let dirs = StateDirs { root: at(""), images: at("images"), replaced: Some(at("replaced/vm")) };
+        fs::write(at("own.json"), "old variables").unwrap();
+        let files = BTreeMap::from([(VARSTORE.to_owned(), b"new".to_vec())]);
+        for _ in 0..2 {
+            dirs.install_varstore("<domain><os><varstore path='/own.json'/></os></domain>", &files).unwrap();
+        }
+        let contents = ["own.json", "replaced/vm/varstore"].map(|name| fs::read_to_string(at(name)).unwrap());
+        assert_eq!(contents, ["new", "old variables"]);
+    }
+
+    #[test]
     fn failback_keeps_internal_snapshots_of_qcow2_uefi_variables() {
         with_qemu_img("snapshots of UEFI variables", |qemu_img| {
             let folder = tempfile::tempdir().unwrap();

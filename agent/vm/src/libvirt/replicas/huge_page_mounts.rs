@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use procfs_core::{FromRead, MountEntry};
 use landfall_proto::refusal::quoted;
+use procfs_core::{FromRead, MountEntry};
 
 use super::machine_disk::under_root;
 use crate::libvirt::daemon::kind::Daemon;

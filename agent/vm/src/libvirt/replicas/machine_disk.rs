@@ -129,6 +129,14 @@ pub fn read(image: &Path) -> Result<Machine, Refusal> {
     if has_xml { Ok(machine) } else { Err(damaged_error(image, "contains no VM definition")) }
 }
 
+/// Returns the names of the disks that have sectors of 4 KiB, by the definition in `image`. Performs blocking I/O.
+pub(in crate::libvirt) fn native_4k_disks(image: &Path) -> Result<Vec<String>, Refusal> {
+    let domain = Element::domain(&read(image)?.xml)?;
+    let disks = domain.all("devices/disk").into_iter();
+    let native_4k = disks.filter(|disk| disk.of_child("blockio", "logical_block_size") == Some("4096"));
+    Ok(native_4k.filter_map(|disk| disk.of_child("target", "dev")).map(str::to_owned).collect())
+}
+
 /// Returns true if `name` is a simple file name, and not that of a hidden file such as a lock.
 fn is_plain_name(name: &str) -> bool {
     (1..=100).contains(&name.len())

@@ -4,9 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use landfall_proto::display::{shell_word};
 use landfall_proto::Refusal;
-use landfall_proto::refusal::quoted;
+use landfall_proto::display::shell_word;
 
 use super::Replicas;
 use crate::aside::{aside, blocking};
@@ -103,7 +102,7 @@ mod tests {
     #[test]
     fn vm_start_error_suggests_fixes_for_both_tpm_failure_and_inaccessible_directory() {
         let remedy = remedy_for("TPM result for CMD_INIT: 0x101", Some("/srv"));
-        assert!(remedy.starts_with("update libtpms") && remedy.contains("setfacl -m u:107:x '/srv'"), "{remedy}");
+        assert!(remedy.starts_with("update libtpms") && remedy.contains("setfacl -m u:107:x /srv"), "{remedy}");
     }
 
     #[test]

@@ -290,7 +290,7 @@ async fn failover_starts_and_can_be_cancelled(site: &Site) {
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o700)).unwrap();
     replicas.register(&run, &TERMS).await.unwrap();
     let refusal = replicas.start(id(VM)).await.unwrap_err();
-    assert!(refusal.remedy.as_ref().unwrap().contains(&format!(":x '{}'`", folder.display())), "{refusal}");
+    assert!(refusal.remedy.as_ref().unwrap().contains(&format!(":x {}`", folder.display())), "{refusal}");
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o711)).unwrap();
     replicas.start(id(VM)).await.unwrap();
     assert_eq!((site.state(VM).await.as_str(), node.bridge_port_count()), ("running", 1));

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::image::durable::{fault, folder_of};
-use landfall_replica::image::{qemu, room};
+use landfall_replica::image::{probe, qemu};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::io::Errno;
@@ -72,7 +72,7 @@ impl Witness {
         // `qemu-img` creates an unused sparse data file of the disk's size. A memfd allows sizes that ext4 does not.
         let memory =
             memfd_create("data", MemfdFlags::CLOEXEC).map_err(|error| fault("create", &data.0, &error.into()))?;
-        let data_file = match landfall_replica::image::probe::largest_file(folder_of(&data.0))? < bytes {
+        let data_file = match probe::largest_file(folder_of(&data.0))? < bytes {
             true => format!("/proc/{}/fd/{}", std::process::id(), memory.as_raw_fd()),
             false => data.0.to_string_lossy().into_owned(),
         };

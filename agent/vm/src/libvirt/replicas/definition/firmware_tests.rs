@@ -116,10 +116,28 @@ fn failback_uses_default_nvram_file_if_definition_names_none() {
 }
 
 #[test]
-fn machine_type_change_warning_mentions_bitlocker_only_if_the_vm_has_a_tpm() {
+fn changed_machine_type_warns_of_the_recovery_key_only_if_the_vm_has_a_tpm() {
     for (devices, mentions) in [("", false), ("<tpm model='tpm-crb'><backend type='emulator'/></tpm>", true)] {
         let derived = Case::of(&vm("", devices).replace("machine='pc'", "machine='pc-q35-99.0'")).derive();
-        let note = derived.notes.iter().find(|note| note.code == codes::MACHINE_TYPE).unwrap();
-        assert_eq!(note.message.contains("BitLocker"), mentions, "{note:?}");
+        assert_eq!(Case::codes(&derived.notes).contains(&codes::RECOVERY_KEY_NEEDED), mentions, "{derived:?}");
     }
+}
+
+#[test]
+fn varstore_is_kept_where_the_host_supports_it_and_reported_as_lost_elsewhere() {
+    let xml = uefi_vm("<loader type='rom'>/code.fd</loader><varstore template='/vars.json' path='/own.json'/>");
+    let mut case = Case::of(&xml);
+    case.machine.files.insert(files::VARSTORE.to_owned(), b"{}".to_vec());
+    case.wanted.files.insert(files::VARSTORE.to_owned(), "/r/copy".into());
+    let (derived, os) = derive_os(&case);
+    assert_eq!(Case::codes(&derived.notes), [codes::UEFI_VARIABLES_LEFT_OUT]);
+    assert!(os.child("varstore").is_none() && os.child("nvram").is_some() && derived.missing.is_empty());
+
+    case.host.offers.varstore = true;
+    let (derived, os) = derive_os(&case);
+    assert_eq!(os.child("varstore"), Some(&Element::new("varstore").with("path", "/r/copy")));
+    assert!(derived.notes.is_empty() && os.child("nvram").is_none() && os.child("loader").is_none(), "{derived:?}");
+
+    fail_back(&mut case, &xml);
+    assert_eq!(derive_os(&case).1.of_child("varstore", "path"), Some("/own.json"));
 }

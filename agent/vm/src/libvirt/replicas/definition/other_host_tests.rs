@@ -94,7 +94,6 @@ fn huge_pages_without_a_size_have_the_default_size_of_the_host() {
     std::fs::create_dir(root.path().join("proc")).unwrap();
     let real = std::fs::read_to_string("/proc/meminfo").unwrap().replace("Hugepagesize", "Replaced");
     std::fs::write(root.path().join("proc/meminfo"), real + "Hugepagesize:    1048576 kB\n").unwrap();
-        .unwrap();
     let page_kib = default_huge_page_kib(root.path());
 
     let mut case = Case::of(&vm("<memory unit='GiB'>4</memory><memoryBacking><hugepages/></memoryBacking>", ""));
@@ -184,4 +183,65 @@ fn vm_for_preflight_boot_check_has_no_macs_or_huge_pages_and_its_links_are_down(
     let adapters = trial.all("devices/interface");
     assert!(adapters.iter().all(|one| one.child("mac").is_none() && one.of_child("link", "state") == Some("down")));
     assert_eq!(Vec::from_iter(adapters.iter().map(|one| one.get("type").unwrap())), ["bridge", "ethernet"]);
+}
+
+fn with_qemu_arguments(arguments: &[&str]) -> Case {
+    let arguments: String = arguments.iter().map(|word| format!("<q:arg value='{word}'/>")).collect();
+    let line =
+        format!("<q:commandline xmlns:q='http://libvirt.org/schemas/domain/qemu/1.0'>{arguments}</q:commandline>");
+    let mut case = Case::of(&vm(&line, ""));
+    case.terms.trusted = true;
+    case.has = |path| ["/here", "/here/a,b"].contains(&path);
+    case
+}
+
+#[test]
+fn trusted_qemu_arguments_are_left_out_if_they_name_a_missing_file() {
+    for (arguments, missing) in [
+        (["-acpitable", "file=/here/a,,b:/gone.bin"], Some("/gone.bin")),
+        (["-smbios", "file=/here/gone"], Some("/here/gone")),
+        (["-bios", "/here/gone"], Some("/here/gone")),
+        (["-chardev", "socket,id=a,path=/gone/socket"], Some("/gone")),
+        (["-chardev", "socket,id=a,path=/here/socket"], None),
+        (["-D", "/here/log"], None),
+        (["-smbios", "type=11,value=/only/text"], None),
+    ] {
+        let derived = with_qemu_arguments(&arguments).derive();
+        let reported = derived.missing.first().and_then(|note| note.message.split('\'').nth(1));
+        assert_eq!((reported, derived.xml.contains("commandline")), (missing, missing.is_none()), "{arguments:?}");
+        assert_eq!(derived.untried.is_some(), missing.is_none(), "{arguments:?}");
+    }
+}
+
+#[test]
+fn licence_table_in_qemu_arguments_gets_the_advice_that_needs_no_trust() {
+    let mut case = with_qemu_arguments(&["-acpitable", "file=/gone"]);
+    assert!(case.derive().missing[0].remedy.contains("<acpi><table>"));
+    case.terms.trusted = false;
+    assert!(case.derive().notes[0].remedy.starts_with("at the primary site, replace"));
+}
+
+#[test]
+fn trusted_definition_without_special_parts_has_nothing_untried() {
+    let mut case = Case::of(&vm("<memoryBacking><locked/></memoryBacking>", "<emulator>/usr/bin/kvm</emulator>"));
+    let derived = case.derive();
+    assert!(!derived.xml.contains("<locked") && Case::codes(&derived.notes) == [codes::MEMORY_UNLOCKED]);
+    case.terms.trusted = true;
+    let derived = case.derive();
+    assert!(derived.xml.contains("<locked") && derived.notes.is_empty() && derived.untried.is_none());
+}
+
+#[test]
+fn disk_keeps_writing_through_with_or_without_direct_io() {
+    for (driver, direct_io, expected) in [
+        ("cache='writethrough' io='threads'", true, [Some("writethrough"), Some("threads")]),
+        ("cache='directsync' io='native'", false, [Some("writethrough"), None]),
+        ("cache='unsafe' io='io_uring'", true, [None, None]),
+    ] {
+        let mut case = Case::of(&vm("", &format!("<disk><driver {driver}/><target dev='vda'/></disk>")));
+        case.wanted.direct_io = direct_io;
+        let domain = Element::domain(&case.derive().xml).unwrap();
+        let disk = domain.all("devices/disk")[0];
+        assert_eq!(["cache", "io"].map(|name| disk.of_child("driver", name)), expected, "{driver}");
+    }
 }

@@ -230,14 +230,16 @@ fn missing_tpm_uefi_or_hypervisor_is_detected_before_defining_vm() {
 #[test]
 fn unavailable_cpu_pinning_numa_and_huge_pages_are_dropped() {
     let xml = format!(
-        "<domain type='kvm'><name>a</name><uuid>{OLD_ID}</uuid><memoryBacking><hugepages/><locked/></memoryBacking>\
+        "<domain type='kvm'><name>a</name><uuid>{OLD_ID}</uuid><memoryBacking><hugepages/><nosharepages/></memoryBacking>\
          <vcpu cpuset='0-3,^2'>2</vcpu><cputune><shares>9</shares><vcpupin vcpu='0' cpuset='3'/>\
          <emulatorpin cpuset='1,4'/></cputune><numatune><memory mode='strict' nodeset='0-2'/></numatune>\
          <resource><partition>/theirs</partition></resource><os><type arch='x86_64'>hvm</type></os><devices/></domain>"
     );
     let (result, notes, _) = rewritten(&xml, &wanted(VmRole::FailedOver), &host());
     let result: String = result.lines().map(str::trim).collect();
-    assert!(result.contains("<memoryBacking><locked/></memoryBacking>") && result.contains("<vcpu cpuset='0-3,^2'>"));
+    assert!(
+        result.contains("<memoryBacking><nosharepages/></memoryBacking>") && result.contains("<vcpu cpuset='0-3,^2'>")
+    );
     assert!(result.contains("<cputune><shares>9</shares><vcpupin vcpu='0' cpuset='3'/></cputune>"), "{result}");
     assert!(!result.contains("numatune") && !result.contains("theirs"));
     assert_eq!(notes, ["placement", "huge_pages"]);

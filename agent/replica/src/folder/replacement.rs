@@ -47,7 +47,7 @@ pub(super) fn install(copy: &Path, folder: &Path, vm: VmId) -> Result<(), Refusa
 }
 
 /// Finishes or undoes an interrupted replacement of `folder`, if there is one. Fails while one is in progress.
-pub(in crate::folder) fn settle(folder: &Path, vm: VmId) -> Result<(), Refusal> {
+pub(super) fn settle(folder: &Path, vm: VmId) -> Result<(), Refusal> {
     let old = hidden_sibling(folder, vm, REPLACED);
     if !exists(&old)? || planted::is(Bug::ReplacedFolderNotRestored) {
         return Ok(());
