@@ -249,6 +249,6 @@ fn failover_images_count_as_outdated_until_their_external_snapshot_is_block_comm
     fs::copy(&folder.overlay, &snapshot).unwrap();
     set_backing_file(&snapshot, 1024, "/former/mount/images/vda.qcow2");
     assert!(is_superseded());
-    File::options().write(true).open(&snapshot).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    crate::folder::test_primary::set_modified(&snapshot, std::time::UNIX_EPOCH);
     assert!(!is_superseded());
 }

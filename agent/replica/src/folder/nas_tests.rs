@@ -68,13 +68,20 @@ impl Drop for Nas {
     }
 }
 
-/// The tests of the optimizations that NFS 3 lacks.
-const NEED_LOCAL_FILE_SYSTEM: &[&str] = &["PLACEHOLDER"];
+/// The tests of the optimizations that need holes, and those whose disks have so many gigabytes that they rely on them.
+const NEED_LOCAL_FILE_SYSTEM: &[&str] = &[
+    "scrub_reads_shared_data_once_and_skips_holes",
+    "receiving::rewrite_tests::recovery_point_is_overwritten_in_place",
+    "receiving::rewrite_tests::partly_overwritten",
+    "receiving::thin_tests::",
+    "receiving::section_tests::",
+    "overlay_larger_than_4_gib",
+];
 
 #[test]
 fn replicas_are_received_copied_and_removed_on_a_nas() {
     let Some(nas) = Nas::mount("replicas on a NAS", &[]) else { return };
-    nas.run_tests(&["folder::copying::", "folder::leftover::", "folder::receiving::direct_tests::"]);
+    nas.run_tests(&["folder::copying::", "folder::leftover::", "full_disk_at_any_step_of_replication"]);
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! A fake primary for tests, whose in-memory disks are scanned and sent like real ones.
 
 use std::collections::BTreeMap;
+use std::fs::{File, FileTimes};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Epoch, Fingerprint, Root, SenderEpoch, UnixMillis, VmId};
@@ -272,4 +274,9 @@ pub(crate) fn setup(sizes: &[usize], points: u64) -> (tempfile::TempDir, Primary
         primary.replicate(&mut store).unwrap();
     }
     (folder, primary, store)
+}
+
+/// Sets the modification time of a file. FUSE 2 ignores that unless the access time is set too.
+pub(crate) fn set_modified(path: &Path, time: SystemTime) {
+    File::open(path).unwrap().set_times(FileTimes::new().set_accessed(time).set_modified(time)).unwrap();
 }

@@ -112,7 +112,11 @@ pub fn temporary(path: &Path) -> PathBuf {
 
 /// Creates or truncates `path`, and opens it for reading and writing. A new file is private, whatever the umask (R27).
 pub fn create(path: &Path) -> Result<File, Refusal> {
-    open_private(path, OpenOptions::new().create(true).truncate(true))
+    match open_private(path, OpenOptions::new().create(true).truncate(true)) {
+        // A crash can leave a draft that is read-only already, and on a NAS even root may be unable to write to it.
+        Err(refusal) if Code::of(&refusal) == Some(Code::PermissionDenied) && path.exists() => create_anew(path),
+        created => created,
+    }
 }
 
 /// Like [`create`], for a directory that others may write to. Never reuses a file, with its owner and mode, or a link.

@@ -63,6 +63,7 @@ impl Verifier {
         files.iter().try_for_each(|file| refuse_used(file, uses, |_| true))?;
         for file in files.iter().filter(|file| file.exists()) {
             let copy = durable::temporary(file);
+            durable::remove(&copy)?;
             let copied = std::fs::copy(file, &copy).and_then(|_| std::fs::File::open(&copy)?.sync_all());
             copied.map_err(|error| fault("copy", file, &error)).inspect_err(|_| _ = durable::remove(&copy))?;
             durable::set_read_only(&copy, true)?;

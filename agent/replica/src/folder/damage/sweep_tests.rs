@@ -69,7 +69,7 @@ impl Replica {
 fn scrub_progress_and_last_scrub_time_survive_new_recovery_points_merges_and_restarts() {
     let mut replica = Replica::new();
     let made = UNIX_EPOCH + Duration::from_secs(5);
-    File::open(replica.store.layout().path(LOCK)).unwrap().set_modified(made).unwrap();
+    crate::folder::test_primary::set_modified(&replica.store.layout().path(LOCK), made);
     replica = replica.reopened();
     let (first, mut slices) = (listed(&replica.store), 0);
     while replica.store.read_back_at() == Some(UnixMillis(5000)) {

@@ -154,10 +154,10 @@ impl Outage {
     }
 
     fn end_run(&mut self) {
-        let host = Host { uses: Ok(Vec::new()), own_disks: &[] };
-        self.store.close_run(RUN, &End::Test(UnixMillis(0)), &host).unwrap();
         self.below.clear();
         self.open = None;
+        let host = Host { uses: Ok(Vec::new()), own_disks: &[] };
+        self.store.close_run(RUN, &End::Test(UnixMillis(0)), &host).unwrap();
     }
 
     fn run(&mut self, point: u64) -> RunFolder {

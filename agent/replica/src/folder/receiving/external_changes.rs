@@ -71,11 +71,11 @@ impl ReplicaStore {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, File};
+    use std::fs;
     use std::time::SystemTime;
 
     use super::*;
-    use crate::folder::test_primary::{VM, check_points, setup, stage};
+    use crate::folder::test_primary::{VM, check_points, set_modified, setup, stage};
     use crate::image::durable::faults;
 
     /// Reopens the store, and returns whether that read a whole disk.
@@ -122,7 +122,7 @@ mod tests {
     fn replica_file_changed_by_another_program_is_verified_when_the_replica_is_reopened() {
         let (_folder, _, store) = setup(&[200_000], 1);
         let base = store.folder().join(&store.manifest().points[0].disks[0].file);
-        File::open(&base).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        set_modified(&base, SystemTime::UNIX_EPOCH);
         let (store, has_read) = reopen(store);
         assert!(has_read, "modified in place");
         fs::copy(&base, base.with_extension("copy")).unwrap();
