@@ -58,6 +58,7 @@ mod site;
 mod site_histories;
 mod snapshots;
 mod stage;
+mod stored;
 mod third_site;
 mod trap;
 mod uefi_variables;

@@ -8,5 +8,6 @@ mod mixed;
 mod small_root;
 mod stage;
 mod stored;
+mod stored_sites;
 mod third_site;
 mod upgrade;

@@ -442,6 +442,8 @@ mod property_tests;
 #[cfg(test)]
 mod replica_tests;
 #[cfg(test)]
+mod replay_tests;
+#[cfg(test)]
 mod reversal_tests;
 #[cfg(test)]
 mod run_rights_tests;

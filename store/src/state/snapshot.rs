@@ -38,7 +38,7 @@ impl From<RowError> for ArchiveError {
 
 /// The fields of the state that are not tables.
 #[derive(Serialize, Deserialize)]
-struct Head {
+pub(super) struct Head {
     applied: Position,
     incarnation: u16,
     found: Option<Found>,
@@ -51,7 +51,7 @@ struct Head {
 
 /// One row of any table.
 #[derive(Serialize, Deserialize)]
-enum Row {
+pub(super) enum Row {
     Member(Box<Member>),
     Ticket(Box<Ticket>),
     Value(String, String),

@@ -1,6 +1,6 @@
 //! A cluster of agents on this machine.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -19,7 +19,7 @@ const FORM_MAX: Duration = Duration::from_secs(60);
 /// The description from which a cluster is created.
 #[derive(Clone, Debug)]
 pub struct ClusterBuilder {
-    binary: std::path::PathBuf,
+    binary: PathBuf,
     name: String,
     cap: String,
     nodes: Vec<NodeSpec>,
@@ -82,12 +82,18 @@ impl ClusterBuilder {
 
     /// Makes the folders and files of the nodes; starts no agent.
     pub fn create(self) -> Cluster {
-        let mark = Uuid::new_v4().simple().to_string();
         let folder = tempfile::Builder::new().prefix("lf-").tempdir().expect("a temporary folder");
+        let mut cluster = self.create_in(folder.path().to_owned());
+        cluster.temporary = Some(folder);
+        cluster
+    }
+
+    /// As [`ClusterBuilder::create`], in a `folder` that stays. Nodes that are there already keep their files.
+    pub fn create_in(self, folder: PathBuf) -> Cluster {
+        let mark = Uuid::new_v4().simple().to_string();
         let guardian = Guardian::watch(&mark).expect("a shell");
-        let create = |spec| Node::create(&self.binary, folder.path(), &mark, spec);
-        let nodes = self.nodes.into_iter().map(create).collect();
-        Cluster { name: self.name, cap: self.cap, init: self.init, nodes, _guardian: guardian, folder }
+        let nodes = self.nodes.into_iter().map(|spec| Node::create(&self.binary, &folder, &mark, spec)).collect();
+        Cluster { name: self.name, cap: self.cap, init: self.init, nodes, _guardian: guardian, folder, temporary: None }
     }
 
     /// Starts every agent and forms the cluster.
@@ -108,7 +114,8 @@ pub struct Cluster {
     // Dropped in this order: processes, then the guardian, which sweeps once more, then the files.
     nodes: Vec<Node>,
     _guardian: Guardian,
-    folder: tempfile::TempDir,
+    folder: PathBuf,
+    temporary: Option<tempfile::TempDir>,
 }
 
 impl Cluster {
@@ -141,7 +148,7 @@ impl Cluster {
 
     /// The parent of the nodes' folders.
     pub fn folder(&self) -> &Path {
-        self.folder.path()
+        &self.folder
     }
 
     /// The nodes, in the order they were named.

@@ -22,6 +22,7 @@ mod port;
 mod reinstall;
 mod relay;
 mod spec;
+mod stored;
 mod waiting;
 mod wish;
 
@@ -39,6 +40,7 @@ pub use port::PortPair;
 pub use reinstall::{pair_again, reinstall, wait_for_vm_services};
 pub use relay::{Port, Relay};
 pub use spec::{NodeSpec, QUICK_INTERVAL_MS, quick};
+pub use stored::{MOUNTS, Stored, stored_folder};
 pub use wish::fresh_wish;
 
 #[cfg(test)]

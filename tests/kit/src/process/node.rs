@@ -55,8 +55,10 @@ impl Node {
         let family = Family::new(&format!("{mark}/{}", spec.name), &folder);
         let running = Mutex::new(Running { agent: None, ports });
         let node = Self { spec, binary: Mutex::new(binary.to_owned()), folder, family, running };
-        fs::write(node.config_file(), node.config().to_string()).expect("a temporary folder can be written");
-        node.create_storage();
+        if !node.config_file().exists() {
+            fs::write(node.config_file(), node.config().to_string()).expect("a temporary folder can be written");
+            node.create_storage();
+        }
         node
     }
 
