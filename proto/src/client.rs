@@ -21,7 +21,6 @@ use crate::alpn::Alpn;
 use crate::calls::{CallError, Calls};
 use crate::codes;
 #[expect(deprecated, reason = "the old name stays public")]
-pub use crate::compat::Wish;
 use crate::endpoint::Target;
 use crate::id::{Epoch, Fqdn, Position, RequestId, VmId};
 use crate::limits::{

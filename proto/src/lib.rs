@@ -16,7 +16,6 @@ pub mod code;
 pub mod codec;
 #[doc(hidden)]
 pub mod codes;
-mod compat;
 mod congestion;
 pub mod display;
 pub mod endpoint;

@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-pub use crate::compat::PEERS_MAX;
-
 /// The maximum size of a control frame, excluding its length prefix. The largest message is a list of [`MEMBERS_MAX`]
 /// members with the longest names (about 70 KiB, checked by a test). Lists of points and settings have lower limits.
 pub const CONTROL_FRAME_MAX: usize = 80 * 1024;

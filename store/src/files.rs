@@ -14,7 +14,6 @@ use std::sync::Arc;
 use landfall_proto::atomic_file::{self, AfterPowerCut, Step};
 use parking_lot::Mutex;
 
-pub use crate::compat::PUBLIC;
 use crate::limits;
 use crate::twin::{self, COPY, FileIdentity};
 
@@ -259,7 +258,7 @@ mod tests {
             assert_eq!(files.read("node.key").unwrap(), None);
             files.write("node.key", b"one", SECRET).unwrap();
             files.write("node.key", b"two", SECRET).unwrap();
-            files.write("certificates/node.der", b"three", PUBLIC).unwrap();
+            files.write("certificates/node.der", b"three", 0o644).unwrap();
             assert_eq!(files.read("node.key").unwrap(), Some(b"two".to_vec()));
             assert_eq!(files.list("").unwrap(), ["node.key"]);
             assert_eq!(files.list("certificates").unwrap(), ["node.der"]);
@@ -273,7 +272,7 @@ mod tests {
     fn file_names_that_allow_path_traversal_are_rejected() {
         on_disk_and_in_memory(|files| {
             for bad in ["", "..", "../x", "/etc/passwd", "a/../../x", "a/", "./a"] {
-                assert!(files.write(bad, b"", PUBLIC).is_err(), "{bad:?}");
+                assert!(files.write(bad, b"", 0o644).is_err(), "{bad:?}");
                 assert!(files.read(bad).is_err(), "{bad:?}");
             }
         });

@@ -7,7 +7,6 @@
 mod checksum;
 #[doc(hidden)]
 pub mod codes;
-mod compat;
 pub mod consensus;
 pub mod durable_sled;
 pub mod feed;

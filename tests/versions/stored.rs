@@ -27,7 +27,9 @@ fn points(node: &Node) -> Vec<Value> {
 fn folder_of_a_single_host_opens_intact_in_every_format() {
     for level in [1, 3, 4, 5, 6, 7, 8, 9] {
         println!("level {level}");
-        assert_opens_intact(&Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/versions/stored/host-{level}.tar.gz")));
+        assert_opens_intact(
+            &Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/versions/stored/host-{level}.tar.gz")),
+        );
     }
 }
 

@@ -91,7 +91,8 @@ impl Sites {
         pair_both_ways(&sites.p, &sites.r);
         for vm in vms {
             // All of the guest is in its command: a script in its folder would be missing after a failover.
-            let guest = "while sleep 0.1; do [ ! -e $0 ] || { dd if=$0 of=vda.raw bs=1M conv=notrunc,fsync; rm $0; }; done";
+            let guest =
+                "while sleep 0.1; do [ ! -e $0 ] || { dd if=$0 of=vda.raw bs=1M conv=notrunc,fsync; rm $0; }; done";
             let request = format!("{MOUNTS}/{vm}");
             let folder = VmFolder::new(vm).disk("vda", 0, 0).command(["/bin/sh", "-c", guest, &request]);
             let staged = folder.create_in(sites.p.folder()).unwrap();

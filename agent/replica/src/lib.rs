@@ -5,7 +5,6 @@
 
 #[doc(hidden)]
 pub mod codes;
-mod compat;
 pub mod evidence;
 pub mod folder;
 pub mod home;

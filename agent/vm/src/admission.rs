@@ -8,9 +8,9 @@ pub use landfall_proto::message::admission::{Demand, Freshness, Supply, Verdict}
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use crate::codes;
 use crate::instant::Note;
 use crate::service::Terms;
-use crate::{VmService, codes};
 
 /// A VM that this host may have to start. The VM need not be registered here: a host that stores only the second copy
 /// of a replica never registers it.
@@ -46,20 +46,6 @@ impl Candidate {
     pub fn new(command: Vec<String>, terms: Terms, folder: PathBuf, freshness: Freshness) -> Self {
         Self { command, terms, folder, freshness, fetched: None }
     }
-}
-
-/// Derives a verdict from [`VmService::can_run`], for a service without preflight checks. Success may only mean that
-/// the service cannot tell.
-pub(crate) async fn verdict_without_preflight(
-    service: &(impl VmService + ?Sized),
-    vm: VmId,
-    candidate: &Candidate,
-) -> Result<Verdict, Refusal> {
-    let mut verdict = Verdict::of_check(service.can_run_with(vm, &candidate.command, &candidate.terms).await)?;
-    if verdict.obstacle.is_none() && candidate.freshness == Freshness::Now {
-        verdict.notes.push(untried(vm, "the host's VM service does not support preflight checks on demand"));
-    }
-    Ok(verdict)
 }
 
 /// Returns the note that this host could not run the preflight check for `vm`.

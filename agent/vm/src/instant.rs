@@ -32,11 +32,6 @@ impl Abilities {
     pub fn reading_by_instants(application_points: bool) -> Self {
         Self { reads_by_instants: true, application_points, ..Self::default() }
     }
-
-    /// Adds the abilities that the `libvirt` service has always had, but declares only since version 0.4.0.
-    pub(crate) fn with_libvirt_defaults(self) -> Self {
-        Self { defines_vms: true, connects_tests: true, ..self }
-    }
 }
 
 /// The name of a point in time from which writes are tracked: the root hash of the recovery point taken then, or a

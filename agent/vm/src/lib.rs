@@ -9,7 +9,6 @@ pub mod attach;
 pub mod cable;
 #[doc(hidden)]
 pub mod codes;
-mod compat;
 pub mod config;
 pub mod directory;
 pub mod disk_origin;

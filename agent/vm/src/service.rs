@@ -19,9 +19,6 @@ use crate::admission::{self, Candidate, Verdict};
 #[doc(inline)]
 pub use crate::codes::{MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
 #[expect(deprecated, reason = "the old name stays public")]
-pub use crate::compat::released_api::NOT_MEASURED;
-#[doc(hidden)]
-pub use crate::compat::released_api::{Run, RunImage};
 pub use crate::faults::{fault_beside_untracked, fault_without};
 pub use crate::freeze_types::{FreezeId, FreezeMethod, Frozen, Thawed};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
@@ -108,25 +105,16 @@ pub trait VmService: Send + Sync + 'static {
         Err(unsupported_error("unregister the old copy of a VM", "VmService::retire"))
     }
 
-    /// Checks that the program of `command` can be executed for `vm` on this host. Relative paths are resolved against
-    /// the VM's directory. The VM need not be on this host. The error names the program and a remedy.
-    ///
-    /// A service that cannot tell returns `Ok`.
-    async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
-        let _ = (vm, command);
-        Ok(())
-    }
-
-    /// Like [`VmService::can_run`], but `terms` says which parts of the VM's definition this site honors.
-    async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
-        let _ = terms;
-        self.can_run(vm, command).await
-    }
-
     /// Checks that `vm` would start on this host, before it is stopped elsewhere. Must return within ten seconds; a
     /// longer check continues as [pending](Verdict::pending()). By default, plans report the VM as unchecked.
     async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
-        admission::verdict_without_preflight(self, vm, candidate).await
+        let mut verdict = Verdict::default();
+        if candidate.freshness == admission::Freshness::Now {
+            verdict
+                .notes
+                .push(admission::untried(vm, "the host's VM service does not support preflight checks on demand"));
+        }
+        Ok(verdict)
     }
 
     /// Sets the formats that a VM's images had when replication started, or clears them if `images` is empty. These

@@ -14,7 +14,6 @@ use procfs_core::{FromRead, Meminfo};
 use serde::{Deserialize, Serialize};
 
 use crate::codes;
-pub use crate::compat::older_agents::Cable;
 use crate::service::{Image, ImageFormat, Terms, VmReport};
 
 /// A host's memory and CPU capacity, and the requirements of its VMs.

@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use landfall_proto::id::{DiskTarget, Fqdn};
 use serde::{Deserialize, Serialize};
 
-use crate::site::Cable;
-
 /// Controls which parts of another site's VM definition are honored on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -27,8 +25,6 @@ pub struct Terms {
     /// The disks whose original images on this host already contain the recovery point. The VM uses these images, so
     /// the failover supplies none for these disks.
     pub own_disks: Vec<DiskTarget>,
-    /// The connections between a test VM's adapters and the test network of a version 0.2 agent.
-    pub cables: Vec<Cable>,
     /// Whether each adapter of a test VM gets a [cable](crate::cable). An adapter without a cable is disconnected.
     pub in_drill: bool,
     /// The loopback port on which the service listens for each adapter's cable.

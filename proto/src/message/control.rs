@@ -4,7 +4,6 @@
 use serde::{Deserialize, Serialize};
 
 #[expect(deprecated, reason = "the old name stays public")]
-pub use crate::compat::HandOffWish;
 use crate::id::{Epoch, Fingerprint, MemberId, NodeName, Position, Revision, Root, Term, UnixMillis, VmId};
 use crate::level::Form;
 use crate::message::broker::{Location, Place};

@@ -3,8 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use super::admission::{Admission, Freshness, Verdict};
-#[doc(hidden)]
-pub use crate::compat::{JobAnswer, JobRequest};
 use crate::id::{Fqdn, MemberId, StorageName, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::message::point::Point;

@@ -35,7 +35,6 @@ use openraft::{ChangeMembers, EmptyNode, LogIdOptionExt, SnapshotPolicy};
 use tokio::sync::{Mutex, Semaphore, watch};
 
 #[expect(deprecated, reason = "the old name stays public")]
-pub use crate::compat::Ground;
 use crate::feed::SettingsFeed;
 use crate::kv::Kv;
 use crate::limits;

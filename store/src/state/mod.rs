@@ -440,9 +440,9 @@ mod promotion_tests;
 #[cfg(test)]
 mod property_tests;
 #[cfg(test)]
-mod replica_tests;
-#[cfg(test)]
 mod replay_tests;
+#[cfg(test)]
+mod replica_tests;
 #[cfg(test)]
 mod reversal_tests;
 #[cfg(test)]

@@ -102,7 +102,12 @@ fn differences(state: &State, head: &[u8], rows: &BTreeSet<Vec<u8>>) -> String {
     for (state, sign) in [(state, 1), (&recorded, -1)] {
         format!("{state:#?}").lines().for_each(|line| *counts.entry(line.trim().to_owned()).or_default() += sign);
     }
-    counts.iter().filter(|(_, count)| **count != 0).map(|(line, count)| format!("{count:+} {line}")).collect::<Vec<_>>().join("\n")
+    counts
+        .iter()
+        .filter(|(_, count)| **count != 0)
+        .map(|(line, count)| format!("{count:+} {line}"))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 #[test]
@@ -158,6 +163,10 @@ fn recorded_logs_have_every_command_of_the_last_release_and_refusals_at_every_le
             }
         }
     }
-    assert_eq!(Vec::from_iter(commands.into_iter().chain(changes)), ["RetentionExpired"], "these are newer, or missing");
+    assert_eq!(
+        Vec::from_iter(commands.into_iter().chain(changes)),
+        ["RetentionExpired"],
+        "these are newer, or missing"
+    );
     assert!((1..=9).all(|level| refusals[&Level(level)].len() >= 10), "{refusals:?}");
 }

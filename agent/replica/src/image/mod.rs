@@ -37,6 +37,7 @@ mod hashes;
 pub(crate) mod holes;
 pub(crate) mod hung_mounts;
 pub mod index;
+mod index_conversion;
 pub(crate) mod index_folder;
 mod index_parts;
 mod index_patches;
@@ -103,13 +104,6 @@ pub use ranges::Ranges;
 pub use regions::{data_bytes, index_bytes};
 pub use scan::{Baseline, Delta, ExtentSink, Proven, ScanReport, scan, scan_ranges, search_range};
 pub use skip::{FileStamp, LastScan, may_skip};
-pub use truncation::cut_end_outside;
-// `Run` is the released name of `Stretch`, kept for compatibility.
-#[doc(hidden)]
-pub use source::Stretch as Run;
 pub use source::{Readable, Source, Stretch};
 pub use tree::{BLOCK_BYTES, Hash, LEAF_BYTES, MAX_DISK_BYTES, MAX_DISKS, MIN_DISK_BYTES, content_root};
-
-pub use crate::compat::compare;
-pub use crate::compat::compare::Comparison;
-pub use crate::compat::range_lists::{cut_end, search, send_ranges};
+pub use truncation::cut_end_outside;

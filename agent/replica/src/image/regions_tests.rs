@@ -105,7 +105,8 @@ fn sparse_and_dense_block_hash_indexes_agree_as_the_disk_changes() {
         (sparse, plain) = (new, reference);
     }
     for index in [&mut sparse, &mut plain] {
-        index.forget(&(REGION_BYTES + 8192..REGION_BYTES * 2 + 4096)).unwrap();
+        let unknown = vec![super::index::UNKNOWN; (REGION_BYTES / BLOCK_BYTES - 1) as usize];
+        index.patch(REGION_BYTES / BLOCK_BYTES + 2, &unknown).unwrap();
         index.patch(REGION_BYTES * 7 / BLOCK_BYTES + 5, &[[9; 32]; 3]).unwrap();
     }
     same(&sparse, &plain);

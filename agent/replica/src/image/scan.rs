@@ -28,7 +28,6 @@ use super::ranges::align_and_merge;
 use super::regions::REGION_BYTES;
 use super::source::{NodeAligned, Readable};
 use super::tree::{self, BLOCK_BYTES, is_zero};
-pub use crate::compat::range_lists::{search, send_ranges};
 
 /// Receives changed extents, ordered by disk and offset.
 pub trait ExtentSink {

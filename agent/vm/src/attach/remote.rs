@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hyper::Method;
-use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{GuestNetwork, PromotionId, StepOutcome};
+use landfall_proto::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::http::SocketClient;
 use super::wire;
-use crate::admission::{self, Candidate, Verdict};
+use crate::admission::{Candidate, Verdict};
 use crate::codes;
-use crate::compat::older_services::{explain_missing_route, is_missing_route};
 use crate::config::{VmServiceConfig, VmServiceKind};
 use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note};
 use crate::internal::locks_folder;
@@ -61,24 +60,29 @@ impl Remote {
         }
     }
 
-    /// Creates a client for the configured VM service. Fills in the abilities that older versions do not declare.
+    /// Creates a client for the configured VM service.
     pub fn of(service: &VmServiceConfig) -> Self {
         let libvirt_locks = matches!(service.kind, VmServiceKind::Libvirt(_)).then(|| locks_folder(&service.path));
         Self { libvirt_locks, ..Self::new(super::service_socket(&service.path)) }
     }
 
-    /// Calls `route`, or returns the default value if the service is too old to have it.
-    async fn call_or_default<T: DeserializeOwned + Default>(
+    /// Calls `route`. A service keeps running while the agent is upgraded, and may lack it. That must not look as if the
+    /// VM were missing.
+    async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
         route: &str,
         body: Option<&(impl Serialize + Sync)>,
         deadline: Duration,
     ) -> Result<T, Refusal> {
-        match self.socket.call(method, route, body, deadline).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(T::default()),
-            answer => answer,
-        }
+        self.socket.call(method, route, body, deadline).await.map_err(|refusal| {
+            if refusal.class != Class::NotFound || refusal.field.as_deref() != Some("route") {
+                return refusal;
+            }
+            let message = "the VM service on this host is still running an older version of Landfall";
+            Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
+                .remedy("run `systemctl restart landfall-vms`; running VMs are not affected")
+        })
     }
 }
 
@@ -93,7 +97,7 @@ fn vm_route(route: &str, vm: VmId) -> String {
 #[async_trait]
 impl VmService for Remote {
     async fn probe(&self) -> Result<(), Refusal> {
-        self.socket.call(Method::POST, wire::PROBE, NO_BODY, QUERY_TIMEOUT).await
+        self.call(Method::POST, wire::PROBE, NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn take_run_events(&self) -> Option<Vec<RunEvent>> {
@@ -102,233 +106,186 @@ impl VmService for Remote {
     }
 
     async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
-        let list: wire::VmList = self.socket.call(Method::GET, wire::VMS, NO_BODY, QUERY_TIMEOUT).await?;
+        let list: wire::VmList = self.call(Method::GET, wire::VMS, NO_BODY, QUERY_TIMEOUT).await?;
         Ok(list.vms)
     }
 
     async fn list_vm(&self, vm: VmId) -> Result<Vec<VmReport>, Refusal> {
         let route = format!("{}?vm={vm}", wire::VMS);
-        let mut list: wire::VmList = self.socket.call(Method::GET, &route, NO_BODY, QUERY_TIMEOUT).await?;
-        // An older service lists all VMs.
-        list.vms.retain(|report| report.vm.id == vm);
+        let list: wire::VmList = self.call(Method::GET, &route, NO_BODY, QUERY_TIMEOUT).await?;
         Ok(list.vms)
     }
 
     async fn apply_settings(&self, settings: &SettingsView) -> Result<(), Refusal> {
-        self.socket.call(Method::PUT, wire::SETTINGS, Some(settings), WRITE_TIMEOUT).await
+        self.call(Method::PUT, wire::SETTINGS, Some(settings), WRITE_TIMEOUT).await
     }
 
     async fn register(&self, registration: &Registration) -> Result<(), Refusal> {
-        self.socket.call(Method::PUT, wire::VMS, Some(registration), CHANGE_TIMEOUT).await
+        self.call(Method::PUT, wire::VMS, Some(registration), CHANGE_TIMEOUT).await
     }
 
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         let body = wire::RegisterBody { registration: registration.clone(), terms: terms.clone() };
-        self.socket.call(Method::PUT, wire::VMS, Some(&body), CHANGE_TIMEOUT).await
+        self.call(Method::PUT, wire::VMS, Some(&body), CHANGE_TIMEOUT).await
     }
 
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::DELETE, &vm_route(wire::VM, vm), NO_BODY, CHANGE_TIMEOUT).await
+        self.call(Method::DELETE, &vm_route(wire::VM, vm), NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn start(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::POST, &vm_route(wire::START, vm), NO_BODY, CHANGE_TIMEOUT).await
-    }
-
-    async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
-        self.call_or_default(Method::POST, &vm_route(wire::CAN_RUN, vm), Some(&command), QUERY_TIMEOUT).await
-    }
-
-    async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
-        let body = wire::RehearseBody { command: command.to_vec(), terms: terms.clone() };
-        match self.socket.call(Method::POST, &vm_route(wire::REHEARSE, vm), Some(&body), WRITE_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => self.can_run(vm, command).await,
-            answer => answer,
-        }
+        self.call(Method::POST, &vm_route(wire::START, vm), NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
-        match self.socket.call(Method::POST, &vm_route(wire::ADMIT, vm), Some(candidate), CHANGE_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => {
-                admission::verdict_without_preflight(self, vm, candidate).await
-            }
-            answer => answer,
-        }
+        self.call(Method::POST, &vm_route(wire::ADMIT, vm), Some(candidate), CHANGE_TIMEOUT).await
     }
 
     async fn retain_formats(&self, vm: VmId, images: &[KnownImage]) -> Result<(), Refusal> {
-        self.call_or_default(Method::PUT, &vm_route(wire::FORMATS, vm), Some(&images), QUERY_TIMEOUT).await
+        self.call(Method::PUT, &vm_route(wire::FORMATS, vm), Some(&images), QUERY_TIMEOUT).await
     }
 
     async fn stop(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::POST, &vm_route(wire::STOP, vm), NO_BODY, STOP_DEADLINE).await
+        self.call(Method::POST, &vm_route(wire::STOP, vm), NO_BODY, STOP_DEADLINE).await
     }
 
     async fn shut_down(&self, vm: VmId) -> Result<(), Refusal> {
-        match self.socket.call(Method::POST, &vm_route(wire::SHUTDOWN, vm), NO_BODY, STOP_DEADLINE).await {
-            Err(refusal) if is_missing_route(&refusal) => self.stop(vm).await,
-            answer => answer,
-        }
+        self.call(Method::POST, &vm_route(wire::SHUTDOWN, vm), NO_BODY, STOP_DEADLINE).await
     }
 
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         let method = if locked { Method::PUT } else { Method::DELETE };
-        self.socket.call(method, &vm_route(wire::LOCK, vm), NO_BODY, CHANGE_TIMEOUT).await
+        self.call(method, &vm_route(wire::LOCK, vm), NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {
-        self.socket.call(Method::POST, &vm_route(wire::ADOPT, vm), NO_BODY, CHANGE_TIMEOUT).await
+        self.call(Method::POST, &vm_route(wire::ADOPT, vm), NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
-        self.socket.call(Method::PUT, &vm_route(wire::RETIRE, vm), Some(&id.to_string()), CHANGE_TIMEOUT).await
+        self.call(Method::PUT, &vm_route(wire::RETIRE, vm), Some(&id.to_string()), CHANGE_TIMEOUT).await
     }
 
     async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
         let body = wire::FreezeBody { hold_ms: millis(hold) };
-        self.socket.call(Method::POST, &vm_route(wire::FREEZE, vm), Some(&body), FREEZE_TIMEOUT).await
+        self.call(Method::POST, &vm_route(wire::FREEZE, vm), Some(&body), FREEZE_TIMEOUT).await
     }
 
     async fn thaw(&self, freeze: FreezeId) -> Result<Thawed, Refusal> {
         let route = wire::THAW.replace("{freeze}", &freeze.0.to_string());
-        self.socket.call(Method::POST, &route, NO_BODY, WRITE_TIMEOUT).await
+        self.call(Method::POST, &route, NO_BODY, WRITE_TIMEOUT).await
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
-        let declared: Abilities = self.call_or_default(Method::GET, wire::ABILITIES, NO_BODY, QUERY_TIMEOUT).await?;
-        Ok(if self.libvirt_locks.is_some() { declared.with_libvirt_defaults() } else { declared })
+        self.call(Method::GET, wire::ABILITIES, NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn instant(&self, vm: VmId, hold: Duration, asked: &Asked) -> Result<Instant, Refusal> {
         let body = wire::InstantBody { hold_ms: millis(hold), asked: *asked };
         // VSS may take another minute to freeze a Windows guest.
         let limit = if asked.application { FREEZE_TIMEOUT + GUEST_TIMEOUT } else { FREEZE_TIMEOUT };
-        match self.socket.call(Method::POST, &vm_route(wire::INSTANT, vm), Some(&body), limit).await {
-            Err(refusal) if is_missing_route(&refusal) => self.freeze(vm, hold).await.map(Instant::from),
-            answer => answer,
-        }
+        self.call(Method::POST, &vm_route(wire::INSTANT, vm), Some(&body), limit).await
     }
 
     async fn thaw_as(&self, freeze: FreezeId, mark: Mark, keep: Option<Mark>) -> Result<Thawed, Refusal> {
         let route = wire::THAW.replace("{freeze}", &freeze.0.to_string());
-        self.socket.call(Method::POST, &route, Some(&wire::ThawBody { mark, keep }), FREEZE_TIMEOUT).await
+        self.call(Method::POST, &route, Some(&wire::ThawBody { mark, keep }), FREEZE_TIMEOUT).await
     }
 
     async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
-        self.call_or_default(Method::DELETE, &vm_route(wire::MARKS, vm), NO_BODY, FREEZE_TIMEOUT).await
+        self.call(Method::DELETE, &vm_route(wire::MARKS, vm), NO_BODY, FREEZE_TIMEOUT).await
     }
 
     async fn check_released(&self, vm: VmId) -> Result<(), Refusal> {
-        match self.socket.call(Method::GET, &vm_route(wire::RELEASED, vm), NO_BODY, QUERY_TIMEOUT).await {
-            // While libvirt is down, a thaw cannot end the backup job. An older service's probe fails in that case.
-            Err(refusal) if is_missing_route(&refusal) && self.libvirt_locks.is_some() => self.probe().await,
-            Err(refusal) if is_missing_route(&refusal) => Ok(()),
-            answer => answer,
-        }
+        self.call(Method::GET, &vm_route(wire::RELEASED, vm), NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn is_running(&self, vm: VmId) -> Result<bool, Refusal> {
-        self.socket.call(Method::GET, &vm_route(wire::RUNNING, vm), NO_BODY, QUERY_TIMEOUT).await
+        self.call(Method::GET, &vm_route(wire::RUNNING, vm), NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn disk_waits(&self, vm: VmId) -> Result<Option<DiskWaits>, Refusal> {
-        self.socket.call(Method::GET, &vm_route(wire::DISK_WAITS, vm), NO_BODY, QUERY_TIMEOUT).await
+        self.call(Method::GET, &vm_route(wire::DISK_WAITS, vm), NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn disk_writes(&self, vm: VmId) -> Result<Option<DiskWrites>, Refusal> {
-        self.call_or_default(Method::GET, &vm_route(wire::DISK_WRITES, vm), NO_BODY, QUERY_TIMEOUT).await
+        self.call(Method::GET, &vm_route(wire::DISK_WRITES, vm), NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
-        match self.socket.call(Method::GET, wire::NOTES, NO_BODY, QUERY_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(Vec::new()),
-            answer => answer.map(|list: wire::NoteList| list.notes),
-        }
+        self.call(Method::GET, wire::NOTES, NO_BODY, QUERY_TIMEOUT).await.map(|list: wire::NoteList| list.notes)
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
-        match self.socket.call(Method::GET, &vm_route(wire::OBSTACLES, vm), NO_BODY, CHANGE_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(Vec::new()),
-            answer => answer.map(|list: wire::NoteList| list.notes),
-        }
+        self.call(Method::GET, &vm_route(wire::OBSTACLES, vm), NO_BODY, CHANGE_TIMEOUT)
+            .await
+            .map(|list: wire::NoteList| list.notes)
     }
 
     async fn resources(&self) -> Result<Resources, Refusal> {
-        self.call_or_default(Method::GET, wire::RESOURCES, NO_BODY, QUERY_TIMEOUT).await
+        self.call(Method::GET, wire::RESOURCES, NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn guest(&self, vm: VmId, query: &GuestQuestion) -> Result<Guest, Refusal> {
-        self.call_or_default(Method::POST, &vm_route(wire::GUEST, vm), Some(query), CHANGE_TIMEOUT).await
+        self.call(Method::POST, &vm_route(wire::GUEST, vm), Some(query), CHANGE_TIMEOUT).await
     }
 
     async fn guest_network(&self, vm: VmId) -> Result<Option<GuestNetwork>, Refusal> {
-        self.call_or_default(Method::GET, &vm_route(wire::NETWORK, vm), NO_BODY, GUEST_TIMEOUT).await
+        self.call(Method::GET, &vm_route(wire::NETWORK, vm), NO_BODY, GUEST_TIMEOUT).await
     }
 
     async fn give_addresses(&self, vm: VmId) -> Result<Addressed, Refusal> {
-        match self.socket.call(Method::POST, &vm_route(wire::NETWORK, vm), NO_BODY, GUEST_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => Ok(Addressed::Unplanned),
-            answer => answer,
-        }
+        self.call(Method::POST, &vm_route(wire::NETWORK, vm), NO_BODY, GUEST_TIMEOUT).await
     }
 
     async fn run_step(&self, call: &StepCall) -> Result<StepOutcome, Refusal> {
-        self.socket
-            .call(Method::POST, wire::STEP, Some(call), call.limit + CHANGE_TIMEOUT)
-            .await
-            .map_err(explain_missing_route)
+        self.call(Method::POST, wire::STEP, Some(call), call.limit + CHANGE_TIMEOUT).await
     }
 
     async fn reserve_images(&self, vm: VmId, reservation: &Reservation) -> Result<(), Refusal> {
         let route = vm_route(wire::RESERVATION, vm);
-        self.socket.call(Method::PUT, &route, Some(reservation), CHANGE_TIMEOUT).await.map_err(explain_missing_route)
+        self.call(Method::PUT, &route, Some(reservation), CHANGE_TIMEOUT).await
     }
 
     async fn open_image(&self, vm: VmId, opening: &crate::site::Opening) -> Result<crate::instant::View, Refusal> {
         let route = vm_route(wire::OPEN_IMAGES, vm);
-        self.socket.call(Method::PUT, &route, Some(opening), FREEZE_TIMEOUT).await.map_err(explain_missing_route)
+        self.call(Method::PUT, &route, Some(opening), FREEZE_TIMEOUT).await
     }
 
     async fn close_images(&self, vm: VmId) -> Result<(), Refusal> {
-        self.call_or_default(Method::DELETE, &vm_route(wire::OPEN_IMAGES, vm), NO_BODY, FREEZE_TIMEOUT).await
+        self.call(Method::DELETE, &vm_route(wire::OPEN_IMAGES, vm), NO_BODY, FREEZE_TIMEOUT).await
     }
 
     async fn set_generation(&self, vm: VmId, generation: uuid::Uuid) -> Result<(), Refusal> {
-        self.call_or_default(Method::PUT, &vm_route(wire::GENERATION, vm), Some(&generation), CHANGE_TIMEOUT).await
+        self.call(Method::PUT, &vm_route(wire::GENERATION, vm), Some(&generation), CHANGE_TIMEOUT).await
     }
 
     async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
-        self.socket.call(Method::PUT, &vm_route(wire::REPLACED_IMAGE, vm), Some(image), CHANGE_TIMEOUT).await
+        self.call(Method::PUT, &vm_route(wire::REPLACED_IMAGE, vm), Some(image), CHANGE_TIMEOUT).await
     }
 
     async fn disk_origins(&self, vm: VmId) -> Result<Vec<crate::disk_origin::DiskOrigin>, Refusal> {
-        self.call_or_default(Method::GET, &vm_route(wire::DISK_ORIGINS, vm), NO_BODY, QUERY_TIMEOUT).await
+        self.call(Method::GET, &vm_route(wire::DISK_ORIGINS, vm), NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn bars(&self) -> Result<Bars, Refusal> {
-        self.call_or_default(Method::GET, wire::BARS, NO_BODY, QUERY_TIMEOUT).await
+        self.call(Method::GET, wire::BARS, NO_BODY, QUERY_TIMEOUT).await
     }
 
     async fn image_folder(&self) -> Result<Option<PathBuf>, Refusal> {
-        self.call_or_default(Method::GET, wire::IMAGE_FOLDER, NO_BODY, CHANGE_TIMEOUT).await
+        self.call(Method::GET, wire::IMAGE_FOLDER, NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn file_uses(&self) -> Result<Vec<FileUse>, Refusal> {
-        match self.socket.call(Method::GET, wire::FILE_USES, NO_BODY, CHANGE_TIMEOUT).await {
-            Err(refusal) if is_missing_route(&refusal) => {
-                let vms = self.list().await?;
-                crate::aside::blocking(move || crate::site::collect_file_uses(vms.iter())).await
-            }
-            answer => answer,
-        }
+        self.call(Method::GET, wire::FILE_USES, NO_BODY, CHANGE_TIMEOUT).await
     }
 
     async fn files(&self, query: &FilesQuestion) -> Result<FoundFiles, Refusal> {
-        self.socket.call(Method::POST, wire::FILES, Some(query), FILE_COPY_TIMEOUT).await.map_err(explain_missing_route)
+        self.call(Method::POST, wire::FILES, Some(query), FILE_COPY_TIMEOUT).await
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {
-        let list: wire::StorageList = self.socket.call(Method::GET, wire::STORAGE, NO_BODY, QUERY_TIMEOUT).await?;
+        let list: wire::StorageList = self.call(Method::GET, wire::STORAGE, NO_BODY, QUERY_TIMEOUT).await?;
         Ok(list.storage)
     }
 }

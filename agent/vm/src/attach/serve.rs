@@ -25,9 +25,7 @@ use tokio::net::unix::SocketAddr;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::wire::{
-    self, ErrorBody, FreezeBody, InstantBody, NoteList, RegisterBody, RehearseBody, StorageList, ThawBody, VmList,
-};
+use super::wire::{self, ErrorBody, FreezeBody, InstantBody, NoteList, RegisterBody, StorageList, ThawBody, VmList};
 use crate::codes;
 use crate::service::{FreezeId, KnownImage, VmService};
 use crate::steps::HookRunner;
@@ -110,7 +108,6 @@ macro_rules! on_vm {
 }
 
 fn router() -> Router<Arc<dyn VmService>> {
-    let rehearse = on_vm!(|service, vm, body: RehearseBody| service.can_run_with(vm, &body.command, &body.terms));
     let retire = on_vm!(|service, vm, promotion: String| service.retire(vm, promotion.parse()?));
     let freeze = on_vm!(|service, vm, body: FreezeBody| service.freeze(vm, Duration::from_millis(body.hold_ms)));
     let instant =
@@ -121,8 +118,6 @@ fn router() -> Router<Arc<dyn VmService>> {
         .route(wire::VM, delete(on_vm!(|service, vm| service.unregister(vm))))
         .route(wire::START, post(on_vm!(|service, vm| service.start(vm))))
         .route(wire::STOP, post(on_vm!(|service, vm| service.stop(vm))))
-        .route(wire::CAN_RUN, post(on_vm!(|service, vm, command: Vec<String>| service.can_run(vm, &command))))
-        .route(wire::REHEARSE, post(rehearse))
         .route(wire::ADMIT, post(on_vm!(|service, vm, candidate| service.admit(vm, &candidate))))
         .route(wire::FORMATS, put(on_vm!(|service, vm, images: Vec<KnownImage>| service.retain_formats(vm, &images))))
         .route(wire::SHUTDOWN, post(on_vm!(|service, vm| service.shut_down(vm))))

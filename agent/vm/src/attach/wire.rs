@@ -9,7 +9,6 @@ use landfall_proto::id::Revision;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
-pub use crate::compat::released_api::STATUS_TTL;
 use crate::instant::{Asked, Mark, Note};
 use crate::service::{Registration, SettingsView, StorageReport, Terms, VmReport};
 
@@ -23,24 +22,19 @@ pub const STATUS: &str = "/v1/vm-service/status";
 
 /// Service route: POST checks the service's health. Neither the request nor the response carries data.
 pub const PROBE: &str = "/v1/probe";
-/// Service route: GET returns a [`VmList`], and PUT takes a [`RegisterBody`]. `?vm=ID` limits the list to one VM, but
-/// older services ignore it.
+/// Service route: GET returns a [`VmList`], and PUT takes a [`RegisterBody`]. `?vm=ID` limits the list to one VM.
 pub const VMS: &str = "/v1/vms";
 /// Service route: DELETE unregisters a replica.
 pub const VM: &str = "/v1/vms/{vm}";
 /// Service route: POST starts the VM.
 pub const START: &str = "/v1/vms/{vm}/start";
-/// Service route: POST checks a command, given as a list of strings. Older services lack this route.
-pub const CAN_RUN: &str = "/v1/vms/{vm}/can-run";
-/// Service route: POST takes a [`RehearseBody`]. Older services lack this route.
-pub const REHEARSE: &str = "/v1/vms/{vm}/rehearse";
-/// Service route: POST checks a [`Candidate`](crate::admission::Candidate). Older services lack this route.
+/// Service route: POST checks a [`Candidate`](crate::admission::Candidate).
 pub const ADMIT: &str = "/v1/vms/{vm}/admit";
 /// Service route: POST stops the VM.
 pub const STOP: &str = "/v1/vms/{vm}/stop";
 /// Service route: PUT blocks the VM from starting, and DELETE unblocks it.
 pub const LOCK: &str = "/v1/vms/{vm}/lock";
-/// Service route: PUT takes a list of [`KnownImage`](crate::service::KnownImage). Older services lack this route.
+/// Service route: PUT takes a list of [`KnownImage`](crate::service::KnownImage).
 pub const FORMATS: &str = "/v1/vms/{vm}/formats";
 /// Service route: DELETE removes the VM's marks (dirty bitmaps).
 pub const MARKS: &str = "/v1/vms/{vm}/marks";
@@ -52,26 +46,23 @@ pub const ADOPT: &str = "/v1/vms/{vm}/adopt";
 pub const RETIRE: &str = "/v1/vms/{vm}/retire";
 /// Service route: POST takes a [`FreezeBody`] and returns [`Frozen`](crate::service::Frozen).
 pub const FREEZE: &str = "/v1/vms/{vm}/freeze";
-/// Service route: GET returns [`Abilities`](crate::instant::Abilities). Older services lack this route and those that
-/// were added after it.
+/// Service route: GET returns [`Abilities`](crate::instant::Abilities).
 pub const ABILITIES: &str = "/v1/abilities";
 /// Service route: POST takes an [`InstantBody`] and returns an [`Instant`](crate::instant::Instant).
 pub const INSTANT: &str = "/v1/vms/{vm}/instant";
 /// Service route: GET returns a [`NoteList`] for all VMs.
 pub const NOTES: &str = "/v1/notes";
-/// Service route: GET returns a [`NoteList`] of what a planned failover would lose. Older services lack this route.
+/// Service route: GET returns a [`NoteList`] of what a planned failover would lose.
 pub const OBSTACLES: &str = "/v1/vms/{vm}/obstacles";
-/// Service route: GET returns [`DiskWaits`](crate::instant::DiskWaits) or null. Older services lack this route.
+/// Service route: GET returns [`DiskWaits`](crate::instant::DiskWaits) or null.
 pub const DISK_WAITS: &str = "/v1/vms/{vm}/disk-waits";
-/// Service route: GET returns [`DiskWrites`](crate::instant::DiskWrites) or null. Older services lack this route.
+/// Service route: GET returns [`DiskWrites`](crate::instant::DiskWrites) or null.
 pub const DISK_WRITES: &str = "/v1/vms/{vm}/disk-writes";
-/// Service route: GET fails while a point-in-time view keeps other programs from operating on the VM. Older services
-/// lack this route.
+/// Service route: GET fails while a point-in-time view keeps other programs from operating on the VM.
 pub const RELEASED: &str = "/v1/vms/{vm}/released";
-/// Service route: GET returns whether the VM is running, even while the VMs cannot be listed. Older services lack this
-/// route.
+/// Service route: GET returns whether the VM is running, even while the VMs cannot be listed.
 pub const RUNNING: &str = "/v1/vms/{vm}/running";
-/// Service route: GET returns [`Resources`](crate::site::Resources). Older services lack this route and the next three.
+/// Service route: GET returns [`Resources`](crate::site::Resources).
 pub const RESOURCES: &str = "/v1/resources";
 /// Service route: POST takes a [`GuestQuestion`](crate::site::GuestQuestion) and returns a
 /// [`Guest`](crate::site::Guest).
@@ -198,7 +189,7 @@ pub struct StorageList {
     pub storage: Vec<StorageReport>,
 }
 
-/// The body of a registration request. Older services ignore the terms.
+/// The body of a registration request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterBody {
     /// The replica to register.
@@ -206,15 +197,6 @@ pub struct RegisterBody {
     pub registration: Registration,
     /// This site's conditions for running the VM.
     #[serde(default)]
-    pub terms: Terms,
-}
-
-/// The body of a request to check whether a VM could run on this host.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RehearseBody {
-    /// The VM's program and arguments.
-    pub command: Vec<String>,
-    /// This site's conditions for running the VM.
     pub terms: Terms,
 }
 

@@ -373,19 +373,14 @@ impl VmService for Directory {
     }
 
     async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
-        let can_run = self.can_run(vm, &candidate.command).await;
-        Verdict::of_check(program::check_trusted(&candidate.command, &candidate.terms).and(can_run))
-    }
-
-    async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
-        let (inner, command) = (self.inner.clone(), command.to_vec());
-        blocking(move || {
+        let (inner, command) = (self.inner.clone(), candidate.command.clone());
+        let is_executable = blocking(move || {
             let vm_folder =
                 inner.catalog.lock().iter().find(|(_, entry)| entry.id == vm).map(|(folder, _)| folder.clone());
             let folder = vm_folder.unwrap_or_else(|| inner.replica_folder(vm));
             program::check_executable(&inner.options.node, &folder, &command, std::env::var_os("PATH").as_deref())
-        })
-        .await
+        });
+        Verdict::of_check(program::check_trusted(&candidate.command, &candidate.terms).and(is_executable.await))
     }
 
     async fn retain_formats(&self, vm: VmId, images: &[KnownImage]) -> Result<(), Refusal> {

@@ -42,8 +42,6 @@ mod tracking;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
-pub use crate::retired::{has_disk, retired_images};
 pub use daemon::guard::{GuardProgram, guard};
 pub use daemon::virsh;
 pub use disks::layers;

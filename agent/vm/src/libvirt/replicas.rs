@@ -13,7 +13,6 @@
 pub(super) mod addresses;
 mod archive;
 pub mod boot_disk;
-mod compat;
 pub(super) mod cpu_features;
 pub mod definition;
 pub(super) mod domains;
@@ -65,10 +64,9 @@ use crate::aside::blocking;
 use crate::codes;
 use crate::instant::Note;
 use crate::internal::LOCKS_DIR;
+use crate::launching;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::service::{Registration, Terms, VmRole};
-#[doc(hidden)]
-pub use crate::{launching, retired::retired_definition};
 
 /// How long a failed-over VM may take to shut down before it is forced off. The caller times out after 30 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);

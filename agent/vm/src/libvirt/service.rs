@@ -268,7 +268,7 @@ impl VmService for Libvirt {
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
-        Ok(Abilities::reading_by_instants(true).with_libvirt_defaults())
+        Ok(Abilities { defines_vms: true, connects_tests: true, ..Abilities::reading_by_instants(true) })
     }
 
     async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
@@ -458,13 +458,5 @@ impl VmService for Libvirt {
 
     async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         self.inner.replicas.admit(vm, candidate).await
-    }
-
-    async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
-        self.can_run_with(vm, command, &Terms::default()).await
-    }
-
-    async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
-        self.inner.replicas.can_run(vm, command, terms).await
     }
 }

@@ -62,7 +62,9 @@ impl Stored<'_> {
         let disks = tempfile::tempdir().expect("a temporary folder");
         for disk in DISKS {
             let options = "-q -b 4096 -m 0 -N 4000 -I 256 -O ^has_journal,^resize_inode,sparse_super2";
-            assert!(succeeds(Command::new("mkfs.ext4").args(options.split(' ')).args([disk, "8G"]).current_dir(&disks)));
+            assert!(succeeds(
+                Command::new("mkfs.ext4").args(options.split(' ')).args([disk, "8G"]).current_dir(&disks)
+            ));
         }
         self.enter(disks.path(), "store");
         assert!(succeeds(Command::new("tar").arg("-czSf").arg(archive).args(DISKS).current_dir(&disks)));

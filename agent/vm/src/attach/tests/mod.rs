@@ -6,6 +6,7 @@ mod settings;
 
 use std::sync::{Arc, Mutex};
 
+use crate::admission::{Candidate, Verdict};
 use async_trait::async_trait;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -68,12 +69,8 @@ impl VmService for FakeService {
         }
         self.register(registration).await
     }
-    async fn can_run_with(&self, vm: VmId, command: &[String], terms: &Terms) -> Result<(), Refusal> {
-        self.note(format!("{terms:?}"))?;
-        self.can_run(vm, command).await
-    }
-    async fn can_run(&self, vm: VmId, command: &[String]) -> Result<(), Refusal> {
-        self.note(format!("can run {vm} {command:?}"))
+    async fn admit(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
+        self.note(format!("admit {vm} {candidate:?}")).map(|()| Verdict::default())
     }
     async fn retain_formats(&self, vm: VmId, images: &[KnownImage]) -> Result<(), Refusal> {
         self.note(format!("retain {vm} {images:?}"))

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::admission::{Candidate, Freshness};
 use landfall_proto::Class;
 use landfall_proto::id::{Epoch, Root};
 use landfall_proto::message::control::Consistency;
@@ -88,7 +89,6 @@ async fn vm_service_calls_and_results_round_trip_through_the_unix_socket() {
     remote.unregister(vm_id(7)).await.unwrap();
     remote.start(vm_id(7)).await.unwrap();
     remote.stop(vm_id(7)).await.unwrap();
-    remote.can_run(vm_id(7), &["qemu".to_owned(), "a b".to_owned()]).await.unwrap();
     let known = [KnownImage { target: "vda".parse().unwrap(), format: ImageFormat::Raw, bytes: 512 }];
     remote.retain_formats(vm_id(7), &known).await.unwrap();
     remote.lock(vm_id(7), true).await.unwrap();
@@ -97,7 +97,8 @@ async fn vm_service_calls_and_results_round_trip_through_the_unix_socket() {
     assert!(remote.thaw(FreezeId(9)).await.unwrap().held);
     let terms = Terms { trusted: true, retired: Some("<domain/>".to_owned()), ..Default::default() };
     remote.register_with(&registration, &terms).await.unwrap();
-    remote.can_run_with(vm_id(7), &[], &terms).await.unwrap();
+    let candidate = Candidate::new(vec!["a b".to_owned()], terms.clone(), "/r".into(), Freshness::Now);
+    remote.admit(vm_id(7), &candidate).await.unwrap();
     let id = vm_id(7);
     let expected = [
         "probe".to_owned(),
@@ -108,7 +109,6 @@ async fn vm_service_calls_and_results_round_trip_through_the_unix_socket() {
         format!("unregister {id}"),
         format!("start {id}"),
         format!("stop {id}"),
-        format!("can run {id} [\"qemu\", \"a b\"]"),
         format!("retain {id} {known:?}"),
         format!("lock {id} true"),
         format!("lock {id} false"),
@@ -116,8 +116,7 @@ async fn vm_service_calls_and_results_round_trip_through_the_unix_socket() {
         "thaw 9".to_owned(),
         format!("{terms:?}"),
         format!("register {registration:?}"),
-        format!("{terms:?}"),
-        format!("can run {id} []"),
+        format!("admit {id} {candidate:?}"),
     ];
     assert_eq!(service.calls(), expected);
 }
@@ -167,7 +166,6 @@ async fn vm_service_errors_round_trip_through_the_unix_socket_unchanged() {
         let refusal = Refusal::new(class, "some_code", "it is 'so'").field("vm").remedy("do this");
         *service.refusal.lock().unwrap() = Some(refusal.clone());
         assert_eq!(remote.start(vm_id(7)).await.unwrap_err(), refusal);
-        assert_eq!(remote.can_run(vm_id(7), &[]).await.unwrap_err(), refusal);
         assert_eq!(remote.list().await.unwrap_err(), refusal);
         assert_eq!(remote.freeze(vm_id(7), Duration::from_secs(1)).await.unwrap_err(), refusal);
     }
@@ -270,7 +268,7 @@ async fn missing_silent_or_garbled_vm_service_is_reported_as_unreachable() {
 }
 
 #[tokio::test]
-async fn optional_api_calls_fall_back_to_defaults_on_older_vm_service() {
+async fn route_that_an_older_vm_service_lacks_is_refused_with_advice_to_restart_it() {
     let folder = tempfile::tempdir().unwrap();
     let listener = UnixListener::bind(folder.path().join("s.sock")).unwrap();
     tokio::spawn(async move {
@@ -283,13 +281,9 @@ async fn optional_api_calls_fall_back_to_defaults_on_older_vm_service() {
         }
     });
     let remote = Remote::new(folder.path().join("s.sock"));
-    remote.can_run(vm_id(7), &["qemu".to_owned()]).await.unwrap();
-    remote.can_run_with(vm_id(7), &[], &Default::default()).await.unwrap();
-    remote.retain_formats(vm_id(7), &[]).await.unwrap();
-    remote.check_released(vm_id(7)).await.unwrap();
-    assert_eq!(remote.abilities().await.unwrap(), Abilities::default());
-    assert_eq!(remote.notes().await.unwrap(), Vec::new());
-    assert_eq!(remote.start(vm_id(7)).await.unwrap_err().class, Class::NotFound);
+    let refusal = remote.is_running(vm_id(7)).await.unwrap_err();
+    assert_eq!((refusal.class, refusal.code.as_str()), (Class::Refused, "older_version"));
+    assert!(refusal.remedy.unwrap().contains("systemctl restart landfall-vms"));
 }
 
 #[tokio::test]

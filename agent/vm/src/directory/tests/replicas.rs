@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::admission::{Candidate, Freshness};
 use landfall_proto::id::{Epoch, Revision};
 use landfall_proto::model::{Adapter, AdapterKind, DiskSpec, PromotionId, VmSpec};
 
@@ -40,8 +41,13 @@ async fn a_replica_is_listed_with_its_adapters_and_is_never_started() {
     let file = path.path().join(vm_id(7).to_string()).join("vm.toml");
     assert!(fs::read_to_string(&file).unwrap().contains("epoch = 6"));
     assert_eq!(service.start(vm_id(7)).await.unwrap_err().code, "vm_is_replica");
-    assert_eq!(service.can_run(vm_id(7), &["sh".to_owned()]).await, Ok(()));
-    let refusal = service.can_run(vm_id(7), &["./guest".to_owned()]).await.unwrap_err();
+    let obstacle = async |program: &str| {
+        let terms = crate::service::Terms { trusted: true, ..Default::default() };
+        let candidate = Candidate::new(vec![program.to_owned()], terms, path.path().to_owned(), Freshness::Now);
+        service.admit(vm_id(7), &candidate).await.unwrap().obstacle
+    };
+    assert_eq!(obstacle("sh").await, None);
+    let refusal = obstacle("./guest").await.unwrap();
     assert!(refusal.message.contains(file.with_file_name("guest").to_str().unwrap()), "{refusal}");
     assert_eq!(service.freeze(vm_id(7), Duration::from_secs(1)).await.unwrap_err().code, "vm_is_replica");
     // A replica does not start even if a command is added by hand.

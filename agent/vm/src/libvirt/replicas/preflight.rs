@@ -54,10 +54,6 @@ impl Replicas {
         if let Starter::Program(command) = Starter::of(&candidate.command) {
             return Verdict::of_check(Err(launching::needs_directory_error(command)));
         }
-        // Current agents report the notes themselves, so notes saved for an older agent would go stale.
-        if self.notes_file(vm).exists() && self.replica_dir(vm).await?.is_some() {
-            self.set_notes(vm, Vec::new()).await?;
-        }
         let mut candidate = candidate.clone();
         // Before a failback, the VM's old domain is not retired yet, so use its current definition.
         if candidate.fetched.is_some()

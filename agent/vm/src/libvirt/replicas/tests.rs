@@ -5,6 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::pin::pin;
 use std::task::Poll;
 
+use crate::admission::{Candidate, Freshness};
 use landfall_proto::id::{Epoch, Fingerprint, SenderEpoch, UnixMillis};
 use landfall_proto::machine::MachineClock;
 use landfall_proto::model::{Adapter, AdapterKind, Addresses, DiskSpec, Launch, PointName, VmSpec};
@@ -32,7 +33,6 @@ static TERMS: Terms = Terms {
     left_from_here: false,
     left_by: None,
     own_disks: Vec::new(),
-    cables: Vec::new(),
     in_drill: false,
     cable_ports: BTreeMap::new(),
     for_other_node: false,
@@ -175,7 +175,8 @@ fn replica_operation_futures_are_send() {
     check(replicas.adopt(vm));
     check(replicas.retire(vm, PromotionId(1)));
     check(replicas.lock(vm, true));
-    check(replicas.can_run(vm, &command, &TERMS));
+    let candidate = Candidate::new(command.to_vec(), TERMS, PathBuf::new(), Freshness::Recent);
+    check(replicas.admit(vm, &candidate));
     check(replicas.unregister(vm));
     check(replicas.notes());
     let _never = |registration: &Registration| check(replicas.register(registration, &TERMS));
@@ -244,14 +245,16 @@ async fn replica_is_defined_but_cannot_start(site: &Site) {
 }
 
 async fn preflight_check_reports_failover_problems(site: &Site) {
-    let command = [launching::LIBVIRT.to_owned()];
-    for _ in 0..2 {
-        site.replicas.can_run(id(VM), &command, &TERMS).await.unwrap();
-    }
-    let notes = site.replicas.notes().await.unwrap();
+    let verdict = async |vm: &str, program: &str| {
+        let folder = site.replicas.replica_dir(id(vm)).await.unwrap().unwrap();
+        let candidate = Candidate::new(vec![program.to_owned()], TERMS, folder, Freshness::Recent);
+        site.replicas.admit(id(vm), &candidate).await.unwrap()
+    };
+    assert_eq!(verdict(VM, launching::LIBVIRT).await.obstacle, None);
+    let notes = crate::admission::forecast(&verdict(VM, launching::LIBVIRT).await);
     assert!(notes.iter().any(|note| note.code == "machine_type" && note.vm == id(VM)), "{notes:?}");
     assert!(notes.iter().all(|note| note.message.starts_with("after a failover to this host: ")), "{notes:?}");
-    let refusal = site.replicas.can_run(id(VM), &["/usr/bin/qemu".to_owned()], &TERMS).await.unwrap_err();
+    let refusal = verdict(VM, "/usr/bin/qemu").await.obstacle.unwrap();
     assert!(refusal.code == "other_vm_service" && refusal.class == Class::Refused, "{refusal}");
     // This node has no KVM.
     let folder = site.node.folder.path().join("other");
@@ -259,7 +262,7 @@ async fn preflight_check_reports_failover_problems(site: &Site) {
     drop(store(&site.node, &folder, OTHER, &xml));
     let registration = Registration { folder, ..site.registration(OTHER, "other", None) };
     site.replicas.register(&registration, &TERMS).await.unwrap();
-    assert_eq!(site.replicas.can_run(id(OTHER), &command, &TERMS).await.unwrap_err().code, "no_hypervisor");
+    assert_eq!(verdict(OTHER, launching::LIBVIRT).await.obstacle.unwrap().code, "no_hypervisor");
     site.replicas.unregister(id(OTHER)).await.unwrap();
     fs::remove_dir_all(&registration.folder).unwrap();
 }

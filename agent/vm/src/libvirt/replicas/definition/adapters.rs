@@ -55,28 +55,14 @@ pub(super) fn unplug(adapter: &mut Element) {
 }
 
 /// Connects an unplugged adapter to the test network, whose frames never reach a host interface.
-fn plug_into_test_network(adapter: &mut Element, kind: &str, source: Element) {
-    adapter.remove(&["link", "driver", "mtu", "tune", "coalesce"]);
-    adapter.set("type", kind);
-    adapter.children.push(source);
-}
-
-fn loopback_element(name: &str, port: u16) -> Element {
-    Element::new(name).with("address", "127.0.0.1").with("port", &port.to_string())
-}
-
 impl Derivation<'_> {
     /// Isolates a test VM's adapter, and connects it to the agent's test network if that has a port for it.
     fn connect_test(&self, adapter: &mut Element, mac: &str) {
         unplug(adapter);
         if let Some(port) = self.terms.cable_ports.get(mac) {
-            plug_into_test_network(adapter, "client", loopback_element("source", *port));
-        } else if let Some(cable) = self.terms.cables.iter().find(|cable| cable.mac == mac) {
-            plug_into_test_network(
-                adapter,
-                "udp",
-                loopback_element("source", cable.switch).with_child(loopback_element("local", cable.adapter)),
-            );
+            adapter.remove(&["link", "driver", "mtu", "tune", "coalesce"]);
+            adapter.set("type", "client");
+            adapter.children.push(Element::new("source").with("address", "127.0.0.1").with("port", &port.to_string()));
         }
     }
 

@@ -43,11 +43,7 @@ impl Derivation<'_> {
             _ => true,
         });
         self.check_nvme_disks(devices);
-        if self.is_test()
-            && !self.terms.in_drill
-            && self.terms.cables.is_empty()
-            && devices.child("interface").is_some()
-        {
+        if self.is_test() && !self.terms.in_drill && devices.child("interface").is_some() {
             let message = "the test VM's adapters are not connected to any network".to_owned();
             self.add_note(
                 codes::TEST_UNCONNECTED,
