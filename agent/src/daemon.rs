@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use landfall_proto::id::NodeName;
 use landfall_proto::{Class, Refusal};
-use landfall_store::internal::lock_store;
+use landfall_store::durable_sled::lock_store;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};

@@ -30,8 +30,8 @@ use landfall_proto::model::{
 use landfall_proto::seam::Time;
 use landfall_proto::{codec, frame};
 use landfall_replica::folder::Manifest;
+use landfall_replica::folder::record::{decode_record, encode_record};
 use landfall_replica::image::{ChangeSetReader, HashIndex, Readable, Source, inspect};
-use landfall_replica::internal::{decode_record, encode_record};
 use landfall_store::State;
 use landfall_store::consensus::{Rpc, reads, speaker};
 use landfall_store::settings::{DECLARATIONS, validate};

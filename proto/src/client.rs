@@ -20,7 +20,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::alpn::Alpn;
 use crate::calls::{CallError, Calls};
 use crate::codes;
-#[expect(deprecated, reason = "the old name stays public")]
 use crate::endpoint::Target;
 use crate::id::{Epoch, Fqdn, Position, RequestId, VmId};
 use crate::limits::{

@@ -121,3 +121,15 @@ typed_codes! {
     /// Another process holds the lock on an image.
     ImageLocked = codes::IMAGE_LOCKED,
 }
+
+/// When a finding alerts. Declared beside its code; a critical finding without a declaration is `Alerts`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Alert {
+    /// After `notify_after`.
+    Alerts,
+    /// Without delay, because the condition never clears automatically.
+    AlertsAtOnce,
+    /// After three times `notify_after`, because the condition is normal for some minutes, or a more precise finding
+    /// usually replaces it.
+    AlertsLate,
+}

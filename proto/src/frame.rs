@@ -125,7 +125,20 @@ pub async fn receive_sized<T: DeserializeOwned, R: AsyncRead + Unpin>(
     stream: &mut R,
     max: usize,
 ) -> Result<Option<(T, u64)>, FrameError> {
-    crate::internal::receive_reusing(stream, &mut Vec::new(), max).await
+    receive_reusing(stream, &mut Vec::new(), max).await
+}
+
+/// Like [`receive_sized`], but reads the frame into `buffer`, which a stream of frames can reuse.
+pub async fn receive_reusing<T: DeserializeOwned, R: AsyncRead + Unpin>(
+    stream: &mut R,
+    buffer: &mut Vec<u8>,
+    max: usize,
+) -> Result<Option<(T, u64)>, FrameError> {
+    match read(stream, buffer, max).await {
+        Ok(()) => Ok(Some((codec::decode(buffer)?, (PREFIX_LEN + buffer.len()) as u64))),
+        Err(FrameError::Ended) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 /// Encodes `message` as a frame, including the length prefix. Fails if the payload exceeds `max` bytes.

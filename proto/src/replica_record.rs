@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterName, DiskTarget, Epoch, Fqdn, MemberId, Position, StorageName, UnixMillis, VmId, VmName};
-use crate::internal::{BehindReport, ChangeHold, Divergence, ReportedRestore};
 use crate::model::{
-    Addresses, Frequency, GuestNetwork, KnownDisk, Label, PointName, Promotion, PromotionId, Provenance, RuleServers,
-    Subnet, VmPlan, VmSpec,
+    Addresses, BehindReport, Divergence, Frequency, GuestNetwork, KnownDisk, Label, PointName, Promotion, PromotionId,
+    Provenance, ReportedRestore, RuleServers, Subnet, VmPlan, VmSpec,
 };
+use crate::unusual_change::ChangeHold;
 
 /// The content of a replica's `record` file. It holds no key or secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -166,7 +166,16 @@ impl FlushWatchdog {
     }
 }
 
-pub(crate) fn lock_folder(folder: &Path) -> Result<File, OpenError> {
+/// Locks the store in `folder` without opening it, until the returned file is dropped. Fails only if another process has
+/// the store open: a directory that is missing or unusable has no lock to take.
+pub fn lock_store(folder: &Path) -> Result<Option<File>, landfall_proto::Refusal> {
+    match lock_folder(folder) {
+        Err(error @ OpenError::InUse { .. }) => Err(error.refusal()),
+        locked => Ok(locked.ok()),
+    }
+}
+
+fn lock_folder(folder: &Path) -> Result<File, OpenError> {
     let file = File::options().create(true).truncate(false).write(true).open(folder.join(LOCK_FILE));
     let file = file.map_err(|error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() })?;
     rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)

@@ -11,8 +11,6 @@ pub mod consensus;
 pub mod durable_sled;
 pub mod feed;
 pub mod files;
-#[doc(hidden)]
-pub mod internal;
 pub mod kv;
 pub mod limits;
 pub mod memory_kv;

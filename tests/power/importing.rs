@@ -6,9 +6,10 @@ use std::path::Path;
 use landfall_kit::power::{PowerDisk, Workload};
 use landfall_proto::Refusal;
 use landfall_proto::id::Epoch;
-use landfall_proto::internal::ReplicaRecord;
+use landfall_proto::replica_record::ReplicaRecord;
 use landfall_replica::folder::Manifest;
-use landfall_replica::internal::{check_foreign_folder, claim_folder, read_record, write_record};
+use landfall_replica::folder::foreign::{check_foreign_folder, claim_folder};
+use landfall_replica::folder::record::{read_record, write_record};
 
 use crate::matrix::{Fault, put};
 use crate::replica::{Acked, Holder, epochs, vm};

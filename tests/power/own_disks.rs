@@ -11,9 +11,10 @@ use landfall_proto::id::{DiskTarget, Root, VmId};
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
 use landfall_proto::model::{DiskSpec, PointName, Round, VmSpec};
+use landfall_replica::home::restore::Recovering;
+use landfall_replica::home::sources::{differing_blocks, index_hashes};
 use landfall_replica::home::{Holder, HomeDisks, Scope};
 use landfall_replica::image::{Image, ImageFormat, IndexFolder, IndexForm, Readable, Source, durable};
-use landfall_replica::internal::{Recovering, differing_blocks, index_hashes};
 
 const BYTES: usize = 256 << 10;
 

@@ -8,8 +8,8 @@ use landfall_kit::power::{PowerDisk, Workload};
 use landfall_proto::Refusal;
 use landfall_proto::model::{PointName, PromotionId};
 use landfall_replica::folder::branch::described;
+use landfall_replica::folder::relocation::{Relocation, RelocationStep, clean_up, has_arrived};
 use landfall_replica::folder::{ReplicaStore, leftover};
-use landfall_replica::internal::{Relocation, RelocationStep, clean_up, has_arrived};
 
 use crate::matrix::{Fault, every};
 use crate::replica::{Acked, Holder, vm};

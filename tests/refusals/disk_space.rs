@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use landfall_kit::content::random_bytes;
 use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair};
 use landfall_kit::say_skipped;
+use landfall_replica::folder::reclaim::MergeSizes;
 use landfall_replica::image::room::{self, Allowance, StateRoom};
 use landfall_replica::image::{ChangeSetWriter, extent};
-use landfall_replica::internal::MergeSizes;
 
 use crate::small_disk::{Small, newest, start};
 use crate::{LONG, SOON, cluster};

@@ -12,7 +12,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use landfall_proto::internal::is_selftest;
+use landfall_proto::selftest::is_selftest;
 use procfs_core::FromRead;
 use procfs_core::process::Status;
 use tokio::net::TcpListener;

@@ -9,7 +9,5 @@ pub mod evidence;
 pub mod folder;
 pub mod home;
 pub mod image;
-#[doc(hidden)]
-pub mod internal;
 pub mod pack;
 pub mod packing;

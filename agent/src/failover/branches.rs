@@ -13,8 +13,8 @@ use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
 use landfall_replica::folder::branch::{Branch, described, described_in, remove_from};
 use landfall_replica::folder::closing::Host;
 use landfall_replica::folder::overwritten::marked_in;
+use landfall_replica::folder::removal::VmFolder;
 use landfall_replica::folder::run::has_failovers;
-use landfall_replica::internal::VmFolder;
 use landfall_vm::instant::Note;
 
 use crate::codes;

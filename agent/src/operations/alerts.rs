@@ -12,10 +12,10 @@ use landfall_api::shapes::delivery::{Channel, DeliveryReport, DeliveryStatus, He
 use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
 use landfall_api::shapes::notice::{INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail};
 use landfall_proto::Refusal;
-use landfall_proto::internal::is_selftest;
 use landfall_proto::level::Form;
 use landfall_proto::model::Command;
 use landfall_proto::model::notified::Notified;
+use landfall_proto::selftest::is_selftest;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::{clusters, doctor};
@@ -144,8 +144,8 @@ pub(super) async fn record_deliveries(context: &AgentContext, report: DeliveryRe
     let AgentContext { node, monitor, .. } = context;
     let now = node.outside.clock.wall();
     let has_mail = node.state().resolved_settings().notify_mail.is_some() || monitor.lock().deliveries.mails_root(now);
-    let interval = landfall_store::internal::heartbeat_interval(node.state().settings_values())
-        .filter(|_| report.hook && node.owner.active_term().is_some());
+    let interval =
+        node.state().resolved_settings().heartbeat.filter(|_| report.hook && node.owner.active_term().is_some());
     for attempt in &report.attempts {
         let event = monitor.lock().deliveries.record(attempt, now);
         if let Some(event) = event {

@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::{SiteChange, SiteRun};
 use landfall_store::State;
-use landfall_store::internal::known_sites;
+use landfall_store::state::imports::known_sites;
 
 use super::doctor;
 use crate::Agent;

@@ -41,9 +41,8 @@ use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::vm_summary::VmSummary;
 use landfall_api::shapes::{Caller, WaitSeconds};
 use landfall_proto::id::Fqdn;
-use landfall_proto::internal::RunChoices;
 use landfall_proto::message::site::{FilesRequest, GuestSigns, MemberAnswer, MemberRequest};
-use landfall_proto::model::SiteChange;
+use landfall_proto::model::{RunChoices, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_vm::launching::Starter;
 
@@ -182,7 +181,8 @@ impl SiteOperations for Agent {
         let context = self.context()?;
         let mut detail = RunDetail::from(commands::status(&context, run)?);
         let state = context.node.state();
-        detail.downtime_seconds = detail.run.id.and_then(|id| landfall_store::internal::downtime_seconds(&state, id));
+        detail.downtime_seconds =
+            detail.run.id.and_then(|id| landfall_store::state::downtime::downtime_seconds(&state, id));
         detail.cancellable =
             detail.run.id.and_then(|id| state.site.runs.get(&id)).is_some_and(|run| can_cancel(&state, run));
         Ok(detail)
@@ -223,7 +223,7 @@ impl SiteOperations for Agent {
         let report = Report {
             run: &run_view::run_status(&state, Some(id), run, None),
             target_seconds: state.resolved_settings().recovery_target.map(|target| target.as_secs()),
-            downtime_seconds: landfall_store::internal::downtime_seconds(&state, id),
+            downtime_seconds: landfall_store::state::downtime::downtime_seconds(&state, id),
             screenshots: &screenshots,
             steps: &Vec::from_iter(state.site.steps_of(id)),
             findings: &findings_for(&state, &run.peer, &findings),

@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
-use landfall_proto::internal::{FoundFolder, ImportReport, ImportRequest, ImportStep, Standing, is_selftest};
 use landfall_proto::level::Form;
 use landfall_proto::message::broker::Place;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Member, SiteChange};
+use landfall_proto::replica_record::{FoundFolder, ImportReport, ImportRequest, ImportStep, Standing};
+use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{UNKNOWN_HOME, imported, is_live};
+use landfall_store::state::imports::{UNKNOWN_HOME, imported, is_live};
 
 use crate::codes;
 use crate::decide::replica_host::folder_origin::{has_trace, newest_copy};

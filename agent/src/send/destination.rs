@@ -1,8 +1,8 @@
 //! The destination of a sender, and the behavior that depends on it.
 
+use landfall_proto::extension::OutageMark;
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId};
-use landfall_proto::internal::OutageMark;
 use landfall_proto::level::Level;
 use landfall_proto::model::{Compression, Member, Primary};
 use landfall_store::State;

@@ -15,8 +15,9 @@ use landfall_proto::message::control::HolderFigures;
 use landfall_proto::model::{Command, Outcome, Replica, VmSpec};
 use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::permit_for;
-use landfall_store::internal::{extension, forwarding_site, refuse_direct};
+use landfall_store::state::extension::extension;
+use landfall_store::state::extension::forwarding::{forwarding_site, refuse_direct};
+use landfall_store::state::storage_moves::permit_for;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::codes;

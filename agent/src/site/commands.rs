@@ -7,14 +7,14 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus, RunVmStatus};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteRequest};
-use landfall_proto::model::{Goal, PromotionId, PromotionState, RunOptions, SiteChange, SiteRun};
+use landfall_proto::model::{Goal, PromotionId, PromotionState, RunChoices, RunOptions, SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{is_selftest_run, known_sites, refuse_mixed_selftest};
 use landfall_store::state::check_start;
+use landfall_store::state::imports::known_sites;
+use landfall_store::state::selftest::{is_selftest_run, refuse_mixed_selftest};
 use tokio::time::timeout;
 
 use super::ask_peer;

@@ -3,9 +3,8 @@
 use landfall_api::events::Happening;
 use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::internal::Consent;
 use landfall_proto::level::Form;
-use landfall_proto::model::SiteChange;
+use landfall_proto::model::{Consent, SiteChange};
 use landfall_proto::{Refusal, feature};
 
 use crate::node::Node;

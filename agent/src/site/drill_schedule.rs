@@ -2,8 +2,7 @@
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::run::RunRequest;
-use landfall_proto::internal::RunChoices;
-use landfall_proto::model::Goal;
+use landfall_proto::model::{Goal, RunChoices};
 use tokio::time::sleep;
 
 use super::commands::start_run;

@@ -4,7 +4,7 @@ use landfall_proto::id::{ClusterName, Fqdn};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::known_sites;
+use landfall_store::state::imports::known_sites;
 
 use crate::codes;
 
@@ -15,7 +15,7 @@ fn matches_name(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
 
 fn site_name<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
     let own_name = state.found.as_ref().filter(|_| state.cap() == Some(cap)).map(|found| &found.cluster);
-    own_name.or_else(|| landfall_store::internal::site_name(state, cap))
+    own_name.or_else(|| landfall_store::state::imports::site_name(state, cap))
 }
 
 /// Returns true if `text` is the name of the site `cap`, or its client access point (CAP), the name that other sites

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::{ImportRequest, RunChoices};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{FilesRequest, FoundFiles, MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::model::{PromotionId, SiteChange};
+use landfall_proto::model::{PromotionId, RunChoices, SiteChange};
+use landfall_proto::replica_record::ImportRequest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;

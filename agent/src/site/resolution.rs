@@ -6,12 +6,12 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::resolution::{ResolvedVm, SiteResolve, SiteResolved};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::is_selftest;
 use landfall_proto::model::Side;
+use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::awaits_choice;
 use landfall_store::state::VmRecord;
+use landfall_store::state::takeover::awaits_choice;
 
 use super::commands::resolve_all;
 use super::names::{confirm_site, find_site, join_caps};

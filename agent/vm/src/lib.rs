@@ -6,6 +6,7 @@
 pub mod admission;
 pub mod aside;
 pub mod attach;
+pub mod bars;
 pub mod cable;
 #[doc(hidden)]
 pub mod codes;
@@ -19,8 +20,6 @@ mod freeze_types;
 pub mod guest;
 mod guest_files;
 pub mod instant;
-#[doc(hidden)]
-pub mod internal;
 pub mod launching;
 pub mod libvirt;
 pub mod loopback;
@@ -29,6 +28,7 @@ mod processes;
 pub mod qemu_locks;
 pub mod retired;
 pub mod run_events;
+pub mod selftest;
 pub mod service;
 mod shared_scan;
 pub mod site;

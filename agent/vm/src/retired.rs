@@ -79,6 +79,11 @@ fn unused_images(xml_file: &Path) -> Option<Vec<(String, PathBuf)>> {
     Some(disks.into_iter().filter_map(image).collect())
 }
 
+/// Returns the targets of the disks in a libvirt `definition` that QEMU encrypts.
+pub fn encrypted_disks(definition: &str) -> Vec<String> {
+    definition_disks(definition).into_iter().filter(|disk| disk.encrypted).map(|disk| disk.target).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, SystemTime};

@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use crate::admission::{self, Candidate, Verdict};
 #[doc(inline)]
 pub use crate::codes::{MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
-#[expect(deprecated, reason = "the old name stays public")]
 pub use crate::faults::{fault_beside_untracked, fault_without};
 pub use crate::freeze_types::{FreezeId, FreezeMethod, Frozen, Thawed};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};

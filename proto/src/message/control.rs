@@ -3,7 +3,6 @@
 
 use serde::{Deserialize, Serialize};
 
-#[expect(deprecated, reason = "the old name stays public")]
 use crate::id::{Epoch, Fingerprint, MemberId, NodeName, Position, Revision, Root, Term, UnixMillis, VmId};
 use crate::level::Form;
 use crate::message::broker::{Location, Place};

@@ -7,6 +7,7 @@ use crate::id::{DiskTarget, NodeName, Root, UnixMillis, VmId};
 use crate::level::Form;
 use crate::message::data::DataRequest;
 use crate::message::point::Point;
+use crate::model::RunChoices;
 use crate::model::{DiskSpec, HeldPoint, Label, PointName, SameDisk, SeenDisk};
 use crate::refusal::Refusal;
 
@@ -56,9 +57,9 @@ pub enum RewindRequest {
     /// Asks why each point is retained.
     Holds(Form<6>),
     /// A step of the VM's restore.
-    Restore(Form<8>, crate::internal::RestoreRequest),
+    Restore(Form<8>, RestoreRequest),
     /// Reports that the VM's disks are older than the replica, or withdraws that. Only the primary may send this.
-    Behind(Form<9>, Option<crate::internal::BehindReport>),
+    Behind(Form<9>, Option<crate::model::BehindReport>),
     /// Lets the replica's points replace newer ones at the VM's third site. Only a member may send this.
     ForwardOlder(Form<10>),
 }
@@ -182,4 +183,23 @@ pub enum FetchAnswer {
     Working,
     /// The request was rejected or failed. The stream ends.
     Refused(Refusal),
+}
+
+/// A request from the site of a VM that is being restored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestoreRequest {
+    /// Asks the VM's host what a restore would do. Lists the target point's disks and their root hashes.
+    Plan(Vec<(DiskSpec, Root)>, RunChoices),
+    /// Retains this recovery point until it is released.
+    Pin(PointName),
+    /// Lists this pinned point again as the newest, because the VM's disks now contain it.
+    Relist(PointName),
+    /// Releases the point, because the restore is complete.
+    Release(PointName),
+    /// Retains the point for another week, because the restore ended early and may be retried.
+    Postpone(PointName),
+    /// Retains the newest point for a week, because the VM's disks are about to be overwritten with the given point.
+    KeepNewest(PointName),
+    /// Reports that the VM's disks contain this point, whether or not it can be listed again.
+    Finished(Form<9>, PointName),
 }

@@ -116,3 +116,10 @@ pub enum RoundAnswer {
     /// The response to `OpenTarget`: whether all copies of the replica are in sync.
     Target(Form<8>, bool),
 }
+
+/// A placeholder for images that need not be saved as a branch, because an operator discarded their content or a
+/// recovery point has it.
+pub const NO_BRANCH: OldCopyBranch = OldCopyBranch { id: PromotionId(0), was_sent: true, is_whole: true };
+
+/// The sequence number for content that was read directly from a VM's disks and is in no recovery point.
+pub const UNSTORED: u64 = 0;

@@ -75,7 +75,7 @@ pub enum SiteRequest {
     /// Asks whether the receiver started a VM during its failback. The flag is true if the caller believes that it did.
     Takeover(Form<8>, VmId, bool),
     /// Like `Failback`, with options. The flag requests a dry run.
-    FailbackWith(Form<8>, Box<SiteRun>, bool, crate::internal::RunChoices),
+    FailbackWith(Form<8>, Box<SiteRun>, bool, crate::model::RunChoices),
     /// Fails if a disk of the VM is unreadable.
     CheckStorage(Form<8>, VmId),
     /// Asks what would keep the receiver from starting the caller's VMs.
@@ -87,7 +87,7 @@ pub enum SiteRequest {
     /// Like `Admit` without `overcommit`, but the listed VMs are already on their way and get their memory first.
     AdmitAfter(Form<9>, VmId, Vec<VmId>),
     /// A request about VMs that have a third site.
-    Extension(Form<9>, crate::internal::ExtensionRequest),
+    Extension(Form<9>, crate::extension::ExtensionRequest),
 }
 
 /// The plan of a run, with the warnings and blockers to show to the operator beforehand.
@@ -126,11 +126,11 @@ pub enum SiteAnswer {
     /// Answers `Readiness` with the obstacles.
     Readiness(Form<8>, Vec<Refusal>),
     /// The response to `FailedOver`: whether the receiver has a second version that no operator has given up.
-    SecondVersion(Form<9>, Option<crate::internal::SecondVersion>),
+    SecondVersion(Form<9>, Option<crate::model::SecondVersion>),
     /// The response to `Activity`, and the same verdict as in `SecondVersion`.
-    Activity(Form<9>, crate::internal::VersionActivity, Option<crate::internal::SecondVersion>),
+    Activity(Form<9>, crate::model::VersionActivity, Option<crate::model::SecondVersion>),
     /// The response to `Extension`.
-    Extension(Form<9>, crate::internal::ExtensionAnswer),
+    Extension(Form<9>, crate::extension::ExtensionAnswer),
 }
 
 /// A request from a member of the same cluster, mostly on behalf of a run or the web page.
@@ -205,17 +205,17 @@ pub enum MemberRequest {
     /// Asks when a VM last ran on the node.
     LastRun(Form<8>, VmId),
     /// Asks which other VMs on the node use these images of a VM.
-    ImageUsers(Form<8>, VmId, Vec<crate::internal::SharedFile>),
+    ImageUsers(Form<8>, VmId, Vec<SharedFile>),
     /// Fails if damaged or full storage prevents a new recovery point of the VM.
     CheckStorage(Form<8>, VmId),
     /// Asks how much disk space the replica of each of a VM's images would need.
     EstimateImages(Form<8>, VmId),
     /// Asks what a VM has done on the node since a failover.
-    Activity(Form<9>, VmId, crate::internal::FailoverTime),
+    Activity(Form<9>, VmId, crate::model::FailoverTime),
     /// Lists the node's replica folders for the VMs from the first ID up to the second, inclusive.
     Folders(Form<9>, VmId, VmId),
     /// Imports one of the node's replica folders.
-    Import(Form<9>, Box<crate::internal::ImportRequest>),
+    Import(Form<9>, Box<crate::replica_record::ImportRequest>),
     /// Watches the given site's connections to the node for keep-alives, which takes a few seconds.
     Listen(Form<9>, Fqdn),
     /// Asks for the status of the node's forwarder of a VM, which sends its points to a third site.
@@ -421,14 +421,32 @@ pub enum MemberAnswer {
     /// The response to `EstimateImages`: the images as they would be without compression.
     Images(Form<8>, Vec<super::control::LocalImage>),
     /// The response to `Activity`.
-    Activity(Form<9>, crate::internal::VersionActivity),
+    Activity(Form<9>, crate::model::VersionActivity),
     /// The response to `Folders`.
-    Folders(Form<9>, crate::internal::FoundFolders),
+    Folders(Form<9>, crate::replica_record::FoundFolders),
     /// The response to `Import`.
-    Imported(Form<9>, crate::internal::ImportReport),
+    Imported(Form<9>, crate::replica_record::ImportReport),
     /// The response to `Listen`: whether anything arrived, and the site's hosts that would have been heard, or `None`
     /// if the link is too slow to tell.
     Listened(Form<9>, bool, Option<Vec<MemberId>>),
     /// The response to `Forwarder`, or `None` if the node does not forward the VM.
     Forwarder(Form<9>, Option<Box<super::statistics::SenderFigures>>),
+}
+
+/// Identifies a file on a shared file system, which each host may mount at another path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedFile {
+    /// The inode number.
+    pub inode: u64,
+    /// The file name, without its directory.
+    pub name: String,
+    /// The modification time, in seconds and nanoseconds.
+    pub modified: (i64, i64),
+}
+
+impl SharedFile {
+    /// Returns true if both are the same file. Either the name (a hard link) or the time (NFS caching) may differ.
+    pub fn matches(&self, other: &Self) -> bool {
+        self.inode == other.inode && (self.name == other.name || self.modified == other.modified)
+    }
 }

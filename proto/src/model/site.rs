@@ -410,33 +410,33 @@ pub enum SiteChange {
     /// Records when the home site started a VM that is failed over under this ID. `None` withdraws the claim.
     TakenOver(Form<8>, VmId, PromotionId, Option<UnixMillis>),
     /// Records an operator's consent for a VM's failback to this site.
-    Allow(Form<8>, VmId, crate::internal::Consent),
+    Allow(Form<8>, VmId, crate::model::Consent),
     /// Like `BeginPart`, with the options of the run.
-    BeginWith(Form<8>, Box<SiteRun>, u32, u32, crate::internal::RunChoices),
+    BeginWith(Form<8>, Box<SiteRun>, u32, u32, crate::model::RunChoices),
     /// A step of a restore or of a failback, at the site of the replica.
-    Recovery(Form<8>, VmId, crate::internal::RecoveryStep),
+    Recovery(Form<8>, VmId, crate::model::RecoveryStep),
     /// Replaces the list of disks that are excluded from the replication of this VM.
     Exclude(Form<8>, VmId, Vec<DiskTarget>),
     /// Records what is known about the version of a VM that an unplanned failover left behind.
-    Diverged(Form<9>, VmId, crate::internal::Divergence),
+    Diverged(Form<9>, VmId, crate::model::Divergence),
     /// Records that a restore on this node has given a disk a new image, which other nodes' definitions must use too.
     ImageReplaced(Form<9>, MemberId, VmId, LaunchImage),
     /// Confirms that this node has dealt with the new image of a disk.
     ImageFollowed(Form<9>, MemberId, VmId, LaunchImage),
     /// Records which disks are excluded and what they are called now, if the excluded names are still the given ones.
-    FollowExclusions(Form<9>, VmId, Vec<DiskTarget>, crate::internal::Exclusions),
+    FollowExclusions(Form<9>, VmId, Vec<DiskTarget>, crate::model::Exclusions),
     /// Records or withdraws a primary's report that a VM's disks are older than its replica.
-    Behind(Form<9>, VmId, Option<crate::internal::BehindReport>),
+    Behind(Form<9>, VmId, Option<crate::model::BehindReport>),
     /// A step of moving a replica to another storage location.
-    Storage(Form<9>, VmId, crate::internal::StorageStep),
+    Storage(Form<9>, VmId, crate::model::StorageStep),
     /// Restarts the initial replication of a replica whose files are lost, if its epoch is still the given one.
     Rebuild(Form<9>, VmId, Epoch),
     /// Imports a replica's folder, or amends an import.
-    Import(Form<9>, VmId, crate::internal::ImportStep),
+    Import(Form<9>, VmId, crate::replica_record::ImportStep),
     /// Records how much a replica's VM changes, or a step of the warning about an unusual amount.
-    Changes(Form<9>, VmId, crate::internal::ChangeStep),
+    Changes(Form<9>, VmId, crate::unusual_change::ChangeStep),
     /// Changes what this site knows about a VM's third site.
-    Extension(Form<9>, VmId, Box<crate::internal::ExtensionStep>),
+    Extension(Form<9>, VmId, Box<crate::extension::ExtensionStep>),
     /// Sets or removes the third site of the protection rule.
     ExtendAll(Form<9>, Option<Fqdn>),
     /// Removes a replica whose default retention has expired, unless its replication has been enabled again.

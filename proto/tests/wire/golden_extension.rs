@@ -1,11 +1,11 @@
 //! The golden bytes of a third site's records and messages.
 
 use landfall_proto::codec;
-use landfall_proto::id::{Fqdn, Position, SenderEpoch, UnixMillis};
-use landfall_proto::internal::{
+use landfall_proto::extension::{
     Chain, ChainState, ClaimReport, ExtensionAnswer, ExtensionRecord, ExtensionRequest, ExtensionStep, FailoverReport,
     OutageMark,
 };
+use landfall_proto::id::{Fqdn, Position, SenderEpoch, UnixMillis};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::SenderFigures;
 use landfall_proto::message::data::Hello;

@@ -1,16 +1,19 @@
 //! The golden bytes of `storage import`, and the JSON of a replica's `record` file.
 
+use landfall_proto::extension::ChainState;
 use landfall_proto::id::{MemberId, Position, UnixMillis};
-use landfall_proto::internal::{
-    BehindReport, ChainState, ChangeHold, Divergence, FailoverRecord, FolderImport, ForkRecord, FoundFolder,
-    FoundFolders, ImportReport, ImportRequest, ImportStep, KeptRecord, LastImagesRecord, LineageRecord, MappingRule,
-    PointsRecord, ReplicaRecord, ReportedRestore, Resumption, SecondVersion, Standing, StartRecord, StayRecord,
-};
 use landfall_proto::model::{
-    Adapter, AdapterKind, Addresses, Attachment, Boot, DiskId, DiskSpec, FailoverKind, Frequency, GuestAdapter,
-    GuestNetwork, ImageName, KnownDisk, Label, Launch, LaunchImage, Loss, OldCopy, Profile, Promotion, PromotionState,
-    Provenance, Readdressing, Return, RuleServers, VmPlan, VmSpec,
+    Adapter, AdapterKind, Addresses, Attachment, BehindReport, Boot, DiskId, DiskSpec, Divergence, FailoverKind,
+    Frequency, GuestAdapter, GuestNetwork, ImageName, KnownDisk, Label, Launch, LaunchImage, Loss, OldCopy, Profile,
+    Promotion, PromotionState, Provenance, Readdressing, ReportedRestore, Return, RuleServers, SecondVersion, VmPlan,
+    VmSpec,
 };
+use landfall_proto::replica_record::{
+    FailoverRecord, FolderImport, ForkRecord, FoundFolder, FoundFolders, ImportReport, ImportRequest, ImportStep,
+    KeptRecord, LastImagesRecord, LineageRecord, MappingRule, PointsRecord, ReplicaRecord, Resumption, Standing,
+    StartRecord, StayRecord,
+};
+use landfall_proto::unusual_change::ChangeHold;
 
 use crate::golden::{cap, check_all, epoch, point_name, promotion_id, vm};
 use crate::golden_extension;

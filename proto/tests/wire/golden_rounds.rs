@@ -1,12 +1,13 @@
 //! Golden bytes of a failback in rounds, and of a restore in place.
 
 use landfall_proto::id::{MemberId, Root, UnixMillis};
-use landfall_proto::internal::{RecoveryStep, ReportedRestore, RestoreRequest, RunChoices};
 use landfall_proto::level::Form;
 use landfall_proto::message::data::DataRequest;
-use landfall_proto::message::rewind::FetchUse;
+use landfall_proto::message::rewind::{FetchUse, RestoreRequest};
 use landfall_proto::message::rounds::{KnownLeaf, OfferedPoint, OldCopyBranch, RoundAnswer, RoundRequest};
-use landfall_proto::model::{DiskSpec, FailbackStep, HomeContent, HomeStep, Round};
+use landfall_proto::model::{
+    DiskSpec, FailbackStep, HomeContent, HomeStep, RecoveryStep, ReportedRestore, Round, RunChoices,
+};
 
 use crate::golden::{check_all, point_name, promotion_id, refusal, spec};
 
@@ -119,9 +120,9 @@ fn vm_restore_requests_and_commands_match_golden_bytes() {
     );
 }
 
-pub fn exclusions() -> landfall_proto::internal::Exclusions {
+pub fn exclusions() -> landfall_proto::model::Exclusions {
     let image = |byte| vec![landfall_proto::model::ImageName([byte; 8])];
     let target = "vdc".parse().unwrap();
-    let disk = landfall_proto::internal::ExcludedDisk { target, bytes: 4096, images: image(1), backing: image(2) };
-    landfall_proto::internal::Exclusions { disks: vec![disk], reused: vec!["vdb".parse().unwrap()] }
+    let disk = landfall_proto::model::ExcludedDisk { target, bytes: 4096, images: image(1), backing: image(2) };
+    landfall_proto::model::Exclusions { disks: vec![disk], reused: vec!["vdb".parse().unwrap()] }
 }

@@ -1,25 +1,23 @@
 //! Golden bytes of site-wide changes and messages.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
-use landfall_proto::internal::{
-    Consent, Divergence, FailoverTime, RecoveryStep, RestoreRequest, SecondVersion, SharedFile, VersionActivity,
-};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::message::admission::{Admission, Demand, Freshness, Supply, Verdict};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::rewind::{
-    FetchAnswer, Gap, RewindAnswer, RewindRequest, TickRow, TrailFigures, TrailListing, Which, Window,
+    FetchAnswer, Gap, RestoreRequest, RewindAnswer, RewindRequest, TickRow, TrailFigures, TrailListing, Which, Window,
 };
 use landfall_proto::message::room::{DiskLoad, HostRoom, RoomNeed, SiteRoom, VmLoad, VmUsage, Writes};
 use landfall_proto::message::site::{
     ConnectionNews, ConnectionVerb, ExportFigures, FilesRequest, FoundFiles, GuestSigns, KeptBranch, MemberAnswer,
-    MemberRequest, RunPlan, Sample, Signs, SiteAnswer, SiteRequest, StorageRoom,
+    MemberRequest, RunPlan, Sample, SharedFile, Signs, SiteAnswer, SiteRequest, StorageRoom,
 };
 use landfall_proto::model::{
-    Addresses, Attachment, Boot, Command, Dating, DiskSpec, FailoverStep, Frequency, Goal, GuestAdapter, GuestNetwork,
-    HeldPoint, HistoryStep, HoldReason, ImageName, Label, Loss, Moment, NetworkRule, Overlap, Profile, Progress,
-    Protection, Proven, Readdressing, Rewind, RuleServers, RunOptions, RunStep, RunVm, SameDisk, SeenDisk, SiteChange,
-    SiteRun, StayChange, StayStep, StepFile, StepOutcome, TakenIn, VmPlan,
+    Addresses, Attachment, Boot, Command, Consent, Dating, DiskSpec, Divergence, FailoverStep, FailoverTime, Frequency,
+    Goal, GuestAdapter, GuestNetwork, HeldPoint, HistoryStep, HoldReason, ImageName, Label, Loss, Moment, NetworkRule,
+    Overlap, Profile, Progress, Protection, Proven, Readdressing, RecoveryStep, Rewind, RuleServers, RunOptions,
+    RunStep, RunVm, SameDisk, SecondVersion, SeenDisk, SiteChange, SiteRun, StayChange, StayStep, StepFile,
+    StepOutcome, TakenIn, VersionActivity, VmPlan,
 };
 
 use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, spec, vm, vm_files};
@@ -87,8 +85,8 @@ fn changes() -> Vec<SiteChange> {
 
 #[test]
 fn replacement_of_a_recovery_point_matches_golden_bytes() {
-    use landfall_proto::internal::{ChangeStep, Replacement};
     use landfall_proto::message::data::Descent;
+    use landfall_proto::unusual_change::{ChangeStep, Replacement};
     let emptied = vec!["vdb".parse().unwrap()];
     check_all("descent", &[Descent::Tracked, Descent::Unknown, Descent::Emptied(emptied.clone())]);
     let replacement = Replacement { point: point_name(), arrived_at: UnixMillis(32), next: Some(13), emptied };
@@ -106,7 +104,7 @@ fn retention_time_matches_golden_bytes() {
 }
 
 fn unusual_changes() -> [SiteChange; 4] {
-    use landfall_proto::internal::{ChangeStep, UnusualChange};
+    use landfall_proto::unusual_change::{ChangeStep, UnusualChange};
     let (since, point) = (UnixMillis(33), Some((point_name(), UnixMillis(32))));
     let change = UnusualChange { since, bytes: 9, previous_maximum: 2, point, until: UnixMillis(34) };
     let measure = ChangeStep::Measure { since, day: 3, bytes: 2 };
@@ -177,8 +175,8 @@ fn other_changes() -> Vec<SiteChange> {
         SiteChange::ImageReplaced(Form, MemberId::from_number(3), vm(), volumes().remove(0)),
         SiteChange::ImageFollowed(Form, MemberId::from_number(3), vm(), volumes().remove(0)),
         SiteChange::FollowExclusions(Form, vm(), vec!["vdb".parse().unwrap()], crate::golden_rounds::exclusions()),
-        SiteChange::Behind(Form, vm(), Some(landfall_proto::internal::BehindReport { point: 7, newest: 8 })),
-        SiteChange::Storage(Form, vm(), landfall_proto::internal::StorageStep::Request("large".parse().unwrap())),
+        SiteChange::Behind(Form, vm(), Some(landfall_proto::model::BehindReport { point: 7, newest: 8 })),
+        SiteChange::Storage(Form, vm(), landfall_proto::model::StorageStep::Request("large".parse().unwrap())),
         SiteChange::Rebuild(Form, vm(), landfall_proto::id::Epoch::from_number(5)),
     ]
 }
@@ -534,7 +532,7 @@ fn point_in_time_recovery_messages_match_golden_bytes() {
         RewindRequest::SameDisks(Form, point_name().root),
         RewindRequest::Holds(Form),
         RewindRequest::Restore(Form, RestoreRequest::Pin(point_name())),
-        RewindRequest::Behind(Form, Some(landfall_proto::internal::BehindReport { point: 7, newest: 8 })),
+        RewindRequest::Behind(Form, Some(landfall_proto::model::BehindReport { point: 7, newest: 8 })),
         RewindRequest::ForwardOlder(Form),
     ];
     check_all("rewind_request", &requests);

@@ -34,7 +34,6 @@ use openraft::storage::RaftLogStorage;
 use openraft::{ChangeMembers, EmptyNode, LogIdOptionExt, SnapshotPolicy};
 use tokio::sync::{Mutex, Semaphore, watch};
 
-#[expect(deprecated, reason = "the old name stays public")]
 use crate::feed::SettingsFeed;
 use crate::kv::Kv;
 use crate::limits;

@@ -65,6 +65,14 @@ pub struct Settings {
     pub application_points: Option<Duration>,
     /// The retention of daily and weekly points, in days. 0 disables them.
     pub keep_days: u64,
+    /// How far back the rewind journal reaches, if there is one.
+    pub rewind: Option<Duration>,
+    /// How many times its usual amount a VM must change to raise an alert; `None` disables that alert.
+    pub unusual_change: Option<u64>,
+    /// The bytes that each storage location keeps free for a failover; `None` is a share of its size.
+    pub failover_reserve: Option<u64>,
+    /// How often the notification hook gets a heartbeat, if at all.
+    pub heartbeat: Option<Duration>,
     /// When drills begin.
     pub drill: Option<Zoned<Schedule>>,
     /// The recovery time objective for starting all VMs of a site.
@@ -114,6 +122,10 @@ impl Settings {
             application_points: Some(Duration::from_secs(count("application_points") as u64 * 3600))
                 .filter(|every| !every.is_zero()),
             keep_days: count("keep_days") as u64,
+            rewind: parse_span(&text("rewind")),
+            unusual_change: text("unusual_change").parse().ok(),
+            failover_reserve: text("failover_reserve").parse::<u64>().ok().map(|gibibytes| gibibytes << 30),
+            heartbeat: parse_span(&text("heartbeat")),
             drill: Schedule::parse(&text("drill")).map(|windows| Zoned { windows, zone }),
             recovery_target: parse_span(&text("recovery_target")),
             scrub_interval: span("scrub_interval"),

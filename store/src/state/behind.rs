@@ -1,7 +1,7 @@
 //! The replica site's record that a primary has gone back in time. The sender does the waiting.
 
 use landfall_proto::id::{Position, VmId};
-use landfall_proto::internal::BehindReport;
+use landfall_proto::model::BehindReport;
 use landfall_proto::{Refusal, feature};
 
 use super::State;

@@ -2,7 +2,7 @@
 //! may have to start, and are deleted when the VM is back.
 
 use landfall_proto::id::VmId;
-use landfall_proto::internal::Consent;
+use landfall_proto::model::Consent;
 use landfall_proto::{Class, Refusal};
 
 use super::State;

@@ -1,7 +1,7 @@
 //! Binds each exclusion to a disk. `Primary::excluded` has the disks' present names, which the VM's host keeps current.
 
 use landfall_proto::id::{DiskTarget, VmId};
-use landfall_proto::internal::{ExcludedDisk, Exclusions};
+use landfall_proto::model::{ExcludedDisk, Exclusions};
 use landfall_proto::{Class, Refusal};
 
 use super::State;

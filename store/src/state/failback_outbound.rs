@@ -72,7 +72,7 @@ impl State {
         let Some(branch) = self.site.overwritten.get(&vm).filter(|_| !self.site.taken_over.contains(&vm)) else {
             return Ok(());
         };
-        if *branch == landfall_proto::internal::NO_BRANCH.id {
+        if *branch == landfall_proto::message::rounds::NO_BRANCH.id {
             return Err(Refusal::new(
                 Class::Refused,
                 codes::OLD_COPY_OVERWRITTEN,

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{ClusterName, Epoch, Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::{ImportStep, MappingRule, Resumption};
 use landfall_proto::model::{PromotionId, Replica};
+use landfall_proto::replica_record::{ImportStep, MappingRule, Resumption};
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, State};

@@ -1,15 +1,14 @@
 //! Imports the record of one site into the state of another.
 
 use landfall_proto::codec;
-use landfall_proto::internal::{
-    ChangeStep, FailoverRecord, FolderImport, LineageRecord, PointsRecord, ReplicaRecord, UnusualChange,
-};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Amendment, Boot, Command, Dating, FailoverStep, Found, Goal, HistoryStep, Label,
     Loss, NetworkChange, NetworkRule, PointName, Progress, Provenance, RuleServers, RunStep, RunVm, SiteChange,
     StayChange, StayStep, Stop,
 };
+use landfall_proto::replica_record::{FailoverRecord, FolderImport, LineageRecord, PointsRecord, ReplicaRecord};
+use landfall_proto::unusual_change::{ChangeStep, UnusualChange};
 
 use super::*;
 use crate::limits;

@@ -9,7 +9,6 @@ use landfall_proto::{Class, Refusal};
 use super::restore_targets::is_reserved;
 use super::{Entry, SiteState, State};
 use crate::codes;
-use crate::settings::value::parse_span;
 
 /// The maximum number of labelled points per VM. Each adds one layer to the VM's overlay chains.
 const MAX_LABELS: usize = 8;
@@ -52,7 +51,7 @@ impl SiteState {
 impl State {
     /// Returns the retention of the rewind journal (the `rewind` setting), if enabled.
     pub fn rewind_span(&self) -> Option<Duration> {
-        parse_span(self.settings_values().get("rewind")?)
+        self.resolved_settings().rewind
     }
 
     pub(super) fn add_label(&mut self, entry: Entry, vm: VmId, label: &Label) -> Result<(), Refusal> {

@@ -4,7 +4,7 @@
 //! a failover starts from them until the home site has sent a newer point.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
-use landfall_proto::internal::UNSTORED;
+use landfall_proto::message::rounds::UNSTORED;
 use landfall_proto::model::{Goal, PointName, PromotionId};
 use landfall_proto::planted::Bug;
 use landfall_proto::{Refusal, planted};

@@ -5,8 +5,8 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
-use landfall_proto::internal::{ChangeHold, DataLoss, Replacement};
 use landfall_proto::model::{KnownDisk, SeenDisk};
+use landfall_proto::unusual_change::{ChangeHold, DataLoss, Replacement};
 
 use super::{Entry, State};
 
@@ -82,9 +82,9 @@ impl State {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::Root;
-    use landfall_proto::internal::ChangeStep;
     use landfall_proto::level::{Form, Level};
     use landfall_proto::model::{Command, ImageName, PointName, SiteChange};
+    use landfall_proto::unusual_change::ChangeStep;
 
     use super::super::fixture::{Bench, vm};
     use super::super::unusual_change::{change_history, change_holds};

@@ -1,11 +1,11 @@
 //! Collects what the committed state knows about a replica, for the record beside its files. `imports` reads it back.
 
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{
+use landfall_proto::model::{KeptPoint, PointName, Provenance, Replica};
+use landfall_proto::replica_record::{
     FailoverRecord, ForkRecord, KeptRecord, LastImagesRecord, LineageRecord, PointsRecord, ReplicaRecord, Standing,
     StartRecord, StayRecord,
 };
-use landfall_proto::model::{KeptPoint, PointName, Provenance, Replica};
 
 use super::imports::{awaits_start, imported, mapping_rules, rewind_of, site_name};
 use super::unusual_change::change_holds;

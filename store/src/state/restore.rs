@@ -5,8 +5,7 @@
 //! blocks then remain until the images are complete, even if the run or the replication ends.
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::internal::RunChoices;
-use landfall_proto::model::{Goal, Progress, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{Goal, Progress, RunChoices, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 

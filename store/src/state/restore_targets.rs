@@ -5,8 +5,7 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{RecoveryStep, ReportedRestore};
-use landfall_proto::model::{Label, PointName};
+use landfall_proto::model::{Label, PointName, RecoveryStep, ReportedRestore};
 
 use super::forks::{Fork, failover_changed_error};
 use super::{Entry, State};

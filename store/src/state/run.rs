@@ -8,10 +8,9 @@ mod pruning;
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::RunChoices;
 use landfall_proto::model::{
-    Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, Rewind, RunStep, RunVm, SiteRun,
-    StepOutcome,
+    Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, Rewind, RunChoices, RunStep, RunVm,
+    SiteRun, StepOutcome,
 };
 use landfall_proto::{Class, Refusal, feature};
 

@@ -1,7 +1,6 @@
 //! The options of a site run. Runs from older versions have only a `force` flag, whose meaning depends on the goal.
 
-use landfall_proto::internal::RunChoices;
-use landfall_proto::model::{Goal, SiteRun};
+use landfall_proto::model::{Goal, RunChoices, SiteRun};
 
 use super::State;
 

@@ -5,8 +5,7 @@
 //! only what would replace that version, until an operator has chosen one.
 
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{Divergence, SecondVersion};
-use landfall_proto::model::{PromotionId, Side};
+use landfall_proto::model::{Divergence, PromotionId, SecondVersion, Side};
 
 use super::State;
 

@@ -4,9 +4,9 @@
 //! yield to all others, which are called *real* here.
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::{SELFTEST_BYTES_MAX, SELFTEST_DAY_DIVISOR, is_selftest, selftest_id};
 use landfall_proto::model::{DiskSpec, SiteRun, VmSpec};
 use landfall_proto::planted::{self, Bug};
+use landfall_proto::selftest::{SELFTEST_BYTES_MAX, SELFTEST_DAY_DIVISOR, is_selftest, selftest_id};
 use landfall_proto::{Class, Refusal, feature};
 
 use super::{Entry, State};

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, Position, StorageName, UnixMillis, VmId, VmName};
-use landfall_proto::internal::{BehindReport, Consent, Divergence, Exclusions, ReportedRestore, RunChoices};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
-    Answer, Bandwidth, Boot, GuestNetwork, KeptPoint, KnownDisk, Label, LaunchImage, Moment, Outcome, PointName,
-    Primary, Profile, PromotionId, Protection, Proven, RuleServers, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
+    Answer, Bandwidth, BehindReport, Boot, Consent, Divergence, Exclusions, GuestNetwork, KeptPoint, KnownDisk, Label,
+    LaunchImage, Moment, Outcome, PointName, Primary, Profile, PromotionId, Protection, Proven, ReportedRestore,
+    RuleServers, RunChoices, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
 };
 use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};

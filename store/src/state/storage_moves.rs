@@ -7,8 +7,7 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, MemberId, StorageName, VmId};
-use landfall_proto::internal::StorageStep;
-use landfall_proto::model::Replica;
+use landfall_proto::model::{Replica, StorageStep};
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 

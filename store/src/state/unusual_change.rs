@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
 use landfall_proto::level::{Level, Since};
 use landfall_proto::planted::{self, Bug};
+use landfall_proto::unusual_change::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
 use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
 

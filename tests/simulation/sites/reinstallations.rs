@@ -63,7 +63,7 @@ impl History {
     pub(super) async fn continue_failovers(&mut self, site: usize) {
         let is_waiting = |vm: &usize| {
             let state = self.world.state(site).unwrap();
-            landfall_store::internal::awaits_start(&state, self.id(*vm)).is_some()
+            landfall_store::state::imports::awaits_start(&state, self.id(*vm)).is_some()
         };
         for vm in self.vms().filter(is_waiting).collect::<Vec<_>>() {
             self.run_command(self.world.agents_of(site)[0], &format!("vm start {}", self.name(vm)), false).await;

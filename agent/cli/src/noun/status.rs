@@ -48,7 +48,7 @@ impl Overview {
             session.fetch("/v1/doctor?wait_seconds=8")
         )?;
         // The temporary VM of a self-test says nothing about the data at risk.
-        vms.retain(|vm| !landfall_proto::internal::is_selftest(vm.uuid));
+        vms.retain(|vm| !landfall_proto::selftest::is_selftest(vm.uuid));
         Ok(Self { cluster, peers, vms, doctor, site, hops })
     }
 

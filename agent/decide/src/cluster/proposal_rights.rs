@@ -6,8 +6,7 @@
 //! leader. A node that executes a leader's order checks again that the order comes from the current leader.
 
 use landfall_proto::id::{MemberId, Term, VmId};
-use landfall_proto::internal::StorageStep;
-use landfall_proto::model::{Command, Member, SiteChange};
+use landfall_proto::model::{Command, Member, SiteChange, StorageStep};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;

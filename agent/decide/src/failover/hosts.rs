@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{HomeContent, PromotionId, Side};
 use landfall_store::State;
-use landfall_store::internal::is_barred_by_takeover;
 use landfall_store::state::VmRecord;
+use landfall_store::state::takeover::is_barred_by_takeover;
 
 /// Where a VM exists and runs, as reported by the hosts of a site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! Decides whether a failover starts from the *last images* that a VM left at a full site, instead of a recovery point.
 
 use landfall_proto::id::VmId;
-use landfall_proto::internal::UNSTORED;
+use landfall_proto::message::rounds::UNSTORED;
 use landfall_proto::model::{FailoverStep, PointName, PromotionId};
 use landfall_store::State;
-use landfall_store::internal::{LastImages, images_to_resume, last_images};
+use landfall_store::state::last_images::{LastImages, images_to_resume, last_images};
 
 /// Returns the last images of `vm`, unless the current failover has taken them over.
 pub fn unused_images(state: &State, vm: VmId) -> Option<LastImages> {

@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::MappingRule;
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Family, GuestAdapter, HostAddress, IpAddr, Readdressing, Replica, RuleServers,
     Subnet, VmSpec,
 };
 use landfall_proto::refusal::quoted;
+use landfall_proto::replica_record::MappingRule;
 use landfall_store::State;
-use landfall_store::internal::mapping_rules;
+use landfall_store::state::imports::mapping_rules;
 
 /// A subnet mapping rule: (subnet at the primary site, subnet at this site), with equal prefix lengths.
 pub type SubnetRule = (Subnet, Subnet);

@@ -3,8 +3,8 @@
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{HomeContent, Promotion, PromotionState, RunStep, Side};
 use landfall_store::State;
-use landfall_store::internal::{is_barred_by_takeover, may_be_taken_over};
 use landfall_store::state::VmRecord;
+use landfall_store::state::takeover::{is_barred_by_takeover, may_be_taken_over};
 use landfall_vm::service::VmRole;
 
 use super::hosts::{is_old_copy, must_end_local_copies};

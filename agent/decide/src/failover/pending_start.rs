@@ -3,8 +3,8 @@
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::is_barred_by_takeover;
 use landfall_store::state::Debt;
+use landfall_store::state::takeover::is_barred_by_takeover;
 
 use crate::codes;
 

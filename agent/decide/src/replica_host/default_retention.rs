@@ -5,7 +5,7 @@ use landfall_proto::id::{MemberId, UnixMillis};
 use landfall_proto::message::point::Point;
 use landfall_proto::model::{HeldPoint, HoldReason, PointName, Replica};
 use landfall_store::State;
-use landfall_store::internal::imported_until;
+use landfall_store::state::imports::imported_until;
 
 use super::arrival_times::point_name;
 use super::unusual_change::warning_status;

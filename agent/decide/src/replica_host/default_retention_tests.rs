@@ -1,9 +1,9 @@
 use landfall_proto::feature;
 use landfall_proto::id::{Root, VmId};
-use landfall_proto::internal::{ChangeStep, UnusualChange};
 use landfall_proto::level::Form;
 use landfall_proto::message::point::{Consistency, PointState};
 use landfall_proto::model::{Command, FailoverStep, Found, KeptPoint, Loss, PromotionId, SiteChange};
+use landfall_proto::unusual_change::{ChangeStep, UnusualChange};
 
 use super::*;
 use crate::vms::two_sites_tests::{POINT, Sites, VM, commit, name};

@@ -4,18 +4,18 @@
 use landfall_api::shapes::Utc;
 use landfall_proto::codec;
 use landfall_proto::id::{MemberId, UnixMillis};
-use landfall_proto::internal::{
-    FailoverRecord, FolderImport, ImportRequest, LineageRecord, PointsRecord, ReplicaRecord, Resumption, Standing,
-    StartRecord,
-};
 use landfall_proto::model::{
     FailoverKind, Frequency, Launch, LaunchImage, Loss, PointName, Promotion, PromotionId, PromotionState, VmSpec,
 };
+use landfall_proto::replica_record::{
+    FailoverRecord, FolderImport, ImportRequest, LineageRecord, PointsRecord, ReplicaRecord, Resumption, Standing,
+    StartRecord,
+};
 use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::foreign::StoredRun;
 use landfall_replica::folder::{Manifest, PointEntry};
-use landfall_replica::internal::StoredRun;
-use landfall_store::internal::UNKNOWN_HOME;
 use landfall_store::limits::PROPOSAL_BYTES;
+use landfall_store::state::imports::UNKNOWN_HOME;
 use landfall_vm::launching::{MACHINE_DISK, Starter, is_disk_of_guest, launch};
 
 use super::unusual_change::HOLD_DAYS;

@@ -1,12 +1,14 @@
 //! Plans the import of folders with and without a record.
 
 use landfall_proto::id::Root;
-use landfall_proto::internal::{ChangeHold, ForkRecord, ImportStep, KeptRecord, StayRecord};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::point::Consistency;
 use landfall_proto::model::{Command, FailoverStep, Found, Label, SiteChange};
+use landfall_proto::replica_record::{ForkRecord, ImportStep, KeptRecord, StayRecord};
+use landfall_proto::unusual_change::ChangeHold;
 use landfall_replica::folder::DiskEntry;
-use landfall_store::internal::{imported_until, replica_record};
+use landfall_store::state::imports::imported_until;
+use landfall_store::state::replica_record::replica_record;
 
 use super::*;
 use crate::vms::two_sites_tests::{POINT, Sites, VM, commit, name};

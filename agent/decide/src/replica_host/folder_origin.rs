@@ -1,10 +1,10 @@
 //! Decides whose a replica's folder is, whether it is up to date, and which of several copies to import.
 
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
-use landfall_proto::internal::{FoundFolder, ReplicaRecord, Standing};
+use landfall_proto::replica_record::{FoundFolder, ReplicaRecord, Standing};
 use landfall_store::State;
-use landfall_store::internal::{imported, is_live};
 use landfall_store::state::Phase;
+use landfall_store::state::imports::{imported, is_live};
 
 /// Returns true if this installation wrote `record`.
 pub fn is_own(state: &State, record: &ReplicaRecord) -> bool {

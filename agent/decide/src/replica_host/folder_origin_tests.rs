@@ -1,10 +1,10 @@
 //! Judges folders by their records and by the committed state.
 
 use landfall_proto::id::{Epoch, UnixMillis};
-use landfall_proto::internal::{FolderImport, ImportStep};
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, FailoverStep, Found, Loss, PromotionId, SiteChange};
-use landfall_store::internal::replica_record;
+use landfall_proto::replica_record::{FolderImport, ImportStep};
+use landfall_store::state::replica_record::replica_record;
 
 use super::*;
 use crate::vms::two_sites_tests::{POINT, Sites, VM, commit, name};

@@ -4,8 +4,10 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Hold, HoldReason, PointName, Promotion, PromotionState, RunStep};
 use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
-use landfall_store::internal::{change_holds, imported_until, restore_pins};
+use landfall_store::state::imports::imported_until;
 use landfall_store::state::replaced_points::REPLACED_POINT_MS;
+use landfall_store::state::restore_targets::restore_pins;
+use landfall_store::state::unusual_change::change_holds;
 
 /// Number of days for which the recovery points of a canceled failover, and a branch that a recovery point duplicates,
 /// are retained.

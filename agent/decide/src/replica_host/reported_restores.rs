@@ -4,14 +4,13 @@
 //! VM's host has gone back in time, the restore's undo points hold its outdated disks, even if the restore never writes.
 
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::{BehindReport, ReportedRestore};
 use landfall_proto::message::point::{Point, PointState};
-use landfall_proto::model::{Label, PointName};
+use landfall_proto::model::{BehindReport, Label, PointName, ReportedRestore};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{
-    behind_report, change_holds, is_relisting, pinned_points, reported_restore, restore_pins,
-};
+use landfall_store::state::behind::behind_report;
+use landfall_store::state::restore_targets::{is_relisting, pinned_points, reported_restore, restore_pins};
+use landfall_store::state::unusual_change::change_holds;
 
 use super::arrival_times::point_name;
 use super::unusual_change::loss_note;

@@ -4,8 +4,8 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::display::format_size;
 use landfall_proto::id::MemberId;
 use landfall_proto::message::site::StorageRoom;
+use landfall_store::Settings;
 use landfall_store::State;
-use landfall_store::settings::{Values, effective};
 
 use crate::codes;
 
@@ -22,16 +22,15 @@ pub const FREE_SPACE_REMEDY: &str =
     "enlarge the storage, or delete old recovery points with `landfall point remove VM --older-than 1d`";
 
 /// Returns the failover reserve for a file system of `bytes`.
-pub fn reserve_bytes(settings: &Values, bytes: u64) -> u64 {
-    let configured_gib = effective(settings, "failover_reserve").and_then(|gibibytes| gibibytes.parse::<u64>().ok());
-    configured_gib.map_or((bytes / DEFAULT_DIVISOR).min(DEFAULT_MAX), |gibibytes| gibibytes << 30)
+pub fn reserve_bytes(settings: &Settings, bytes: u64) -> u64 {
+    settings.failover_reserve.unwrap_or((bytes / DEFAULT_DIVISOR).min(DEFAULT_MAX))
 }
 
 /// Returns the free space below which the recovery points of failed-over VMs are pruned to keep the guests running.
 ///
 /// On large storage this is half of the default reserve, so the alert comes hours earlier. A larger reserve only makes
 /// the alert earlier still.
-pub fn critical_threshold(settings: &Values, bytes: u64) -> u64 {
+pub fn critical_threshold(settings: &Settings, bytes: u64) -> u64 {
     (reserve_bytes(settings, bytes) / 2).clamp(CRITICAL_THRESHOLD_MIN, DEFAULT_MAX / 2).min(bytes / DEFAULT_DIVISOR)
 }
 
@@ -77,10 +76,13 @@ mod tests {
 
     #[test]
     fn disk_space_reserved_for_failover_scales_with_storage_size_unless_configured() {
-        assert_eq!([100 << 30, 10 << 40].map(|bytes| reserve_bytes(&Values::new(), bytes)), [5 << 30, 20 << 30]);
-        let set = |value: &str| Values::from([("failover_reserve".to_owned(), value.to_owned())]);
+        assert_eq!([100 << 30, 10 << 40].map(|bytes| reserve_bytes(&Settings::default(), bytes)), [5 << 30, 20 << 30]);
+        let set = |value: &str| Settings::resolve(&[("failover_reserve".to_owned(), value.to_owned())].into());
         assert_eq!([reserve_bytes(&set("0"), 1 << 40), reserve_bytes(&set("300"), 1 << 40)], [0, 300 << 30]);
-        assert_eq!([320 << 20, 9 << 40].map(|bytes| critical_threshold(&Values::new(), bytes)), [16 << 20, 10 << 30]);
+        assert_eq!(
+            [320 << 20, 9 << 40].map(|bytes| critical_threshold(&Settings::default(), bytes)),
+            [16 << 20, 10 << 30]
+        );
         assert_eq!(["0", "300"].map(|value| critical_threshold(&set(value), 1 << 40)), [1 << 30, 10 << 30]);
     }
 }

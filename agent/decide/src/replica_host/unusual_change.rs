@@ -9,13 +9,12 @@ use landfall_api::shapes::unusual_change::UnusualChangeStatus;
 use landfall_proto::display::format_size;
 use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
 use landfall_proto::model::PointName;
 use landfall_proto::planted::{self, Bug};
+use landfall_proto::unusual_change::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
 use landfall_store::State;
-use landfall_store::internal::{CHANGE_HISTORY_DAYS, ChangeHistory, change_history, change_holds};
-use landfall_store::settings::effective;
 use landfall_store::state::replaced_points::REPLACED_POINT_MS;
+use landfall_store::state::unusual_change::{CHANGE_HISTORY_DAYS, ChangeHistory, change_history, change_holds};
 
 use crate::codes;
 use crate::failover::own_disks::overwrite_options;
@@ -128,7 +127,7 @@ impl ChangeMeter {
 impl ChangeRule {
     /// Returns the rule of this site, or `None` if some of its hosts do not support it. `floor_bytes` is for tests.
     pub fn of(state: &State, day_ms: u64, floor_bytes: Option<u64>) -> Option<Self> {
-        let factor = effective(state.settings_values(), "unusual_change").and_then(|text| text.parse().ok());
+        let factor = state.resolved_settings().unusual_change;
         let floor_bytes = floor_bytes.unwrap_or(FLOOR_BYTES);
         (state.level >= feature::UNUSUAL_CHANGE).then_some(Self { factor, floor_bytes, day_ms })
     }

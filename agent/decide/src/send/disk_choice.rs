@@ -2,7 +2,7 @@
 
 use landfall_proto::model::Primary;
 use landfall_store::State;
-use landfall_store::internal::ordered_resync;
+use landfall_store::state::behind::ordered_resync;
 
 /// Returns true if an operator has requested a resync since the host in `sending` became the VM's sender.
 ///

@@ -12,8 +12,7 @@
 use std::path::Path;
 
 use landfall_proto::id::DiskTarget;
-use landfall_proto::internal::{ExcludedDisk, Exclusions};
-use landfall_proto::model::{DiskSpec, ImageName};
+use landfall_proto::model::{DiskSpec, ExcludedDisk, Exclusions, ImageName};
 use landfall_vm::disk_origin::DiskOrigin;
 
 /// A disk that the VM has now.

@@ -9,7 +9,8 @@ use std::time::Duration;
 use landfall_proto::model::Primary;
 use landfall_proto::seam::Time;
 use landfall_store::State;
-use landfall_store::internal::{extensions, forwarding_target};
+use landfall_store::state::extension::extensions;
+use landfall_store::state::extension::forwarding::forwarding_target;
 
 use crate::failover::own_points::next_destination;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, MemberId, VmId};
-use landfall_proto::internal::is_selftest;
 use landfall_proto::model::Replica;
+use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,7 @@ use landfall_proto::model::{Goal, Moment, RunStep, RunVm, SiteRun, StepFile};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
 use landfall_store::State;
-use landfall_store::internal::is_selftest_run;
+use landfall_store::state::selftest::is_selftest_run;
 use serde_json::{Value, json};
 
 use super::run::RunAction;

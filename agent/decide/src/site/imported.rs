@@ -4,7 +4,7 @@ use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::{SiteAction, SiteStep};
 use landfall_proto::id::Fqdn;
 use landfall_store::State;
-use landfall_store::internal::awaits_start;
+use landfall_store::state::imports::awaits_start;
 
 use super::suggest_step;
 

@@ -20,12 +20,13 @@ use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
 use landfall_api::shapes::site::{SiteAction, SitePeer, SiteStatus, SiteStep, UnprotectedVm};
 use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::is_selftest;
 use landfall_proto::model::{Goal, Replica, Side, SiteRun, StepOutcome};
+use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{active_real_runs, awaits_choice, real_runs_with};
 use landfall_store::state::VmRecord;
+use landfall_store::state::selftest::{active_real_runs, real_runs_with};
+use landfall_store::state::takeover::awaits_choice;
 
 use crate::codes;
 use crate::failover::network::{emulated_adapter_warnings, readdress_problem};

@@ -13,7 +13,8 @@ use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::message::reading::Note;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{forwarding_target, is_definition_trusted, untrusted_sender};
+use landfall_store::state::extension::forwarding::forwarding_target;
+use landfall_store::state::imports::{is_definition_trusted, untrusted_sender};
 use landfall_vm::launching::Starter;
 
 use super::run_view::format_vm_count;

@@ -9,7 +9,7 @@ use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::Primary;
 use landfall_store::State;
-use landfall_store::internal::live_chain;
+use landfall_store::state::extension::live_chain;
 
 /// The bandwidth that illustrates a duration if the site has no limit, in kbit/s.
 const EXAMPLE_KBIT: u64 = 100_000;

@@ -4,12 +4,14 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::UnixMillis;
-use landfall_proto::internal::RunChoices;
-use landfall_proto::model::{Goal, Primary, Progress, RunStep, RunVm, SiteRun, StepOutcome};
+use landfall_proto::model::{Goal, Primary, Progress, RunChoices, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{awaits_choice, choices_of, downtime_seconds, live_chain};
 use landfall_store::state::departure_in;
+use landfall_store::state::downtime::downtime_seconds;
+use landfall_store::state::extension::live_chain;
+use landfall_store::state::run_options::choices_of;
+use landfall_store::state::takeover::awaits_choice;
 
 use super::run::obstacles;
 use super::summarize_names;
@@ -240,7 +242,7 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
         point: progress
             .point
             .map(|point| point.sequence)
-            .filter(|number| *number != landfall_proto::internal::UNSTORED),
+            .filter(|number| *number != landfall_proto::message::rounds::UNSTORED),
         root: progress.point.map(|point| point.root.into()),
         loss_seconds: progress
             .taken_at

@@ -2,10 +2,10 @@
 
 use landfall_api::shapes::doctor::Finding;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::{SELFTEST_DAY_DIVISOR, is_selftest};
+use landfall_proto::selftest::{SELFTEST_DAY_DIVISOR, is_selftest};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::selftests;
+use landfall_store::state::selftest::selftests;
 
 use super::warning;
 use crate::codes;
@@ -46,12 +46,12 @@ pub fn leftover_advice(state: &State, vm: VmId, name: &str) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::internal::selftest_id;
     use landfall_proto::level::{Form, Level, Since};
     use landfall_proto::model::{
         Boot, Command, DiskSpec, Found, Frequency, Goal, Progress, PromotionId, RunOptions, RunVm, SiteChange, SiteRun,
         VmSpec,
     };
+    use landfall_proto::selftest::selftest_id;
 
     use super::*;
     use crate::site::hook_scripts::schedule_hooks;

@@ -8,7 +8,7 @@ use landfall_proto::id::{Fqdn, MemberId, VmName};
 use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::permit_for;
+use landfall_store::state::storage_moves::permit_for;
 
 use crate::codes;
 use crate::failover::own_disks::FileUsage;
@@ -137,8 +137,7 @@ pub fn log_space_warning(site: &Fqdn, needs: &[RoomNeed]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::VmId;
-    use landfall_proto::internal::StorageStep;
-    use landfall_proto::model::{DiskSpec, Found};
+    use landfall_proto::model::{DiskSpec, Found, StorageStep};
 
     use super::*;
     use crate::replica_host::placement::StorageSpace;

@@ -7,14 +7,13 @@ use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::display::format_duration;
+use landfall_proto::extension::{ClaimReport, ExtensionStep};
 use landfall_proto::id::{Fqdn, Root, UnixMillis, VmId};
-use landfall_proto::internal::{ClaimReport, ExtensionStep};
 use landfall_proto::model::{FailoverStep, PointName, PromotionId, Rival};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{
-    ChainRole, bar_of, chain_role, extension, is_new_bar, is_other_replica_site, superseded_failovers,
-};
+use landfall_store::state::extension::home::{bar_of, is_new_bar, is_other_replica_site};
+use landfall_store::state::extension::{ChainRole, chain_role, extension, superseded_failovers};
 
 use crate::codes;
 use crate::site::summarize_names;

@@ -1,7 +1,7 @@
 //! What the answers of a VM's other two sites mean for alerts, for Home's bars, and for plans.
 
+use landfall_proto::extension::FailoverReport;
 use landfall_proto::id::Position;
-use landfall_proto::internal::FailoverReport;
 use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::model::{CaLine, Command, Peer};
 

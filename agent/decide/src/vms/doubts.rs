@@ -4,7 +4,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::message::control::Point;
 use landfall_proto::model::Replica;
 use landfall_store::State;
-use landfall_store::internal::exclusions;
+use landfall_store::state::exclusions::exclusions;
 
 use super::reason::{Reasons, Verdict};
 use crate::codes;

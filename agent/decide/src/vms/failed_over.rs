@@ -8,9 +8,11 @@ use landfall_proto::id::{NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{PromotionState, Replica};
 use landfall_store::State;
-use landfall_store::internal::forwarding_target;
-use landfall_store::internal::{awaits_start, is_barred_by_takeover, second_version, takeover_at_home};
 use landfall_store::state::VmRecord;
+use landfall_store::state::extension::forwarding::forwarding_target;
+use landfall_store::state::imports::awaits_start;
+use landfall_store::state::second_version::second_version;
+use landfall_store::state::takeover::{is_barred_by_takeover, takeover_at_home};
 
 use super::next_step::{describe_restart, lost_host_remedy};
 use super::reason::{CHECK_LOG_REMEDY, Reasons, Verdict, missing_copy_remedy};

@@ -15,7 +15,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis};
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_store::State;
-use landfall_store::internal::awaits_choice;
+use landfall_store::state::takeover::awaits_choice;
 use landfall_store::state::{Phase, VmRecord};
 
 pub(super) use self::remedies::step_remedy;

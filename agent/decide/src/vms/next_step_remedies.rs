@@ -5,8 +5,8 @@ use landfall_api::shapes::next::{Action, NextStep};
 use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_store::State;
-use landfall_store::internal::awaits_choice;
 use landfall_store::state::VmRecord;
+use landfall_store::state::takeover::awaits_choice;
 
 use super::{Observed, vm_argument};
 

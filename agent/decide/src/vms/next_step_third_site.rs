@@ -5,7 +5,7 @@ use landfall_api::shapes::next::{Action, Need, NextStep};
 use landfall_api::shapes::words::Step;
 use landfall_proto::model::{PromotionState, Side};
 use landfall_store::State;
-use landfall_store::internal::other_bars;
+use landfall_store::state::extension::home::other_bars;
 use landfall_store::state::{Phase, VmRecord};
 
 use super::{Observed, StepAdvisor, due_step, waiting_step, with_alternatives};

@@ -3,9 +3,9 @@
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::{ReplicationState, VmStatus};
 use landfall_api::shapes::vm_summary::VmProtection;
-use landfall_proto::internal::is_selftest;
+use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::internal::awaits_choice;
+use landfall_store::state::takeover::awaits_choice;
 
 use crate::codes;
 

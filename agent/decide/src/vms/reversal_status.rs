@@ -4,7 +4,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionState;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_store::internal::forwarding_site;
+use landfall_store::state::extension::forwarding::forwarding_site;
 use landfall_store::state::{Phase, VmRecord};
 
 use crate::codes;

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{FailoverTime, VersionActivity};
+use landfall_proto::model::{FailoverTime, VersionActivity};
 use landfall_vm::run_events::{HostTime, RunEvent, RunEventKind};
 use serde::{Deserialize, Serialize};
 

@@ -3,13 +3,13 @@
 use landfall_api::shapes::resolution::VersionStatus;
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::{FailoverTime, SecondVersion, VersionActivity};
 use landfall_proto::level::Since;
-use landfall_proto::model::Side;
+use landfall_proto::model::{FailoverTime, SecondVersion, Side, VersionActivity};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{choice_remedy, failed_over_at, second_version};
+use landfall_store::state::second_version::{failed_over_at, second_version};
+use landfall_store::state::takeover::choice_remedy;
 
 use crate::codes;
 

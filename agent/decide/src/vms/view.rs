@@ -10,7 +10,9 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_store::State;
-use landfall_store::internal::{LastImages, awaits_choice, second_version};
+use landfall_store::state::last_images::LastImages;
+use landfall_store::state::second_version::second_version;
+use landfall_store::state::takeover::awaits_choice;
 use landfall_store::state::{Phase, VmRecord};
 
 use super::next_step::{Observed, command, next_step, step_remedy};

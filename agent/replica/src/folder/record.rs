@@ -8,8 +8,8 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use landfall_proto::id::VmId;
-use landfall_proto::internal::ReplicaRecord;
 use landfall_proto::refusal::quoted;
+use landfall_proto::replica_record::ReplicaRecord;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;

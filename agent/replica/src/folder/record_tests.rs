@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
 use landfall_proto::id::VmId;
-use landfall_proto::internal::{ReplicaRecord, Standing};
+use landfall_proto::replica_record::{ReplicaRecord, Standing};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use super::ReplicaStore;

@@ -15,9 +15,9 @@
 
 mod leaf_comparison;
 mod old_copy;
-pub(crate) mod restore;
+pub mod restore;
 mod rounds;
-pub(crate) mod sources;
+pub mod sources;
 #[cfg(test)]
 mod sources_tests;
 #[cfg(test)]

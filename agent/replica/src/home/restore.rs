@@ -9,8 +9,7 @@ use std::os::unix::fs::MetadataExt;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
-use landfall_proto::internal::NO_BRANCH;
-use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
+use landfall_proto::message::rounds::{NO_BRANCH, OfferedPoint, RoundAnswer, RoundRequest};
 
 use super::leaf_comparison::{Holder, protocol_error};
 use super::rounds::{OpenLog, OutdatedDisk, Scope, leaf_requests};

@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::display::format_size;
 use landfall_proto::id::{DiskTarget, Root};
-use landfall_proto::internal::UNSTORED;
 use landfall_proto::message::data::DataRequest;
-use landfall_proto::message::rounds::{KnownLeaf, LEAVES_MAX, OfferedPoint, RoundAnswer, RoundRequest};
+use landfall_proto::message::rounds::{KnownLeaf, LEAVES_MAX, OfferedPoint, RoundAnswer, RoundRequest, UNSTORED};
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 

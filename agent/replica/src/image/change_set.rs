@@ -224,8 +224,10 @@ impl ChangeSetWriter {
         self
     }
 
-    /// See [`create_unsynced`](crate::internal::create_unsynced).
-    pub(crate) fn unsynced(self) -> Self {
+    /// Omits the sync when the file is sealed. A power failure may then lose any of its pages, which [`inspect`] reports
+    /// as incomplete.
+    #[must_use]
+    pub fn unsynced(self) -> Self {
         Self { is_durable: false, ..self }
     }
 

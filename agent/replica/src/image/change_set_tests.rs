@@ -173,7 +173,7 @@ fn change_set_file_round_trips_extents_and_detects_damage_with_per_extent_or_per
 fn change_set_file_written_without_fsync_counts_as_complete_only_if_no_page_was_lost() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("spool");
-    let mut writer = crate::internal::create_unsynced(&path).unwrap();
+    let mut writer = ChangeSetWriter::create(&path, None).unwrap().unsynced();
     let mut packer = Packer::new(Compression::Auto);
     let half_zeroes = random_bytes(65_536, 2).chunks(64).flat_map(|chunk| [chunk, &[0; 64]].concat()).collect();
     for (offset, data) in [(0, random_bytes(65_536, 1)), (1 << 19, half_zeroes)] {

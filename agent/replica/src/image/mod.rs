@@ -15,7 +15,7 @@
 //! none, and [`skip`] reads only metadata. This module is independent of connections, VM states and recovery points.
 
 pub mod align;
-pub(crate) mod allocation;
+pub mod allocation;
 pub(crate) mod baseline;
 pub(crate) mod block_hashes;
 pub(crate) mod block_on;
@@ -23,19 +23,19 @@ mod blocks;
 pub mod change_set;
 pub(crate) mod clusters;
 pub(crate) mod coalescer;
-pub(crate) mod compressed;
-pub(crate) mod damage;
+pub mod compressed;
+pub mod damage;
 pub(crate) mod digest;
 mod direct;
 pub mod durable;
 pub(crate) mod entry;
 pub mod extent;
 mod file;
-pub(crate) mod file_system;
+pub mod file_system;
 pub(crate) mod hash_log;
 mod hashes;
 pub(crate) mod holes;
-pub(crate) mod hung_mounts;
+pub mod hung_mounts;
 pub mod index;
 mod index_conversion;
 pub(crate) mod index_folder;

@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::client::BrokerClient;
 use landfall_proto::id::{Fqdn, Position, VmId};
 use landfall_proto::model::Command;
-use landfall_store::internal::is_moving_from;
+use landfall_store::state::extension::home::is_moving_from;
 
 use crate::codes;
 use crate::decide::cluster::disable_notice::{self, PeerNotice};

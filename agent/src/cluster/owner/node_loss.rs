@@ -18,7 +18,7 @@ use landfall_proto::message::control::StagingFaults;
 use landfall_proto::model::{Command, Replica};
 use landfall_proto::seam::Time;
 use landfall_store::State;
-use landfall_store::internal::images_to_resume;
+use landfall_store::state::last_images::images_to_resume;
 use tokio::sync::watch;
 
 use crate::cluster::owner::notices::Notices;

@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::internal::is_selftest;
 use landfall_proto::model::PromotionId;
+use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::leftover;
 use landfall_replica::image::durable;
-use landfall_store::internal::selftests;
+use landfall_store::state::selftest::selftests;
 use landfall_vm::service::{VmReport, VmRole};
 use tokio::time::{Instant, timeout};
 
@@ -153,7 +153,7 @@ impl Cleanup {
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::internal::selftest_id;
+    use landfall_proto::selftest::selftest_id;
 
     use super::*;
 

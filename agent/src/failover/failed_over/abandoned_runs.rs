@@ -158,7 +158,7 @@ impl FailedOverVms {
         // No recovery point includes the temporary disk that replaced an excluded disk.
         let is_in_points = was_handed_over
             && state.site.excluded(vm).is_empty()
-            && landfall_store::internal::last_images(state, vm).is_none();
+            && landfall_store::state::last_images::last_images(state, vm).is_none();
         let end = if is_in_points { End::HandedOver(branch_expiry(&self.node)) } else { End::GaveWay };
         if has_files {
             self.close_failovers(

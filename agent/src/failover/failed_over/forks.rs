@@ -11,7 +11,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{PointName, Replica, StayStep};
 use landfall_replica::folder::RunFolder;
 use landfall_store::State;
-use landfall_store::internal::pinned_points;
+use landfall_store::state::restore_targets::pinned_points;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

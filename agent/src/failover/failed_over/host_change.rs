@@ -9,8 +9,8 @@ use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, FailbackStep, PointName, PromotionId, Replica, StayChange, StayStep};
 use landfall_proto::{Class, Refusal, feature};
-use landfall_store::internal::serves_disks;
 use landfall_store::state::PlannedRestart;
+use landfall_store::state::last_images::serves_disks;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
 
 use crate::codes;

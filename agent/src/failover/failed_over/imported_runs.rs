@@ -8,7 +8,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_replica::folder::RunFolder;
 use landfall_replica::image::durable;
-use landfall_store::internal::awaits_start;
+use landfall_store::state::imports::awaits_start;
 use landfall_vm::launching::MACHINE_DISK;
 use landfall_vm::service::StartupImage;
 

@@ -3,13 +3,11 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::internal::RecoveryStep;
 use landfall_proto::message::control::PointState;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::{PromotionId, RecoveryStep};
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::branch::{Branch, set_expiry};
-use landfall_replica::internal::{resume_branch, return_branch};
-use landfall_store::internal::last_images;
+use landfall_store::state::last_images::last_images;
 
 use crate::decide::failover::last_images::resumed_images;
 use crate::failover::branches::branch_expiry;
@@ -37,7 +35,7 @@ impl FailedOverVms {
         };
         let remedy =
             format!("run `landfall failover cancel {vm}`, and then `landfall failover unplanned {vm} --point N`");
-        blocking(move || resume_branch(&folder, images.branch).map(|()| folder)).await.map_err(|why| why.remedy(remedy))
+        blocking(move || folder.resume(images.branch).map(|()| folder)).await.map_err(|why| why.remedy(remedy))
     }
 
     /// Returns the images of the cancelled `run` to their branch if they are the VM's last images, so that the next
@@ -52,7 +50,7 @@ impl FailedOverVms {
         if has_files {
             let uses = Ok(file_uses(&self.node, vm).await?);
             self.replicas
-                .change_store(&run.replica, move |store| return_branch(store, id, images.branch, &uses))
+                .change_store(&run.replica, move |store| store.return_images(id, images.branch, &uses))
                 .await?;
         }
         Ok(self.replicas.find_branch(vm, images.branch).await?.filter(|branch| !branch.files.is_empty()))

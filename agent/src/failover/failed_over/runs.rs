@@ -17,7 +17,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::run::{self, OwnDisks};
 use landfall_store::State;
-use landfall_store::internal::is_barred_by_takeover;
+use landfall_store::state::takeover::is_barred_by_takeover;
 use landfall_store::state::{Running, Start, VmRecord};
 use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
 

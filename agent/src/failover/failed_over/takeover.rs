@@ -7,7 +7,7 @@ use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::SiteChange;
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{may_be_taken_over, takeover_at_home, takeover_here};
+use landfall_store::state::takeover::{may_be_taken_over, takeover_at_home, takeover_here};
 
 use crate::node::{Node, network::peers, network::rpc, quorum::confirm};
 

@@ -12,15 +12,16 @@ use futures_util::{StreamExt, stream};
 use landfall_proto::Refusal;
 use landfall_proto::atomic_file::{self, AfterPowerCut};
 use landfall_proto::calls::Calls;
+use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::{ExtensionAnswer, ExtensionRequest};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Command, FailoverStep, Peer, PointName, PromotionId, Rival};
 use landfall_replica::image::durable::{self, fault};
 use landfall_store::State;
-use landfall_store::internal::{extension, is_new_bar, is_other_replica_site};
+use landfall_store::state::extension::extension;
+use landfall_store::state::extension::home::{is_new_bar, is_other_replica_site};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::decide::vms::claims::{BarChange, bar_change};

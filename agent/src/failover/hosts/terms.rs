@@ -5,7 +5,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, HOME_DEFINITION_MAX, HomeDefinition, Replica};
 use landfall_proto::{Refusal, feature};
-use landfall_store::internal::{is_definition_trusted, untrusted_sender};
+use landfall_store::state::imports::{is_definition_trusted, untrusted_sender};
 use landfall_vm::launching::Starter;
 use landfall_vm::retired::retired_definition;
 use landfall_vm::service::Terms;

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use landfall_proto::id::{DiskTarget, VmId};
-use landfall_proto::internal::Consent;
+use landfall_proto::model::Consent;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::indirect::is_encrypted;
 use landfall_store::State;
-use landfall_store::internal::has_consent;
+use landfall_store::state::consent::has_consent;
 
 use super::image_selection::excluded_disks;
 use crate::codes;
@@ -27,7 +27,7 @@ pub(super) fn encrypted_disks(state: &State, vm: VmId) -> Vec<DiskTarget> {
         None => state
             .home_definition(vm)
             .into_iter()
-            .flat_map(|home| landfall_vm::internal::encrypted_disks(&home.xml))
+            .flat_map(|home| landfall_vm::retired::encrypted_disks(&home.xml))
             .filter_map(|target| target.parse().ok())
             .collect(),
     };

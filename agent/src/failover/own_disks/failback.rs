@@ -20,7 +20,7 @@ use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
-use landfall_store::internal::choices_of;
+use landfall_store::state::run_options::choices_of;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmRole};
 use tokio::sync::Semaphore;

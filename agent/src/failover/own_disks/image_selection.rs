@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, VmId};
-use landfall_proto::internal::RunChoices;
-use landfall_proto::model::{DiskSpec, Replica, VmSpec};
+use landfall_proto::model::{DiskSpec, Replica, RunChoices, VmSpec};
 use landfall_replica::folder::old_images::OldImages;
 use landfall_replica::image::{Image, durable};
 use landfall_store::State;

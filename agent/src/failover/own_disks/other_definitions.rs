@@ -13,7 +13,7 @@ use landfall_proto::level::Form;
 use landfall_proto::model::{Command, LaunchImage, SiteChange};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::image::{Image, ImageFormat};
-use landfall_store::internal::images_to_follow;
+use landfall_store::state::new_images::images_to_follow;
 use landfall_vm::service::{VmReport, VmRole, VmState};
 
 use crate::decide::failover::own_disks::{DiskAction, Plan};

@@ -12,7 +12,6 @@ use landfall_replica::folder::{PinnedPoint, PointsDisk};
 use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{Image, room};
-use landfall_replica::internal::check_old_images;
 use landfall_store::State;
 use landfall_vm::service::Terms;
 use landfall_vm::site::Reservation;
@@ -316,7 +315,7 @@ impl Failbacks {
             let mut progress =
                 |_: u64| if pass.is_wanted(&this.node.state(), vm) { Ok(()) } else { Err(run_ended_error()) };
             let mut writing = Writing { to: &source.to, earlier: &source.earlier, uses: &uses, volumes: &mut volumes };
-            let outcome = match check_old_images(&mut source.old, &mut writing, &mut progress) {
+            let outcome = match source.old.check(&mut writing, &mut progress) {
                 Ok(()) => Ok(volumes),
                 Err(why) if why.code == codes::ENDED => Err(WriteError::RunEnded),
                 Err(why) => Err(WriteError::Refused(why)),

@@ -14,7 +14,7 @@ use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::{Image, ImageFormat, MAX_DISK_BYTES, room};
 use landfall_store::State;
-use landfall_store::internal::permit_for;
+use landfall_store::state::storage_moves::permit_for;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::VmRole;
 
@@ -215,7 +215,7 @@ impl OwnImages {
     }
 
     fn space_for_replica(&self, state: &State, folder: &Path, bytes: u64) -> Result<RoomNeed, Refusal> {
-        self.space_need(folder_of(folder), bytes, |total| reserve::reserve_bytes(state.settings_values(), total))
+        self.space_need(folder_of(folder), bytes, |total| reserve::reserve_bytes(&state.resolved_settings(), total))
     }
 
     /// Returns the additional disk space for the hash indexes that this host needs to replicate the VM.

@@ -9,9 +9,9 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::rounds::OfferedPoint;
 use landfall_replica::home::HomeDisks;
+use landfall_replica::image::hung_mounts::check_responds;
 use landfall_replica::image::indirect::is_encrypted;
 use landfall_replica::image::{durable, room};
-use landfall_replica::internal::check_responds;
 use landfall_vm::service::Image;
 
 use super::fetch_session::ReplicaHostSession;
@@ -105,7 +105,7 @@ impl OwnImages {
             let balance = room::balance(folder)?;
             let is_reserved = has_replicas && storage.clone().any(|location| location == folder);
             let headroom_bytes = if is_reserved {
-                crate::decide::replica_host::reserve::reserve_bytes(state.settings_values(), balance.total)
+                crate::decide::replica_host::reserve::reserve_bytes(&state.resolved_settings(), balance.total)
             } else {
                 required_headroom(balance.total)
             };

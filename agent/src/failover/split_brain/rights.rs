@@ -12,8 +12,8 @@ use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{Command, FailoverStep, Outcome, Right, Side, UnknownRight};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::takeovers;
 use landfall_store::state::VmRecord;
+use landfall_store::state::takeover::takeovers;
 use tokio::time::Instant;
 
 use super::divergence::commit_peer_step;

@@ -68,7 +68,7 @@ pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
                         // Gossip omits the total size, so use the free space as a lower bound.
                         free_bytes: storage
                             .free_bytes
-                            .saturating_sub(reserve::reserve_bytes(state.settings_values(), storage.free_bytes)),
+                            .saturating_sub(reserve::reserve_bytes(&state.resolved_settings(), storage.free_bytes)),
                         fault: storage.fault,
                     })
                     .collect(),

@@ -8,7 +8,8 @@ use landfall_proto::trust::Caller;
 use landfall_proto::verb::{Party, Verb};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{choice_needed_error, forwarding_target, is_other_replica_site};
+use landfall_store::state::extension::forwarding::forwarding_target;
+use landfall_store::state::extension::home::{choice_needed_error, is_other_replica_site};
 
 use crate::codes;
 use crate::decide::failover::own_points::next_destination;

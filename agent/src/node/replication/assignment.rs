@@ -58,7 +58,7 @@ pub fn replica_readable_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Re
 
 /// Returns the site that sends to `replica`: its primary site, or the one that forwards the VM from there.
 pub(crate) fn sending_site<'a>(state: &'a State, replica: &'a Replica) -> &'a Fqdn {
-    landfall_store::internal::forwarding_site(state, replica.vm.id).unwrap_or(&replica.primary)
+    landfall_store::state::extension::forwarding::forwarding_site(state, replica.vm.id).unwrap_or(&replica.primary)
 }
 
 /// Returns the CA fingerprint of the paired site `primary` if `key` belongs to one of its members. The fingerprint

@@ -5,7 +5,7 @@ use std::path::Path;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::LaunchImage;
 use landfall_store::State;
-use landfall_store::internal::images_to_follow;
+use landfall_store::state::new_images::images_to_follow;
 use landfall_vm::service::VmReport;
 
 use crate::decide::send::disk_choice::is_resync_ordered;

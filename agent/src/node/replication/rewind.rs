@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use landfall_proto::id::Root;
-use landfall_proto::internal::RestoreRequest;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::Point;
-use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
+use landfall_proto::message::rewind::{RestoreRequest, RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{DiskSpec, Primary};
 use landfall_proto::{Class, Refusal};

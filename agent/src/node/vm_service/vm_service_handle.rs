@@ -12,8 +12,7 @@ use landfall_proto::id::{Revision, StorageName, VmId};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
-use landfall_vm::admission::is_loss;
-use landfall_vm::internal::merge_cpu_notes;
+use landfall_vm::admission::{is_loss, merge_cpu_notes};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 

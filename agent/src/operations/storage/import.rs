@@ -6,10 +6,11 @@ use std::time::Duration;
 use landfall_api::shapes::storage_import::{ImportOutcome, ImportedVm, StorageImport, StorageImported};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::internal::{FoundFolder, ImportRequest, ImportStep, is_selftest};
+use landfall_proto::replica_record::{FoundFolder, ImportRequest, ImportStep};
+use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{UNKNOWN_HOME, imported, is_live};
+use landfall_store::state::imports::{UNKNOWN_HOME, imported, is_live};
 use uuid::Uuid;
 
 use crate::codes;

@@ -8,12 +8,12 @@ use landfall_api::shapes::places::SilentNode;
 use landfall_api::shapes::storage::{StorageList, StoredReplica, StoredState};
 use landfall_proto::Refusal;
 use landfall_proto::id::{NodeName, StorageName, VmId};
-use landfall_proto::internal::Standing;
 use landfall_proto::message::control::{FilesUse, StoredFiles};
 use landfall_proto::model::Member;
-use landfall_replica::internal::VmFolder;
+use landfall_proto::replica_record::Standing;
+use landfall_replica::folder::removal::VmFolder;
 use landfall_store::State;
-use landfall_store::internal::is_live;
+use landfall_store::state::imports::is_live;
 use landfall_vm::service::VmRole;
 
 use crate::decide::operations::leftover_findings::{Leftover, LeftoverKind};

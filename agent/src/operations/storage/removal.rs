@@ -15,7 +15,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, Evidence};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::leftover::remove as remove_folder;
-use landfall_replica::internal::VmFolder;
+use landfall_replica::folder::removal::VmFolder;
 use landfall_store::State;
 
 use crate::codes;

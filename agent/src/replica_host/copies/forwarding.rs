@@ -18,7 +18,7 @@ use landfall_proto::message::pass::{PassAnswer, PassHello, PassRequest};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::{Epochs, ReplicaStore, StagedLog};
 use landfall_replica::image::change_set::ChangeSetReader;
-use landfall_store::internal::may_have_journal;
+use landfall_store::state::imports::may_have_journal;
 use landfall_vm::aside::wait;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

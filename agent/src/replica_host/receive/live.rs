@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{Root, VmId};
 use landfall_proto::message::rounds::OfferedPoint;
 use landfall_proto::model::PointName;
-use landfall_replica::internal::RoundSource;
+use landfall_replica::home::sources::RoundSource;
 use landfall_store::state::Outbound;
 
 /// A lock on a VM's disks, which serve the same state until the lock is dropped.

@@ -6,8 +6,8 @@ use landfall_proto::message::broker::Location;
 use landfall_proto::message::data::DataAnswer;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_replica::folder::ReplicaStore;
-use landfall_store::internal::check_selftest_size;
 use landfall_store::state::State;
+use landfall_store::state::selftest::check_selftest_size;
 
 use super::{AdmittedSession, Receiver};
 use crate::codes;

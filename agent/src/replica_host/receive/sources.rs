@@ -1,15 +1,16 @@
 //! Checks that a session's site may send to the replica, when the session opens and before each acknowledgement.
 
 use landfall_api::events::Happening;
+use landfall_proto::extension::ExtensionStep;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::ExtensionStep;
 use landfall_proto::message::data::Welcome;
 use landfall_proto::message::point::PointState;
 use landfall_proto::model::{PromotionId, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{check_forwarder, extension, refuse_direct};
+use landfall_store::state::extension::extension;
+use landfall_store::state::extension::forwarding::{check_forwarder, refuse_direct};
 
 use super::rejections::{failed_over_error, stopped_error};
 use super::{AdmittedSession, Receiver};

@@ -8,9 +8,9 @@ use landfall_proto::id::{Epoch, StorageName, VmId};
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::leftover::manifest_of;
-use landfall_replica::internal::has_arrived;
+use landfall_replica::folder::relocation::has_arrived;
 use landfall_store::State;
-use landfall_store::internal::storage_move;
+use landfall_store::state::storage_moves::storage_move;
 use parking_lot::Mutex;
 
 use crate::codes;

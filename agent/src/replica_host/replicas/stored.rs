@@ -8,18 +8,21 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use landfall_proto::id::{StorageName, UnixMillis, VmId};
-use landfall_proto::internal::ReplicaRecord;
 use landfall_proto::refusal::quoted;
+use landfall_proto::replica_record::ReplicaRecord;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::branch::branches_in;
+use landfall_replica::folder::foreign::{claim_folder, disown_start};
 use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::leftover::manifest_of;
+use landfall_replica::folder::record::{read_former_name, read_record, write_record};
+use landfall_replica::folder::removal::VmFolder;
 use landfall_replica::folder::trail::Trail;
 use landfall_replica::image::durable::fault;
-use landfall_replica::internal::{VmFolder, claim_folder, disown_start, read_former_name, read_record, write_record};
 use landfall_store::State;
-use landfall_store::internal::{imported, replica_record};
+use landfall_store::state::imports::imported;
+use landfall_store::state::replica_record::replica_record;
 use landfall_vm::config::StorageConfig;
 
 use crate::codes;

@@ -13,12 +13,14 @@ use landfall_proto::message::control::{HolderFigures, Traffic};
 use landfall_proto::message::rewind::Which;
 use landfall_proto::model::{PointName, Replica};
 use landfall_proto::{Class, Refusal};
+use landfall_replica::folder::fold_counter::FoldCounter;
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::leftover::{self, manifest_of};
+use landfall_replica::folder::reclaim::count_folds;
 use landfall_replica::folder::{Manifest, ReplicaStore};
-use landfall_replica::internal::{FoldCounter, count_folds, relist};
 use landfall_store::State;
-use landfall_store::internal::{is_relisting, lost_points};
+use landfall_store::state::rebuild::lost_points;
+use landfall_store::state::restore_targets::is_relisting;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -233,7 +235,8 @@ impl Stores {
         let Some(fork) = fork.filter(|_| replica.seeding.is_none()) else { return Ok(()) };
         let result = match is_relisting(&fork) {
             // A copy that lacks the restored point gets the restored blocks from the primary instead.
-            true => relist(store, fork.from, fork.number, fork.at)
+            true => store
+                .fork_at(fork.from, fork.number, &[], Some(fork.at))
                 .or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) }),
             false => store.fork(fork.from, fork.number),
         };

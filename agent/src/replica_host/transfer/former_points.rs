@@ -24,7 +24,7 @@ fn retained_points(node: &Node, vm: VmId) -> Vec<PointName> {
     let state = node.state();
     let kept = state.site.kept_of(vm).map(|(sequence, kept)| PointName { sequence, root: kept.root });
     let now = node.retention_clock.now();
-    let held = landfall_store::internal::change_holds(&state, vm, now).into_iter().map(|hold| hold.point);
+    let held = landfall_store::state::unusual_change::change_holds(&state, vm, now).into_iter().map(|hold| hold.point);
     kept.chain(state.site.labels_of(vm, now).map(|label| label.point)).chain(held).collect()
 }
 

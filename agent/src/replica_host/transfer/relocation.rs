@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, StorageName, VmId};
-use landfall_proto::internal::StorageStep;
-use landfall_proto::model::Replica;
+use landfall_proto::model::{Replica, StorageStep};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::evidence;
 use landfall_replica::folder::Import;
+use landfall_replica::folder::relocation::{Relocation, RelocationStep, clean_up, has_arrived};
+use landfall_replica::folder::removal::VmFolder;
 use landfall_replica::image::durable;
 use landfall_replica::image::room::{self, Reservation};
-use landfall_replica::internal::{Relocation, RelocationStep, VmFolder, clean_up, has_arrived};
 use landfall_store::State;
-use landfall_store::internal::{permit_for, storage_move};
+use landfall_store::state::storage_moves::{permit_for, storage_move};
 use tokio::time::{Instant, sleep};
 
 use super::IO_TIMEOUT;
@@ -300,7 +300,7 @@ impl Space {
         blocking(move || {
             // A missing location is probably not mounted, so it must not be created.
             std::fs::metadata(&location).map_err(|error| durable::fault("open", &location, &error))?;
-            let keep_free = reserve_bytes(state.settings_values(), room::balance(&location)?.total);
+            let keep_free = reserve_bytes(&state.resolved_settings(), room::balance(&location)?.total);
             let mut reservation = room::reserve(&location, "the replica", 0)?;
             reservation.resize(size_of(&from), keep_free)?;
             Ok(Self { reservation, keep_free })

@@ -1,9 +1,9 @@
 //! The schedule of a forwarder, and the step by which Home's sender lets the forwarder start.
 
 use landfall_api::shapes::words::Activity;
-use landfall_proto::internal::{ChainState, ExtensionStep};
+use landfall_proto::extension::{ChainState, ExtensionStep};
 use landfall_replica::image::IndexForm;
-use landfall_store::internal::extension;
+use landfall_store::state::extension::extension;
 use tokio::time::sleep;
 
 use super::Sender;

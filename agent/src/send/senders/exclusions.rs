@@ -11,7 +11,7 @@ use landfall_proto::model::{DiskSpec, Primary, SiteChange};
 use landfall_proto::seam::Time;
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::exclusions;
+use landfall_store::state::exclusions::exclusions;
 use landfall_vm::disk_origin::DiskOrigin;
 use landfall_vm::service::VmReport;
 use parking_lot::Mutex;

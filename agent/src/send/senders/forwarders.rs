@@ -7,15 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use landfall_proto::extension::OutageMark;
 use landfall_proto::id::{Fqdn, SenderEpoch, VmId};
-use landfall_proto::internal::OutageMark;
 use landfall_proto::level::Since;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::SenderFigures;
 use landfall_proto::model::{Frequency, Primary};
 use landfall_store::State;
-use landfall_store::internal::{extension, extensions, forwarding_target, live_chain, wanted_mark};
 use landfall_store::settings::Settings;
+use landfall_store::state::extension::forwarding::{forwarding_target, wanted_mark};
+use landfall_store::state::extension::{extension, extensions, live_chain};
 use parking_lot::Mutex;
 
 use super::startup::Purpose;

@@ -1,12 +1,12 @@
 //! What a forwarder checks and tells the third site about each recovery point.
 
-use landfall_proto::internal::{ExtensionRequest, ExtensionStep};
+use landfall_proto::extension::{ExtensionRequest, ExtensionStep};
 use landfall_proto::model::{KnownDisk, PointName, SeenDisk};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{PointEntry, ReplicaStore};
 use landfall_store::State;
-use landfall_store::internal::{forwarded_ancestor, forwarding_target, wanted_mark};
+use landfall_store::state::extension::forwarding::{forwarded_ancestor, forwarding_target, wanted_mark};
 use tokio::sync::OwnedMutexGuard;
 
 use super::SourceReader;

@@ -12,17 +12,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use landfall_proto::id::{DiskTarget, Root, UnixMillis, VmId};
-use landfall_proto::internal::UNSTORED;
 use landfall_proto::message::data::Extent;
-use landfall_proto::message::rounds::{KnownLeaf, OfferedPoint};
+use landfall_proto::message::rounds::{KnownLeaf, OfferedPoint, UNSTORED};
 use landfall_proto::model::{DiskSpec, PointName, Round, VmSpec};
 use landfall_proto::{Class, Refusal};
+use landfall_replica::home::sources::{RoundSource, differing_blocks, index_hashes};
 use landfall_replica::image::durable::fault;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{
     Blocks, ExtentSink, Hash, HashIndex, IndexFolder, IndexForm, LEAF_BYTES, Readable, Stretch, room, scan_ranges,
 };
-use landfall_replica::internal::{RoundSource, differing_blocks, index_hashes};
 use landfall_vm::aside::wait;
 use landfall_vm::instant::{Asked, Instant, Mark};
 use landfall_vm::service::{FreezeMethod, VmReport};

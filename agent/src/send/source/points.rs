@@ -15,9 +15,9 @@ use landfall_proto::model::{Replica, SeenDisk};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{Offer, PinnedPoint};
+use landfall_replica::home::sources::differing_leaves;
 use landfall_replica::image::ChangeSetWriter;
-use landfall_replica::internal::differing_leaves;
-use landfall_store::internal::extension;
+use landfall_store::state::extension::extension;
 use landfall_vm::launching::is_disk_of_guest;
 
 use super::instant::disk_identity;

@@ -17,7 +17,6 @@ use landfall_proto::seam::{Clock, Time};
 use landfall_replica::image::room::available;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{Budget, Proven, durable, extent, scan_part};
-use landfall_replica::internal::create_unsynced;
 use landfall_replica::pack::Packer;
 use landfall_vm::service::Image;
 
@@ -242,7 +241,7 @@ impl PartReader<'_> {
         let indexes = self.folder.indexes()?;
         // A part needs no sync. It ends no dirty bitmap, and if it is lost, its blocks either are still in the
         // backlog or return to it when the indexes are aligned.
-        let mut writer = create_unsynced(self.path)?;
+        let mut writer = landfall_replica::image::ChangeSetWriter::create(self.path, None)?.unsynced();
         let mut coverage = PartCoverage { ends: vec![0; backlog.disks.len()], ..PartCoverage::default() };
         let mut disks: Vec<_> = backlog.disks.iter().map(|disk| (disk.spec.clone(), disk.root)).collect();
         for (position, source) in self.sources.iter().enumerate() {

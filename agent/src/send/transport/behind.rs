@@ -4,14 +4,14 @@
 //! The wait ends only when that restore has written the disks. See `decide::send::behind` for the detection.
 
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{BehindReport, RestoreRequest};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Point;
-use landfall_proto::message::rewind::RewindRequest;
-use landfall_proto::model::{Label, PointName, RunStep};
+use landfall_proto::message::rewind::{RestoreRequest, RewindRequest};
+use landfall_proto::model::{BehindReport, Label, PointName, RunStep};
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{choices_of, ordered_resync};
+use landfall_store::state::behind::ordered_resync;
+use landfall_store::state::run_options::choices_of;
 
 use super::Transport;
 use crate::decide::replica_host::arrival_times::point_name;

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use landfall_proto::Refusal;
+use landfall_proto::extension::{ChainState, ExtensionRequest, ExtensionStep};
 use landfall_proto::id::Fqdn;
-use landfall_proto::internal::{ChainState, ExtensionRequest, ExtensionStep};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::PromotionId;
 use landfall_proto::planted::{self, Bug};
-use landfall_store::internal::{extension, marked_failovers};
+use landfall_store::state::extension::extension;
+use landfall_store::state::extension::forwarding::marked_failovers;
 
 use super::Transport;
 use super::session::SessionError;

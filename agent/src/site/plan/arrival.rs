@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, MemberId, VmId};
-use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
-use landfall_proto::model::{Command, DiskSpec, Goal, RunVm, SiteRun};
+use landfall_proto::model::{Command, DiskSpec, Goal, RunChoices, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{check_selftest_run, choices_of, refuse_takeover};
-use landfall_store::internal::{choice_needed_error, is_other_replica_site};
 use landfall_store::state::VmRecord;
+use landfall_store::state::extension::home::{choice_needed_error, is_other_replica_site};
+use landfall_store::state::run_options::choices_of;
+use landfall_store::state::selftest::check_selftest_run;
+use landfall_store::state::takeover::refuse_takeover;
 
 use super::failover;
 use super::failover::Selection;

@@ -1,9 +1,9 @@
 //! Determines the VMs of a failback, their destination, and the site at which the failback may be started.
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::is_selftest;
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Progress, RunStep, SiteRun};
+use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 

@@ -10,7 +10,8 @@ use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{DiskSpec, Goal, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{choices_of, takeover_here};
+use landfall_store::state::run_options::choices_of;
+use landfall_store::state::takeover::takeover_here;
 
 use super::failover::{Selection, leave_out};
 use super::planned_move::PLAN_TIMEOUT;

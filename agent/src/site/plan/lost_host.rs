@@ -12,17 +12,16 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::restart::LostHost;
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{
-    Goal, PromotionId, Replica, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
+    Goal, PromotionId, Replica, RunChoices, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
 };
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::active_real_runs;
+use landfall_store::state::selftest::active_real_runs;
 
 use super::failover::{Selection, leave_out};
 use crate::codes;

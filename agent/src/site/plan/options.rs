@@ -3,11 +3,10 @@
 use landfall_api::shapes::recovery::FailbackStart;
 use landfall_api::shapes::run::{RunRequest, RunSelector, RunStart, RunStatus};
 use landfall_proto::id::Fqdn;
-use landfall_proto::internal::RunChoices;
-use landfall_proto::model::Goal;
+use landfall_proto::model::{Goal, RunChoices};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::choices_of;
+use landfall_store::state::run_options::choices_of;
 
 use crate::codes;
 use crate::site::commands;

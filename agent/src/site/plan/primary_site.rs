@@ -5,7 +5,8 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{RunStep, RunVm, SiteRun};
 use landfall_store::State;
-use landfall_store::internal::{awaits_start, choices_of};
+use landfall_store::state::imports::awaits_start;
+use landfall_store::state::run_options::choices_of;
 
 use super::failover::leave_out;
 use crate::node::network::peers::{self, NoAnswer};

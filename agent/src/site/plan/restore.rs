@@ -10,15 +10,16 @@ use landfall_api::shapes::rewind::{PointChoice, VmRestore};
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{RestoreRequest, RunChoices};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, PointState};
-use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Which};
+use landfall_proto::message::rewind::{RestoreRequest, RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::RunPlan;
-use landfall_proto::model::{Command, Goal, HistoryStep, PointName, Progress, PromotionId, RunOptions, SiteRun};
+use landfall_proto::model::{
+    Command, Goal, HistoryStep, PointName, Progress, PromotionId, RunChoices, RunOptions, SiteRun,
+};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::check_restore;
+use landfall_store::state::restore::check_restore;
 
 use super::failover::Selection;
 use super::options::{ensure_no_new_options, ensure_supported};

@@ -7,7 +7,7 @@ use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Goal, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{awaits_choice, choice_remedy};
+use landfall_store::state::takeover::{awaits_choice, choice_remedy};
 
 use crate::codes;
 use crate::decide::site::summarize_names;

@@ -1,9 +1,8 @@
 //! Adjusts the plan of a failover, move or failback for damaged or full storage.
 
 use landfall_proto::id::VmId;
-use landfall_proto::internal::RunChoices;
 use landfall_proto::message::site::RunPlan;
-use landfall_proto::model::{RunStep, RunVm, SiteRun};
+use landfall_proto::model::{RunChoices, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 

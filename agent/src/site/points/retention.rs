@@ -7,8 +7,8 @@ use landfall_proto::level::Form;
 use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::imported_until;
 use landfall_store::limits::CLOCK_STEP_MAX;
+use landfall_store::state::imports::imported_until;
 
 use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::kept_points::{RetentionChange, RetentionPolicy};

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use landfall_api::shapes::site::UnprotectedVm;
 use landfall_api::shapes::vm::VmEnable;
+use landfall_proto::extension::ExtensionStep;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::ExtensionStep;
 use landfall_proto::model::{HistoryStep, OldCopy};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{check_extension_step, live_chain};
+use landfall_store::state::extension::{check_extension_step, live_chain};
 
 use crate::codes;
 use crate::decide::vms::claims::check_new_destination;

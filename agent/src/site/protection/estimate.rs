@@ -7,11 +7,11 @@ use std::time::Duration;
 use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
 use landfall_proto::id::{Fqdn, NodeName, UnixMillis, VmId};
-use landfall_proto::internal::is_selftest;
 use landfall_proto::level::{Form, Since};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::message::room::{HostRoom, SiteRoom, VmUsage, Writes};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
+use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 

@@ -10,7 +10,7 @@ use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::Primary;
 use landfall_proto::model::{SiteChange, SiteRun, VmPlan};
 use landfall_store::State;
-use landfall_store::internal::live_chain;
+use landfall_store::state::extension::live_chain;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

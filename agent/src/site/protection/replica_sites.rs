@@ -3,12 +3,12 @@
 use landfall_api::shapes::site::UnprotectedVm;
 use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::is_selftest;
 use landfall_proto::level::Form;
 use landfall_proto::model::SiteChange;
+use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{live_chain, rule_extension};
+use landfall_store::state::extension::{live_chain, rule_extension};
 
 use super::rule::{self, ENABLE_CONCURRENCY};
 use super::third_site;

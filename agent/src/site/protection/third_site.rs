@@ -5,11 +5,13 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::third_site::VmExtended;
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest, ExtensionStep};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::{ExtensionAnswer, ExtensionRequest, ExtensionStep, is_selftest};
+use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{check_chain_levels, check_extension_step, extension, live_chain, rule_extension};
+use landfall_store::state::extension::home::check_chain_levels;
+use landfall_store::state::extension::{check_extension_step, extension, live_chain, rule_extension};
 
 use super::destination;
 use crate::codes;

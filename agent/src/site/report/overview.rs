@@ -8,12 +8,13 @@ use landfall_api::shapes::run::NodeMemory;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
 use landfall_proto::feature;
 use landfall_proto::id::{ClusterName, Fqdn};
-use landfall_proto::internal::is_selftest;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Peer, Replica};
+use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::internal::{active_real_runs, known_sites, real_runs_with, site_name};
+use landfall_store::state::imports::{known_sites, site_name};
+use landfall_store::state::selftest::{active_real_runs, real_runs_with};
 use tokio::time::timeout;
 
 use super::free_space;

@@ -2,7 +2,8 @@
 
 use landfall_api::shapes::run::RunSummary;
 use landfall_proto::model::SiteRun;
-use landfall_store::internal::{downtime_seconds, is_selftest_run};
+use landfall_store::state::downtime::downtime_seconds;
+use landfall_store::state::selftest::is_selftest_run;
 
 use crate::decide::site::run::repeated_commands::can_cancel;
 use crate::decide::site::run_view::run_status;

@@ -12,15 +12,14 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::resolution::{ResolvedVm, SiteResolve, SiteResolved};
+use landfall_proto::extension::{ClaimReport, ExtensionRequest, ExtensionStep};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::{ClaimReport, ExtensionRequest, ExtensionStep};
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{
-    ChainRole, awaits_choice, bar_of, chain_role, check_extension_step, extension, extensions, is_other_replica_site,
-    other_bars,
-};
+use landfall_store::state::extension::home::{bar_of, is_other_replica_site, other_bars};
+use landfall_store::state::extension::{ChainRole, chain_role, check_extension_step, extension, extensions};
+use landfall_store::state::takeover::awaits_choice;
 use tokio::time::{Instant, sleep};
 
 use super::old_copy_error;

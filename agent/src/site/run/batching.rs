@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use landfall_proto::id::VmName;
-use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
-use landfall_proto::model::{Progress, RunVm, SiteChange, SiteRun};
+use landfall_proto::model::{Progress, RunChoices, RunVm, SiteChange, SiteRun};
 use landfall_proto::{Refusal, feature};
-use landfall_store::internal::with_force;
+use landfall_store::state::run_options::with_force;
 
 use crate::node::Node;
 use crate::node::network::answers::count_fitting;

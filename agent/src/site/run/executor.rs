@@ -18,7 +18,7 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::choices_of;
+use landfall_store::state::run_options::choices_of;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};

@@ -74,7 +74,7 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
     Signs {
         step: task.step,
         running: running.filter(|running| *running || !may_start_again),
-        is_sent: landfall_store::internal::serves_disks(&state, vm)
+        is_sent: landfall_store::state::last_images::serves_disks(&state, vm)
             || (has_point && send_error.is_none() && context.senders.backlog_error(vm).is_none()),
         // Ignore sender errors in a restore, which waits for the sender and reports delays itself.
         fault: address_error

@@ -3,11 +3,11 @@
 use landfall_api::events::Happening;
 use landfall_api::shapes::unusual_change::VmAcknowledged;
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::internal::ChangeStep;
 use landfall_proto::level::Form;
 use landfall_proto::model::SiteChange;
+use landfall_proto::unusual_change::ChangeStep;
 use landfall_proto::{Refusal, feature};
-use landfall_store::internal::change_holds;
+use landfall_store::state::unusual_change::change_holds;
 
 use crate::decide::replica_host::unusual_change::finding;
 use crate::node::members::levels::require_level;

@@ -5,10 +5,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::shapes::failover::FailoverPlan;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::internal::RecoveryStep;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::{PromotionId, RecoveryStep};
 use landfall_proto::{Class, Refusal};
-use landfall_store::internal::last_images;
+use landfall_store::state::last_images::last_images;
 
 use crate::codes;
 use crate::node::network::rpc;

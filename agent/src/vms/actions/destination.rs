@@ -12,8 +12,8 @@ use landfall_proto::model::{Goal, Primary, RunVm, SiteRun};
 use landfall_proto::{Refusal, feature};
 use landfall_replica::image::indirect::{network_name, stored_in};
 use landfall_store::State;
-use landfall_store::internal::choices_of;
-use landfall_store::internal::live_chain;
+use landfall_store::state::extension::live_chain;
+use landfall_store::state::run_options::choices_of;
 
 use super::storage_checks::local_disk_damage;
 use crate::codes;

@@ -10,8 +10,8 @@ use landfall_proto::model::{Command, FailoverStep, HistoryStep, PromotionId, Rep
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::awaits_start;
 use landfall_store::state::FILLED_BY;
+use landfall_store::state::imports::awaits_start;
 use landfall_vm::launching::Starter;
 use landfall_vm::naming;
 use std::collections::BTreeMap;

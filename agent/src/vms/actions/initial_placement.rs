@@ -6,8 +6,8 @@ use std::time::Duration;
 use landfall_api::shapes::vm::{PassedOver, RecoveryPoints, VmEnable};
 use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
+use landfall_proto::extension::Chain;
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, VmId};
-use landfall_proto::internal::Chain;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalImage;
@@ -16,7 +16,7 @@ use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{HeldPoint, HoldReason, VmSpec};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::folder::manifest::RECOVERY_POINTS_MAX;
-use landfall_store::internal::extension;
+use landfall_store::state::extension::extension;
 use tokio::time::Instant;
 
 use crate::codes;

@@ -10,7 +10,7 @@ use landfall_proto::model::Command;
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::forwarding_target;
+use landfall_store::state::extension::forwarding::forwarding_target;
 
 use super::rewind_points::send_to_member;
 use crate::codes;

@@ -10,7 +10,7 @@ use landfall_api::shapes::disabled::VmDisabled;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};
-use landfall_store::internal::selftests;
+use landfall_store::state::selftest::selftests;
 
 use crate::cluster::owner::disable_notices;
 use crate::codes;

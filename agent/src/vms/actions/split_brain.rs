@@ -7,9 +7,9 @@ use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{FailoverStep, Peer, PointName, PromotionId, PromotionState, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::live_chain;
-use landfall_store::internal::takeover_at_home;
 use landfall_store::state::ONLY_FROM_AWAY;
+use landfall_store::state::extension::live_chain;
+use landfall_store::state::takeover::takeover_at_home;
 
 use crate::codes;
 use crate::decide::vms::verb::missing_keep_error;

@@ -8,7 +8,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberRequest, SiteRequest};
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::LastImages;
+use landfall_store::state::last_images::LastImages;
 
 use crate::codes;
 use crate::decide::failover::last_images::unused_images;

@@ -7,11 +7,10 @@ use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{StorageName, VmId};
-use landfall_proto::internal::StorageStep;
-use landfall_proto::model::Replica;
+use landfall_proto::model::{Replica, StorageStep};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::storage_move;
+use landfall_store::state::storage_moves::storage_move;
 use tokio::time::{Instant, timeout};
 
 use super::relationships::replica_to_move;

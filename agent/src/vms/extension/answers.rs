@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use landfall_api::events::Happening;
+use landfall_proto::extension::{
+    Chain, ChainState, ClaimReport, ExtensionAnswer, ExtensionRequest, ExtensionStep, FailoverReport,
+};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::FailoverReport;
-use landfall_proto::internal::{Chain, ChainState, ClaimReport, ExtensionAnswer, ExtensionRequest, ExtensionStep};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::SenderFigures;
 use landfall_proto::message::point::{Point, PointState};
@@ -14,10 +15,9 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Promotion, PromotionId, Replica, SeenDisk, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{
-    check_extension_step, check_forwarder, committed_claim, extension, forwarding_target, is_chosen, marked_failovers,
-    reported_failover, superseded_failovers,
-};
+use landfall_store::state::extension::choices::{committed_claim, is_chosen, reported_failover};
+use landfall_store::state::extension::forwarding::{check_forwarder, forwarding_target, marked_failovers};
+use landfall_store::state::extension::{check_extension_step, extension, superseded_failovers};
 use tokio::time::timeout;
 
 use super::claims::{BATCH_VMS, own_claims};

@@ -10,13 +10,16 @@ use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::doctor::Finding;
 use landfall_proto::Refusal;
+use landfall_proto::extension::{Chain, ClaimReport, ExtensionAnswer, ExtensionRequest};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::{Chain, ClaimReport, ExtensionAnswer, ExtensionRequest, is_selftest};
 use landfall_proto::model::{PromotionId, VmSpec};
 use landfall_proto::planted::{self, Bug};
+use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::internal::{ChainRole, bar_of, chain_role, committed_claim, extension, extensions, other_bars};
 use landfall_store::state::Phase;
+use landfall_store::state::extension::choices::committed_claim;
+use landfall_store::state::extension::home::{bar_of, other_bars};
+use landfall_store::state::extension::{ChainRole, chain_role, extension, extensions};
 use tokio::time::Instant;
 
 use super::ask_site;

@@ -11,8 +11,8 @@ pub(crate) mod plan_checks;
 use std::time::Duration;
 
 use landfall_proto::Refusal;
+use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest};
 use landfall_proto::id::Fqdn;
-use landfall_proto::internal::{ExtensionAnswer, ExtensionRequest};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use tokio::time::timeout;

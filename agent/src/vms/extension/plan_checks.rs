@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::{ExtensionAnswer, ExtensionRequest};
-use landfall_store::internal::{ChainRole, chain_role, extension, live_chain, superseded_failovers};
+use landfall_store::state::extension::{ChainRole, chain_role, extension, live_chain, superseded_failovers};
 
 use super::claims::ask_afresh;
 use super::{answers, ask_site};

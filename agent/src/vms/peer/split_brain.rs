@@ -10,8 +10,11 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Code, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{is_new_bar, is_other_replica_site, reported_failover};
-use landfall_store::internal::{permit_for, refuse_takeover, second_version};
+use landfall_store::state::extension::choices::reported_failover;
+use landfall_store::state::extension::home::{is_new_bar, is_other_replica_site};
+use landfall_store::state::second_version::second_version;
+use landfall_store::state::storage_moves::permit_for;
+use landfall_store::state::takeover::refuse_takeover;
 use landfall_store::state::{departure_in, keep_what_runs_at};
 
 use super::release;

@@ -1,10 +1,10 @@
 //! Collects the status of both hops of the VMs that have a third site.
 
 use landfall_api::shapes::hops::VmHops;
+use landfall_proto::extension::ClaimReport;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::ClaimReport;
 use landfall_store::State;
-use landfall_store::internal::{extension, extensions};
+use landfall_store::state::extension::{extension, extensions};
 
 use crate::decide::vms::hops::{Assessment, HopFacts, VIEW_AGE_MAX, assess};
 use crate::vms::context::AgentContext;

@@ -18,7 +18,7 @@ use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::control::{Consistency, HolderFigures, LocalVm, Point, PointState, SenderFigures};
 use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
-use landfall_store::internal::forwarding_site;
+use landfall_store::state::extension::forwarding::forwarding_site;
 use landfall_vm::naming;
 
 use self::census::{

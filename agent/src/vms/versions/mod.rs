@@ -12,13 +12,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use landfall_proto::id::{Fqdn, MemberId, UnixMillis, VmId};
-use landfall_proto::internal::{Divergence, FailoverTime, SecondVersion, VersionActivity};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Promotion, PromotionId, Rival, Side, SiteChange};
+use landfall_proto::model::{
+    Divergence, FailoverTime, Promotion, PromotionId, Rival, SecondVersion, Side, SiteChange, VersionActivity,
+};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{divergence, diverging_failover, second_version};
+use landfall_store::state::second_version::{divergence, diverging_failover, second_version};
 use tokio::time::Instant;
 
 use crate::codes;

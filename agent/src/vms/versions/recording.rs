@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{FailoverTime, VersionActivity};
+use landfall_proto::model::{FailoverTime, VersionActivity};
 use landfall_replica::image::{FileStamp, Image};
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;

@@ -60,7 +60,7 @@ pub fn shut_down_guests(config: &NodeConfig, clock: &dyn Clock) {
 /// Blocks the start of `vm` for the `libvirt` service at `vm_path`, without needing that service or libvirt to run.
 /// Performs blocking I/O.
 pub fn add_libvirt_bar(vm_path: &Path, vm: VmId) -> Result<(), Refusal> {
-    libvirt::replicas::add_lock(crate::internal::locks_folder(vm_path), vm)
+    libvirt::replicas::add_lock(crate::bars::locks_folder(vm_path), vm)
 }
 
 async fn run_configured_service(

@@ -14,10 +14,10 @@ use serde::de::DeserializeOwned;
 use super::http::SocketClient;
 use super::wire;
 use crate::admission::{Candidate, Verdict};
+use crate::bars::locks_folder;
 use crate::codes;
 use crate::config::{VmServiceConfig, VmServiceKind};
 use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note};
-use crate::internal::locks_folder;
 use crate::run_events::{self, EVENTS_DIR, RunEvent};
 use crate::service::{
     FreezeId, Frozen, Image, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::internal::is_selftest;
+use landfall_proto::selftest::is_selftest;
 use serde_json::json;
 
 use super::daemon::monitor;

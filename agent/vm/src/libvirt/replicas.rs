@@ -61,10 +61,9 @@ use self::qemu_access::{inaccessible_dir, with_access_remedy};
 use self::role::ROLE;
 use super::daemon::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
+use crate::bars::LOCKS_DIR;
 use crate::codes;
 use crate::instant::Note;
-use crate::internal::LOCKS_DIR;
-use crate::launching;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::service::{Registration, Terms, VmRole};
 

@@ -1,8 +1,8 @@
 //! What Near and Far report about their failovers, and how they give one up. They never obey each other.
 
 use landfall_proto::Refusal;
+use landfall_proto::extension::FailoverReport;
 use landfall_proto::id::{Position, VmId};
-use landfall_proto::internal::FailoverReport;
 use landfall_proto::model::{OldCopy, PromotionId, PromotionState};
 
 use super::extension;

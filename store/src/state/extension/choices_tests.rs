@@ -1,7 +1,7 @@
 //! What Near and Far report about a failover, and who can end it.
 
-use landfall_proto::internal::ChainState;
-use landfall_proto::internal::ExtensionStep::{End, Fence, Yield};
+use landfall_proto::extension::ChainState;
+use landfall_proto::extension::ExtensionStep::{End, Fence, Yield};
 use landfall_proto::model::{FailbackStep, FailoverStep, Goal, HistoryStep, PromotionId, PromotionState};
 
 use super::choices::{committed_claim, reported_failover};

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeSet;
 
+use landfall_proto::extension::{Chain, ChainState, OutageMark};
 use landfall_proto::id::{Fqdn, Root, VmId};
-use landfall_proto::internal::{Chain, ChainState, OutageMark};
 use landfall_proto::model::{PointName, PromotionId};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};

@@ -1,11 +1,12 @@
 //! Far's one sender, its outage mark and its holds, and what Near knows about descent.
 
+use landfall_proto::extension::ChainState::{Active, Inactive, Off};
+use landfall_proto::extension::ExtensionStep::{self, ClearMark, Follow, Hold, ReceiveDirectly, Release, WillMark};
+use landfall_proto::extension::{Chain, OutageMark};
 use landfall_proto::id::{Root, UnixMillis};
-use landfall_proto::internal::ChainState::{Active, Inactive, Off};
-use landfall_proto::internal::ExtensionStep::{self, ClearMark, Follow, Hold, ReceiveDirectly, Release, WillMark};
-use landfall_proto::internal::{BehindReport, Chain, FolderImport, ImportStep, OutageMark};
 use landfall_proto::level::Form;
-use landfall_proto::model::{Amendment, Command, FailoverStep, HistoryStep, PointName, SiteChange};
+use landfall_proto::model::{Amendment, BehindReport, Command, FailoverStep, HistoryStep, PointName, SiteChange};
+use landfall_proto::replica_record::{FolderImport, ImportStep};
 
 use super::forwarding::{
     check_forwarder, forwarded_ancestor, forwarding_target, marked_failovers, refuse_direct, wanted_mark,

@@ -4,9 +4,9 @@
 //! A failover at the *destination*, the site that Home sends to, is a departure or a rival, as with two sites. One at the
 //! other replica site only blocks starts. That site can therefore neither redirect Home nor stop its replication.
 
+use landfall_proto::extension::{Chain, ChainState, FailoverReport};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::{Chain, ChainState, Divergence, FailoverReport, SecondVersion};
-use landfall_proto::model::{HomeContent, PromotionId, Rival, RunStep, Side, SiteRun};
+use landfall_proto::model::{Divergence, HomeContent, PromotionId, Rival, RunStep, SecondVersion, Side, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 

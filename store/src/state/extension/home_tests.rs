@@ -1,8 +1,8 @@
 //! Home's chain, and its bars for the failovers at either replica site.
 
-use landfall_proto::internal::ChainState::{Active, Inactive, Off};
-use landfall_proto::internal::ExtensionStep::{self, Extend, Move, Over};
-use landfall_proto::internal::FailoverReport;
+use landfall_proto::extension::ChainState::{Active, Inactive, Off};
+use landfall_proto::extension::ExtensionStep::{self, Extend, Move, Over};
+use landfall_proto::extension::FailoverReport;
 use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::model::{Command, FailoverStep, Frequency, Goal, Protection, Right, RunStep, Side, SiteChange};
 

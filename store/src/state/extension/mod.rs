@@ -8,13 +8,13 @@
 //!
 //! `proto/src/extension.rs` explains the roles, and `tests/third_site/rules.rs` has the specification.
 
-pub(crate) mod choices;
-pub(crate) mod forwarding;
-pub(crate) mod home;
+pub mod choices;
+pub mod forwarding;
+pub mod home;
 
 use landfall_proto::Refusal;
+use landfall_proto::extension::{Chain, ChainState, ExtensionRecord, ExtensionStep, FailoverReport, OutageMark};
 use landfall_proto::id::{Fqdn, Position, UnixMillis, VmId};
-use landfall_proto::internal::{Chain, ChainState, ExtensionRecord, ExtensionStep, FailoverReport, OutageMark};
 use landfall_proto::model::{PointName, PromotionId, Rival};
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,8 @@
 //! Home's choice of one version among three.
 
-use landfall_proto::internal::ExtensionStep::{self, Overrule};
-use landfall_proto::internal::{ChainState, SecondVersion};
-use landfall_proto::model::{Command, FailoverStep, Goal, HomeContent, Side, SiteChange};
+use landfall_proto::extension::ChainState;
+use landfall_proto::extension::ExtensionStep::{self, Overrule};
+use landfall_proto::model::{Command, FailoverStep, Goal, HomeContent, SecondVersion, Side, SiteChange};
 
 use super::home::{bar_of, other_bars};
 use super::test_sites::{FAR, NEAR, WRITTEN, bar, change, home, keep, unextended_home};

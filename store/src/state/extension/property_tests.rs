@@ -1,7 +1,7 @@
 //! Random steps at each of the three sites: the invariants hold after each one, and replaying the log is deterministic.
 
+use landfall_proto::extension::{ChainState, ExtensionStep};
 use landfall_proto::id::Fqdn;
-use landfall_proto::internal::{ChainState, ExtensionStep};
 use landfall_proto::model::{Command, FailoverStep};
 use proptest::prelude::*;
 

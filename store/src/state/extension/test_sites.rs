@@ -1,8 +1,8 @@
 //! Test fixture: the committed state of each of a VM's three sites.
 
 use landfall_proto::Refusal;
+use landfall_proto::extension::{Chain, ChainState, ExtensionStep, FailoverReport, OutageMark};
 use landfall_proto::id::{Fqdn, Position, UnixMillis};
-use landfall_proto::internal::{Chain, ChainState, ExtensionStep, FailoverReport, OutageMark};
 use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::model::{
     Boot, Command, FailbackStep, FailoverStep, Found, Frequency, Goal, HistoryStep, HomeContent, HomeStep, Loss,

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, MemberId, UnixMillis, VmId};
-use landfall_proto::internal::{
-    ChangeHold, FailoverRecord, FolderImport, ForkRecord, LastImagesRecord, LineageRecord, PointsRecord, ReplicaRecord,
-    Resumption, StartRecord, StayRecord,
-};
 use landfall_proto::level::Level;
 use landfall_proto::model::{DiskId, KeptPoint, Label, Promotion, Provenance, VmPlan, VmSpec};
+use landfall_proto::replica_record::{
+    FailoverRecord, FolderImport, ForkRecord, LastImagesRecord, LineageRecord, PointsRecord, ReplicaRecord, Resumption,
+    StartRecord, StayRecord,
+};
+use landfall_proto::unusual_change::ChangeHold;
 
 use super::{Imported, is_live};
 use crate::state::forks::CancelledPoints;

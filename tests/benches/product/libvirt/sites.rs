@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landfall_kit::process::{Cluster, Node, as_soon_as, pair_and_enable};
-use landfall_vm::internal::BLOCKED_MESSAGE;
+use landfall_vm::bars::BLOCKED_MESSAGE;
 
 use super::disks::flush;
 use super::processor::{Cost, Meter};

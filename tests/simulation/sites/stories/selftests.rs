@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::internal::selftest_id;
 use landfall_proto::model::Goal;
+use landfall_proto::selftest::selftest_id;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::sites::invariants::folders;

@@ -1,9 +1,10 @@
 //! Failovers, choices and failbacks of VMs that Near forwards to Far.
 
+use landfall_proto::extension::ChainState;
 use landfall_proto::id::Root;
-use landfall_proto::internal::ChainState;
 use landfall_replica::folder::PointEntry;
-use landfall_store::internal::{Extension, extension, other_bars};
+use landfall_store::state::extension::home::other_bars;
+use landfall_store::state::extension::{Extension, extension};
 
 use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::invariants::{points_in, read_point};

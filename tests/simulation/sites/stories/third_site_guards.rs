@@ -1,7 +1,7 @@
 //! What a third site refuses, what it cannot do to the other two, and how replica sites are lost and replaced.
 
-use landfall_proto::internal::ChainState;
-use landfall_store::internal::extension;
+use landfall_proto::extension::ChainState;
+use landfall_store::state::extension::extension;
 
 use super::third_site::{FAR, HOME, NEAR, extended};
 use super::{A_WHILE, DB, ONE_HOST, run_scenario};

@@ -3,7 +3,7 @@
 //!
 //! The test's name gives the phase, and the seed gives the loss: see [`SUBSETS`].
 
-use landfall_store::internal::forwarding_site;
+use landfall_store::state::extension::forwarding::forwarding_site;
 
 use super::{CATCH_UP, FAR, HOME, NEAR, paired_sites, writes_lacking};
 use crate::sites::stories::{A_WHILE, run_scenario};

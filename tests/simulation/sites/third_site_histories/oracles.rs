@@ -13,8 +13,9 @@ use std::time::Duration;
 use landfall_kit::ledger::{Content, Disks};
 use landfall_proto::id::{Root, UnixMillis};
 use landfall_store::State;
-use landfall_store::internal::{extension, forwarding_site};
 use landfall_store::state::Phase;
+use landfall_store::state::extension::extension;
+use landfall_store::state::extension::forwarding::forwarding_site;
 use serde_json::Value;
 use tokio::time::sleep;
 

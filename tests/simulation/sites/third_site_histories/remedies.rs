@@ -6,8 +6,10 @@
 
 use landfall_proto::model::HomeContent;
 use landfall_store::State;
-use landfall_store::internal::{committed_claim, extension, live_chain, other_bars};
 use landfall_store::state::Phase;
+use landfall_store::state::extension::choices::committed_claim;
+use landfall_store::state::extension::home::other_bars;
+use landfall_store::state::extension::{extension, live_chain};
 
 use super::oracles::REPORT_LIMIT;
 use super::{CATCH_UP, FAR, HOME, NEAR};

@@ -6,7 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::VmId;
-use landfall_proto::internal::selftest_id;
+use landfall_proto::selftest::selftest_id;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::{self, fault};
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,8 @@ use landfall_api::client::route;
 use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::vm::{ReplicationState, VmStatus};
 use landfall_proto::{Class, Refusal};
-use landfall_vm::internal::{has_bar, remove_selftest_files};
+use landfall_vm::bars::has_bar;
+use landfall_vm::selftest::remove_selftest_files;
 
 use super::host::Host;
 use super::record::Record;

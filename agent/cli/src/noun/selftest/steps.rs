@@ -14,7 +14,7 @@ use landfall_proto::display::format_size;
 use landfall_proto::model::Frequency;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::fault;
-use landfall_vm::internal::BLOCKED_MESSAGE;
+use landfall_vm::bars::BLOCKED_MESSAGE;
 
 use super::domain::DISK_TARGET;
 use super::guest::{DISK_BYTES, Log, wrong_data_error};

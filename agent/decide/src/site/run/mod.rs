@@ -22,8 +22,8 @@ use landfall_proto::message::site::{GuestSigns, Signs};
 use landfall_proto::model::{FailoverStep, Goal, Moment, Progress, PromotionState, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::awaits_start;
 use landfall_store::state::departure_in;
+use landfall_store::state::imports::awaits_start;
 use landfall_vm::site::ADDRESSES_NOT_SET;
 
 use crate::codes;

@@ -2,12 +2,14 @@
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::is_selftest;
 use landfall_proto::model::{Goal, Promotion, PromotionState, RunOptions, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
+use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::internal::{active_real_runs, choices_of, imported, is_selftest_run};
+use landfall_store::state::imports::imported;
+use landfall_store::state::run_options::choices_of;
+use landfall_store::state::selftest::{active_real_runs, is_selftest_run};
 
 use crate::codes;
 use crate::site::run_view::goal_noun;

@@ -2,12 +2,14 @@
 //! latest changes into its images at the home site. The hosts fetch and write the data and start the VMs.
 
 use landfall_proto::Refusal;
-use landfall_proto::internal::UNSTORED;
 use landfall_proto::level::Since;
+use landfall_proto::message::rounds::UNSTORED;
 use landfall_proto::model::{FailoverStep, HomeContent, Loss, Progress, RunStep, RunVm, Side};
 use landfall_proto::planted::{self, Bug};
-use landfall_store::internal::{images_to_resume, refuse_takeover, second_version};
 use landfall_store::state::departure_in;
+use landfall_store::state::last_images::images_to_resume;
+use landfall_store::state::second_version::second_version;
+use landfall_store::state::takeover::refuse_takeover;
 
 use super::obstacles::peer_obstacle;
 use super::planned_move::PERCENT_STEP;

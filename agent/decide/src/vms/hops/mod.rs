@@ -14,11 +14,12 @@ use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::hops::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
 use landfall_proto::Refusal;
 use landfall_proto::display::format_duration;
+use landfall_proto::extension::{Chain, ChainState, ClaimReport};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::internal::{Chain, ChainState, ClaimReport};
 use landfall_proto::model::PromotionId;
 use landfall_store::State;
-use landfall_store::internal::{ChainRole, chain_role, committed_claim, extension, is_chosen, superseded_failovers};
+use landfall_store::state::extension::choices::{committed_claim, is_chosen};
+use landfall_store::state::extension::{ChainRole, chain_role, extension, superseded_failovers};
 
 pub use self::problems::{findings, soften_third_site_findings};
 pub use self::site_advice::{amend_remedies, amend_site_steps};

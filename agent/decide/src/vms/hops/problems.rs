@@ -7,10 +7,12 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::hops::VmHops;
 use landfall_api::shapes::vm::{Health, HealthDetail};
 use landfall_proto::display::format_duration;
+use landfall_proto::extension::Chain;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::{Chain, is_selftest};
+use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::internal::{ChainRole, extension, extensions, is_new_bar, other_bars, rule_extension};
+use landfall_store::state::extension::home::{is_new_bar, other_bars};
+use landfall_store::state::extension::{ChainRole, extension, extensions, rule_extension};
 
 use super::{Assessment, Flow, HopFacts, ThreeSites};
 use crate::codes;

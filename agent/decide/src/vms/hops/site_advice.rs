@@ -6,9 +6,9 @@ use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::{SiteAction, SiteStatus, SiteStep};
 use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::internal::is_selftest;
+use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::internal::active_real_runs;
+use landfall_store::state::selftest::active_real_runs;
 
 use super::Assessment;
 use crate::codes;

@@ -3,7 +3,7 @@
 use landfall_api::shapes::doctor::Level;
 use landfall_api::shapes::next::{Action, Need};
 use landfall_api::shapes::vm::{Health, ReplicationState};
-use landfall_proto::internal::{ExtensionStep, OutageMark};
+use landfall_proto::extension::{ExtensionStep, OutageMark};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, FailoverStep, PromotionId, Rival};
 use landfall_proto::{Class, feature};

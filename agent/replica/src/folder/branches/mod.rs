@@ -4,7 +4,7 @@ pub mod branch;
 pub(super) mod branch_disks;
 pub mod closing;
 pub(super) mod own_disks;
-pub(crate) mod removal;
+pub mod removal;
 pub mod run;
 
 use std::collections::BTreeMap;

@@ -83,7 +83,7 @@ pub(in crate::folder) fn list_runs(folder: &Path) -> Result<Vec<(PromotionId, bo
 }
 
 /// Returns the name of a run's folder while it is being created or deleted.
-pub(crate) fn partial_name(id: PromotionId, is_test: bool) -> String {
+fn partial_name(id: PromotionId, is_test: bool) -> String {
     format!("{}{PARTIAL_SUFFIX}", run_name(id, is_test))
 }
 
@@ -328,7 +328,8 @@ impl RunFolder {
     }
 
     /// Takes over the images of `branch`, which are based on the same point. Unlike a copy, this needs no space.
-    pub(crate) fn resume(&self, branch: PromotionId) -> Result<(), Refusal> {
+    /// The empty branch then expires. Idempotent.
+    pub fn resume(&self, branch: PromotionId) -> Result<(), Refusal> {
         let from = super::branch::branch_folder(self.layout.folder(), branch);
         if !self.is_made() {
             durable::replace(&origin_file(&self.layout, self.id), branch.to_string().as_bytes())?;
@@ -439,4 +440,11 @@ impl Branches {
         let mut pinned_runs = self.runs.iter().filter(|(_, run)| run.pin.is_some());
         pinned_runs.any(|(id, run)| !core.layout().path(&run_name(*id, run.is_test)).join(STARTED_FILE).exists())
     }
+}
+
+/// Returns true if a replica's `folder` has files of the test failover `id`, including files being created or deleted.
+pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
+    // The folder is renamed twice. Checking its names in the order of the renames cannot miss it.
+    let is_partial = |test| folder.join(partial_name(id, test)).exists();
+    is_partial(true) || tests_in(folder).contains(&id) || is_partial(false)
 }

@@ -7,7 +7,7 @@
 pub mod base;
 pub mod chain;
 pub(super) mod fold;
-pub(crate) mod fold_counter;
+pub mod fold_counter;
 mod growth;
 pub(super) mod job;
 

@@ -6,7 +6,7 @@ mod branch_files;
 pub(super) mod check;
 pub mod copy;
 pub mod import;
-pub(crate) mod relocation;
+pub mod relocation;
 
 #[cfg(test)]
 mod import_tests;

@@ -82,7 +82,7 @@ impl ReplicaStore {
 
     /// Ends the failover `run` by making its folder the branch `branch` again, which does not expire. Needs no space.
     /// Does nothing if the branch still has files, or if a VM uses the run's files. Performs blocking I/O.
-    pub(crate) fn return_images(&mut self, run: PromotionId, branch: PromotionId, uses: &Uses) -> Result<(), Refusal> {
+    pub fn return_images(&mut self, run: PromotionId, branch: PromotionId, uses: &Uses) -> Result<(), Refusal> {
         if !self.branches.has_unused_images(&self.core, run, uses)? {
             return Ok(());
         }
@@ -200,7 +200,7 @@ impl ReplicaStore {
     }
 
     /// Like `fork`, but also unlists the points `to_remove`, and gives the new point the timestamp `at`, if set.
-    pub(crate) fn fork_at(
+    pub fn fork_at(
         &mut self,
         from: PointName,
         number: u64,

@@ -242,7 +242,7 @@ impl OldImages {
     }
 
     /// Fails unless all images may be overwritten. The first call can take hours, and later ones reuse its results.
-    pub(crate) fn check(&mut self, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<(), Refusal> {
+    pub fn check(&mut self, writing: &mut Writing<'_>, progress: Progress<'_>) -> Result<(), Refusal> {
         let to = writing.to.entry();
         let disks: Vec<_> =
             to.disks.iter().map(|disk| DiskSpec { target: disk.target.clone(), bytes: disk.bytes }).collect();
@@ -398,6 +398,13 @@ impl OldImages {
 fn unusable_image_error(image: &Image, why: &str) -> Refusal {
     let message = format!("the image {} {why}", quoted(&image.path.to_string_lossy()));
     Refusal::new(Class::Refused, codes::OLD_IMAGE_UNUSABLE, message)
+}
+
+/// Returns true if the replica in `folder` is available and has no [`OldImages`] record, not even an unreadable one.
+/// Performs blocking I/O.
+pub fn has_no_old_images(folder: &Path) -> bool {
+    folder.join(crate::folder::layout::MANIFEST).exists()
+        && folder.join(RECORD_FILE).try_exists().is_ok_and(|exists| !exists)
 }
 
 #[cfg(test)]

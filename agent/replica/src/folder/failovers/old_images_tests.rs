@@ -159,7 +159,7 @@ fn failback_overwrites_original_image_after_replica_replacement_unless_its_backu
         if is_damaged {
             let kept = branch::former_folders(home.store.folder()).remove(0);
             let base = kept.join(&Manifest::load(&kept.join("manifest")).unwrap().unwrap().points[0].disks[0].file);
-            crate::image::durable::set_read_only(&base, false).unwrap();
+            durable::set_read_only(&base, false).unwrap();
             let file = fs::File::options().write(true).open(base).unwrap();
             file.write_all_at(b"rot", file.metadata().unwrap().len() - 4096).unwrap();
             assert!(home.refused().message.contains("holds data that branch"));

@@ -187,6 +187,6 @@ fn relabelled_files_are_not_reverified_during_failover_but_modified_files_are() 
     assert!(cycle(&mut store).is_empty(), "at the stop");
 
     drop(store.begin_run(RUN, name(&store, 2), true).unwrap());
-    crate::folder::test_primary::set_modified(&base, std::time::UNIX_EPOCH);
+    set_modified(&base, std::time::UNIX_EPOCH);
     assert!(cycle(&mut store).contains(&1));
 }

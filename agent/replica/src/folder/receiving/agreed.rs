@@ -34,8 +34,9 @@ impl ReplicaStore {
         Some(StagedLog { set: staging.set.clone(), extents: staging.staged().extents, path })
     }
 
-    /// See [`crate::internal::staged_change`].
-    pub(crate) fn staged_change(&self) -> Option<(Tip, u64)> {
+    /// Returns the tip of the fully staged change set or batch, and how much data it changes, without trimmed ranges and
+    /// added disks. Returns `None` during initial replication, and if an earlier process staged it.
+    pub fn staged_change(&self) -> Option<(Tip, u64)> {
         let set = &self.intake.staging.as_ref().filter(|staging| staging.is_complete())?.set;
         let newest = self.core.manifest.newest()?;
         let sizes = set.disks.iter().zip(&self.intake.digest.as_ref()?.disk_data_bytes);

@@ -1,11 +1,11 @@
 //! The last steps of a restore: attaches any new images to the VM, and resumes replication from the restored state.
 
-use landfall_proto::internal::RestoreRequest;
 use landfall_proto::level::Form;
 use landfall_proto::message::data::Tip;
+use landfall_proto::message::rewind::RestoreRequest;
 use landfall_proto::model::{PointName, Primary};
 use landfall_proto::{Refusal, feature};
-use landfall_replica::internal::Recovering;
+use landfall_replica::home::restore::Recovering;
 use tokio::time::timeout;
 
 use super::Restore;

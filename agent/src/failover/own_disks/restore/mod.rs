@@ -24,14 +24,13 @@ use std::sync::Arc;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
-use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rewind::Which;
-use landfall_proto::model::{Command, Label, PointName, Primary, Progress, PromotionId, SiteChange};
+use landfall_proto::model::{Command, Label, PointName, Primary, Progress, PromotionId, RunChoices, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::internal::{choices_of, committed_choices};
+use landfall_store::state::run_options::{choices_of, committed_choices};
 use landfall_vm::service::{VmReport, VmState};
 
 use crate::codes;

@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use landfall_proto::id::{DiskTarget, Root};
-use landfall_proto::internal::RunChoices;
 use landfall_proto::level::Form;
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
-use landfall_proto::model::{DiskSpec, ImageName, Primary, SameDisk};
+use landfall_proto::model::{DiskSpec, ImageName, Primary, RunChoices, SameDisk};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::image::ImageFormat;
+use landfall_replica::image::allocation::allocation_unit;
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::unchanged::Volumes;
-use landfall_replica::internal::allocation_unit;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, VmReport, VmState};
 

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Root, VmId};
-use landfall_proto::internal::RunChoices;
 use landfall_proto::message::control::SenderFigures;
-use landfall_proto::model::{DiskSpec, Primary};
+use landfall_proto::model::{DiskSpec, Primary, RunChoices};
 use landfall_proto::{Class, Refusal};
+use landfall_replica::home::restore::Recovering;
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::{Image, ImageFormat, IndexForm, qemu, room};
-use landfall_replica::internal::Recovering;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
 use tokio::time::sleep;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis, VmId};
-use landfall_proto::internal::RestoreRequest;
+use landfall_proto::message::rewind::RestoreRequest;
 use landfall_proto::message::rounds::OfferedPoint;
 use landfall_proto::model::{DiskSpec, PointName, PromotionId, Round, VmSpec};
 use landfall_replica::folder::leftover;

@@ -3,18 +3,19 @@
 use std::path::Path;
 
 use landfall_proto::id::VmId;
-use landfall_proto::internal::RestoreRequest;
 use landfall_proto::level::Form;
+use landfall_proto::message::rewind::RestoreRequest;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
 use landfall_proto::model::{DiskSpec, PromotionId};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, Data, Uses};
 use landfall_replica::folder::old_images::with_neighbours;
+use landfall_replica::home::restore::Recovering;
 use landfall_replica::home::{Holder, HomeDisks, Scope};
+use landfall_replica::image::hung_mounts::check_responds;
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{BLOCK_BYTES, durable};
-use landfall_replica::internal::{Recovering, check_responds};
 use landfall_store::State;
 use landfall_vm::service::Image;
 

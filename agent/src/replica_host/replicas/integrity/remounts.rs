@@ -8,8 +8,8 @@ use landfall_proto::Refusal;
 use landfall_proto::model::{Command, Replica};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::leftover::manifest_of;
-use landfall_replica::internal::folder_identity;
-use landfall_store::internal::{is_rebuilding, lost_points};
+use landfall_replica::folder::opening::folder_identity;
+use landfall_store::state::rebuild::{is_rebuilding, lost_points};
 
 use super::Integrity;
 use crate::node::workers::Wake;

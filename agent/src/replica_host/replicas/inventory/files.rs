@@ -11,7 +11,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::control::{FilesUse, LocalImage, StoredFiles, VmFiles};
 use landfall_proto::model::{Command, DiskSpec};
 use landfall_proto::{Refusal, feature};
-use landfall_replica::internal::VmFolder;
+use landfall_replica::folder::removal::VmFolder;
 use landfall_store::State;
 use landfall_vm::retired::retired_images;
 use landfall_vm::service::{Image, VmReport};

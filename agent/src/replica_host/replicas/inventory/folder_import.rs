@@ -6,17 +6,18 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, StorageName, VmId};
-use landfall_proto::internal::{FoundFolder, FoundFolders, ImportReport, ImportRequest, ImportStep};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, PromotionId, Proposal, SiteChange};
+use landfall_proto::replica_record::{FoundFolder, FoundFolders, ImportReport, ImportRequest, ImportStep};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::Manifest;
+use landfall_replica::folder::foreign::{StoredRun, check_foreign_folder, stored_runs};
 use landfall_replica::folder::layout::MANIFEST;
+use landfall_replica::folder::record::{read_former_name, read_record};
 use landfall_replica::folder::run::{has_failovers, images_of};
 use landfall_replica::folder::trail::Trail;
-use landfall_replica::internal::{StoredRun, check_foreign_folder, read_former_name, read_record, stored_runs};
 use landfall_store::State;
-use landfall_store::internal::is_live;
+use landfall_store::state::imports::is_live;
 use landfall_vm::service::{VmReport, VmRole, VmState};
 
 use super::Inventory;

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use landfall_replica::image::compressed::{uncompressed_file_bytes, uncompressed_layer_bytes};
 use landfall_replica::image::qcow2::{self, Layer};
-use landfall_replica::internal::{uncompressed_file_bytes, uncompressed_layer_bytes};
 use landfall_vm::service::{Image, ImageFormat};
 
 use crate::replica_host::replicas::stored::STAT_BLOCK;

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use landfall_proto::id::VmId;
-use landfall_proto::internal::ReplicaRecord;
+use landfall_proto::replica_record::ReplicaRecord;
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::internal::ReplicaRecord;
+use landfall_proto::replica_record::ReplicaRecord;
 use landfall_replica::folder::layout::MANIFEST;
-use landfall_replica::internal::{read_record, write_record};
+use landfall_replica::folder::record::{read_record, write_record};
 use landfall_store::State;
 use tokio::time::Instant;
 

@@ -13,7 +13,7 @@ use landfall_proto::model::{PointName, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::folder::trail::Replay;
-use landfall_store::internal::may_have_journal;
+use landfall_store::state::imports::may_have_journal;
 use landfall_vm::aside::wait;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{RecoveryStep, ReportedRestore};
 use landfall_proto::level::Form;
-use landfall_proto::model::{Label, PointName};
+use landfall_proto::model::{Label, PointName, RecoveryStep, ReportedRestore};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
-use landfall_store::internal::{is_relisting, pinned_points, reported_restore};
+use landfall_store::state::restore_targets::{is_relisting, pinned_points, reported_restore};
 use tokio::time::timeout;
 
 use super::Points;

@@ -17,7 +17,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::trail::{Tick, Trail};
 use landfall_store::State;
-use landfall_store::internal::rewind_of;
+use landfall_store::state::imports::rewind_of;
 use tokio::time::sleep;
 
 use super::Points;

@@ -10,7 +10,7 @@ use landfall_proto::model::{Hold, HoldReason};
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::pins::Wants;
 use landfall_store::consensus::Consensus;
-use landfall_store::internal::rewind_of;
+use landfall_store::state::imports::rewind_of;
 use tokio::time::Instant;
 
 use super::Retention;
@@ -107,6 +107,6 @@ impl Wants for StorePolicy {
     }
 
     fn failover_reserve(&self, total: u64) -> u64 {
-        reserve::reserve_bytes(self.consensus.state().settings_values(), total)
+        reserve::reserve_bytes(&self.consensus.state().resolved_settings(), total)
     }
 }

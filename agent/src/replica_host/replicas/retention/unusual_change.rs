@@ -8,17 +8,17 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::internal::{ChangeStep, Replacement, UnusualChange};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::PointState;
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::model::{Hold, HoldReason, PointName, Replica, SiteChange};
+use landfall_proto::unusual_change::{ChangeStep, Replacement, UnusualChange};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::zeroes::is_empty_disk;
-use landfall_replica::internal::staged_change;
 use landfall_store::State;
-use landfall_store::internal::{change_history, forwarding_site};
+use landfall_store::state::extension::forwarding::forwarding_site;
 use landfall_store::state::replaced_points::LATEST_HOLDS;
+use landfall_store::state::unusual_change::change_history;
 use landfall_vm::aside::wait;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -118,7 +118,7 @@ impl ChangeDetector {
     /// Blocks the thread.
     pub(crate) fn count_staged(&self, vm: VmId, store: &ReplicaStore) {
         let Some(rule) = change_rule(&self.node, &self.node.state()) else { return };
-        let Some((tip, bytes)) = staged_change(store) else {
+        let Some((tip, bytes)) = store.staged_change() else {
             // An initial replication is no part of a window.
             if store.manifest().newest().is_none() {
                 self.meters.0.lock().entry(vm).or_default().meter = None;

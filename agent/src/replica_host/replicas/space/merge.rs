@@ -8,8 +8,8 @@ use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Replica;
+use landfall_replica::folder::reclaim::{expire_points, mergeable_bytes};
 use landfall_replica::folder::{Merges, ReplicaStore};
-use landfall_replica::internal::{expire_points, mergeable_bytes};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -115,7 +115,7 @@ impl SpaceMeter {
     fn reserve_step(&mut self, replica: &Replica, bytes: u64) -> Result<u64, Refusal> {
         let folder = self.space.stores.folder(&replica.storage, self.vm)?;
         let keep_free =
-            reserve::reserve_bytes(self.space.node.state().settings_values(), room::balance(&folder)?.total);
+            reserve::reserve_bytes(&self.space.node.state().resolved_settings(), room::balance(&folder)?.total);
         let step = self.next_step_size(replica, bytes)?;
         let growth = self.growth();
         let reservation = self.reservation.take().map_or_else(|| room::reserve(&folder, "a replica", 0), Ok)?;

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use landfall_proto::id::VmId;
-use landfall_replica::internal::MergeSizes;
+use landfall_replica::folder::reclaim::MergeSizes;
 use parking_lot::Mutex;
 
 use crate::node::Node;

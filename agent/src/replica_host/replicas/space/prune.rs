@@ -71,7 +71,8 @@ impl Space {
     /// Returns the minimum free space for the guest of `replica`, if less than that is free. Performs blocking I/O.
     fn unmet_free_minimum(&self, replica: &Replica) -> Option<u64> {
         let balance = self.space_balance(replica)?;
-        let minimum = reserve::critical_threshold(self.node.state().settings_values(), balance.total).max(balance.kept);
+        let minimum =
+            reserve::critical_threshold(&self.node.state().resolved_settings(), balance.total).max(balance.kept);
         (balance.free < minimum).then_some(minimum)
     }
 

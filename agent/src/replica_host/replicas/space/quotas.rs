@@ -14,7 +14,7 @@ use landfall_proto::{Class, Refusal, feature};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::room::{self, Balance};
 use landfall_store::State;
-use landfall_store::internal::may_have_journal;
+use landfall_store::state::imports::may_have_journal;
 use landfall_vm::config::StorageConfig;
 use parking_lot::MutexGuard;
 
@@ -136,7 +136,7 @@ impl Space {
             prune_for(space.limit, space.bytes, 0);
         }
         if let Some(balance) = self.space_balance(replica) {
-            let keep_free = reserve::reserve_bytes(state.settings_values(), balance.total).max(balance.kept);
+            let keep_free = reserve::reserve_bytes(&state.resolved_settings(), balance.total).max(balance.kept);
             prune_for(Limit::Reserve(keep_free), balance.leaving(keep_free), keep_free.saturating_sub(balance.free));
         }
     }
@@ -149,7 +149,7 @@ impl Space {
     /// Returns the space available without using the failover reserve.
     pub(super) fn space_above_reserve(&self, state: &State, replica: &Replica) -> Option<SpaceAllowance> {
         let balance = self.space_balance(replica)?;
-        let keep_free = reserve::reserve_bytes(state.settings_values(), balance.total).max(balance.kept);
+        let keep_free = reserve::reserve_bytes(&state.resolved_settings(), balance.total).max(balance.kept);
         Some(SpaceAllowance {
             bytes: balance.leaving(keep_free),
             node: self.node.name.clone(),
@@ -183,7 +183,7 @@ impl Space {
         let is_copy = replica.holder != self.node.me && state.rewind_span().is_some();
         let Some(balance) = is_copy.then(|| self.space_balance(replica)).flatten() else { return 0 };
         self.bytes_being_merged(|other| other.storage == replica.storage)
-            .min(reserve::reserve_bytes(state.settings_values(), balance.total) / 2)
+            .min(reserve::reserve_bytes(&state.resolved_settings(), balance.total) / 2)
     }
 
     /// Fails if uploading `bytes` of an old copy (a VM's disks at its home site) would exceed that site's quota or use
@@ -225,7 +225,7 @@ impl Space {
             Some(StorageRoom {
                 storage: location.name.clone(),
                 free,
-                reserve: reserve::reserve_bytes(state.settings_values(), total),
+                reserve: reserve::reserve_bytes(&state.resolved_settings(), total),
             })
         };
         self.node.config.storage.iter().filter_map(measure).collect()

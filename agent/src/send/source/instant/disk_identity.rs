@@ -6,7 +6,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::level::Form;
 use landfall_proto::message::rewind::RewindRequest;
 use landfall_proto::model::{ImageName, Primary, SeenDisk, StayStep};
-use landfall_store::internal::append_excluded_disks;
+use landfall_store::state::disks::append_excluded_disks;
 use landfall_vm::instant::Instant;
 use landfall_vm::launching::is_disk_of_guest;
 

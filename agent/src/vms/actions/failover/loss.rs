@@ -5,7 +5,7 @@ use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{ROWS_MAX, RewindAnswer, RewindRequest, Window};
 use landfall_proto::model::{PointName, Replica};
 use landfall_proto::planted::{self, Bug};
-use landfall_store::internal::may_have_journal;
+use landfall_store::state::imports::may_have_journal;
 
 use super::PreparedAction;
 use crate::decide::failover::{bytes_after, estimate_loss};

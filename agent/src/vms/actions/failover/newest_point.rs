@@ -6,7 +6,8 @@ use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_store::State;
-use landfall_store::internal::{behind_report, reported_restore};
+use landfall_store::state::behind::behind_report;
+use landfall_store::state::restore_targets::reported_restore;
 use tokio::time::timeout;
 
 use crate::decide::replica_host::reported_restores::preferred_point;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::admission::{Candidate, Freshness};
+use crate::admission::Candidate;
 use landfall_proto::id::{Epoch, Revision};
 use landfall_proto::model::{Adapter, AdapterKind, DiskSpec, PromotionId, VmSpec};
 
@@ -42,7 +42,7 @@ async fn a_replica_is_listed_with_its_adapters_and_is_never_started() {
     assert!(fs::read_to_string(&file).unwrap().contains("epoch = 6"));
     assert_eq!(service.start(vm_id(7)).await.unwrap_err().code, "vm_is_replica");
     let obstacle = async |program: &str| {
-        let terms = crate::service::Terms { trusted: true, ..Default::default() };
+        let terms = Terms { trusted: true, ..Default::default() };
         let candidate = Candidate::new(vec![program.to_owned()], terms, path.path().to_owned(), Freshness::Now);
         service.admit(vm_id(7), &candidate).await.unwrap().obstacle
     };

@@ -11,9 +11,9 @@ use std::time::UNIX_EPOCH;
 use landfall_proto::display::{format_size, shell_word};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
+use landfall_replica::image::hung_mounts::check_responds;
 use landfall_replica::image::indirect::{self, is_encrypted};
 use landfall_replica::image::qcow2::{self, MAGIC};
-use landfall_replica::internal::check_responds;
 
 use super::layers::{self, Layer};
 use crate::codes;

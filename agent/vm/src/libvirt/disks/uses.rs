@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::evidence::{FileUse, User, Uses};
+use landfall_replica::image::hung_mounts::{inspect_concurrently, start_probes};
 use landfall_replica::image::indirect::of_network;
-use landfall_replica::internal::{inspect_concurrently, start_probes};
 
 use crate::aside::blocking;
 use crate::libvirt::daemon::virsh::{ASK, Trouble, Virsh};

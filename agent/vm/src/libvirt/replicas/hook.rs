@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 
 use super::host::Host;
 use crate::aside::blocking;
+use crate::bars::BLOCKED_MESSAGE;
 use crate::codes;
-use crate::internal::BLOCKED_MESSAGE;
 use crate::libvirt::daemon::kind::Daemon;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Trouble, Virsh};

@@ -28,7 +28,6 @@ use super::definition::files::{self, BootFileKind, is_medium};
 use super::definition::tree::Element;
 use super::uefi_variables::{compact_copy, declared_format};
 use crate::codes;
-use crate::launching::is_disk_of_guest;
 
 /// The target name of the `machine` disk.
 pub const TARGET: &str = crate::launching::MACHINE_DISK;

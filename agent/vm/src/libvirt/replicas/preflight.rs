@@ -71,11 +71,6 @@ impl Replicas {
         Ok(verdict)
     }
 
-    pub(super) async fn replica_dir(&self, vm: VmId) -> Result<Option<PathBuf>, Refusal> {
-        let role = self.domains.find(vm).await?.and_then(|domain| domain.role);
-        Ok(role.filter(|role| role.part == VmRole::Replica).map(|role| role.folder.into()))
-    }
-
     pub(super) async fn cached_preflight(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
         let folder = candidate.folder.clone();
         let newest_point = match candidate.fetched.clone() {

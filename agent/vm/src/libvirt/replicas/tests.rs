@@ -175,7 +175,7 @@ fn replica_operation_futures_are_send() {
     check(replicas.adopt(vm));
     check(replicas.retire(vm, PromotionId(1)));
     check(replicas.lock(vm, true));
-    let candidate = Candidate::new(command.to_vec(), TERMS, PathBuf::new(), Freshness::Recent);
+    let candidate = Candidate::new(command.to_vec(), TERMS.clone(), PathBuf::new(), Freshness::Recent);
     check(replicas.admit(vm, &candidate));
     check(replicas.unregister(vm));
     check(replicas.notes());
@@ -246,8 +246,8 @@ async fn replica_is_defined_but_cannot_start(site: &Site) {
 
 async fn preflight_check_reports_failover_problems(site: &Site) {
     let verdict = async |vm: &str, program: &str| {
-        let folder = site.replicas.replica_dir(id(vm)).await.unwrap().unwrap();
-        let candidate = Candidate::new(vec![program.to_owned()], TERMS, folder, Freshness::Recent);
+        let folder = site.replicas.domains.find(id(vm)).await.unwrap().unwrap().role.unwrap().folder.into();
+        let candidate = Candidate::new(vec![program.to_owned()], TERMS.clone(), folder, Freshness::Recent);
         site.replicas.admit(id(vm), &candidate).await.unwrap()
     };
     assert_eq!(verdict(VM, launching::LIBVIRT).await.obstacle, None);

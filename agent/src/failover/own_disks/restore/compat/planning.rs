@@ -2,8 +2,7 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Root, VmId};
-use landfall_proto::internal::RunChoices;
-use landfall_proto::model::{DiskSpec, ImageName, SameDisk};
+use landfall_proto::model::{DiskSpec, ImageName, RunChoices, SameDisk};
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::Image;

@@ -1,0 +1,25 @@
+//! Moves of a replica to another storage location.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Command, SiteChange};
+use crate::id::{MemberId, StorageName, VmId};
+use crate::level::Form;
+
+/// A step of moving a replica to another storage location.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StorageStep {
+    /// Asks every host with a copy to move it to this location.
+    Request(StorageName),
+    /// This host's files are in this location.
+    Arrived(MemberId, StorageName),
+    /// This host has given up moving its files to this location, for this reason.
+    Failed(MemberId, StorageName, String),
+}
+
+impl StorageStep {
+    /// Returns the command that commits this step for `vm`.
+    pub fn command(self, vm: VmId) -> Command {
+        Command::Site(Form, Box::new(SiteChange::Storage(Form, vm, self)))
+    }
+}
