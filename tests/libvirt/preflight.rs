@@ -66,3 +66,23 @@ fn virt_install_definitions_pass_preflight_and_start_after_failover() {
         site.hosts()[1].virsh(&["destroy", name]);
     }
 }
+
+#[test]
+fn verdict_of_both_sites_warns_of_qemu_arguments_that_only_a_failover_can_try() {
+    let Some(site) = site("trusted QEMU arguments", &["p1", "r1"]) else { return };
+    let (r, p) = clusters(&site);
+    r.first().cli(["authorization", "add", p.cap(), "--trusted"]);
+    let machine = Machine::at(&site, &site.hosts()[0], MAIL);
+    let image = machine.image("vda", "8M");
+    let arguments = "<qemu:commandline xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>\
+                     <qemu:arg value='-smbios'/><qemu:arg value='type=11,value=a'/></qemu:commandline></domain>";
+    let xml = crate::machine::xml(MAIL, &[Disk::of("vda", &image)], "").replace("</domain>", arguments);
+    machine.host.virsh(&["define", path(&machine.file("domain.xml", &xml))]);
+    enable_replication(&r, &p);
+    for host in [r.first(), p.first()] {
+        eventually(LONG, "the warning", || {
+            let said = host.call(["status", "-o", "json"]).stdout;
+            if said.contains("parts_untried") { Ok(()) } else { Err(said) }
+        });
+    }
+}

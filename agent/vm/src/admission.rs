@@ -81,13 +81,14 @@ pub fn forecast(verdict: &Verdict) -> Vec<Note> {
 
 /// Returns true if `note` reports that a VM loses a device or feature that its guest may depend on.
 pub fn is_loss(note: &Note) -> bool {
-    const LOSSES: [&str; 8] = [
+    const LOSSES: [&str; 9] = [
         codes::ADAPTER_UNCONNECTED,
         codes::CHANGE_LEFT_OUT,
         codes::CPU_FEATURES,
         codes::CPU_MODEL,
         codes::DEVICE_LEFT_OUT,
         codes::HUGE_PAGES,
+        codes::MEMORY_UNLOCKED,
         codes::TPM_LEFT_OUT,
         codes::UEFI_VARIABLES_LEFT_OUT,
     ];

@@ -50,7 +50,7 @@ pub fn timed_out(committed: &str, missing: &str, wait: WaitSeconds) -> Refusal {
     Refusal::new(
         Class::Failed,
         codes::TIMED_OUT,
-        format!("{committed}; timed out after waiting {}: {missing}", format_duration(wait.0.into())),
+        format!("{committed}; timed out after waiting {}: {missing}", format_duration(wait.0)),
     )
     .field("wait_seconds")
     .remedy("the operation continues in the background. Check again later, or wait longer with --timeout")

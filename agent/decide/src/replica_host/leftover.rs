@@ -115,6 +115,9 @@ pub fn file_status(replica: Option<&Replica>, me: MemberId, files: Option<Replic
         Some(KeepReason::Branch) => FileStatus::Used(
             "the files include a saved version of the VM's disks (a branch) of which there is no other copy",
         ),
+        Some(KeepReason::NotAcknowledged | KeepReason::NotOlder) => {
+            FileStatus::Used("another host stores the replica, but these files may be as new as its own")
+        }
         Some(_) => FileStatus::Used("the site still stores the replica on this host"),
     }
 }

@@ -25,7 +25,7 @@ pub fn emptied_disks(
         let is_smaller = new.bytes < old.bytes;
         is_replaced |= is_smaller || (new_root != old_root && set.descent.0 != Descent::Tracked);
         let is_reported = matches!(&set.descent.0, Descent::Emptied(disks) if disks.contains(&old.target));
-        if is_reported || (is_smaller && !is_empty(old, *old_root)) {
+        if (is_reported && new_root != old_root) || (is_smaller && !is_empty(old, *old_root)) {
             emptied.push(old.target.clone());
         }
     }
@@ -81,6 +81,8 @@ mod tests {
         let lost = Some(vec!["vda".to_owned()]);
         assert_eq!(decide(batch, Descent::Unknown, &changed), None);
         assert_eq!(decide(batch, Descent::Emptied(vec!["vda".parse().unwrap()]), &changed), lost);
+        let same = [("vda", 8, 1), ("vdb", 8, 0)];
+        assert_eq!(decide(batch, Descent::Emptied(vec!["vda".parse().unwrap()]), &same), None, "it is only sent again");
         assert_eq!(decide(batch, Descent::Tracked, &[("vda", 4, 2), ("vdb", 4, 3)]), lost);
     }
 }

@@ -54,8 +54,9 @@ impl StorageLimits {
     pub fn check_usable(&self) -> Result<(), Refusal> {
         let path = &self.path;
         let (code, message, remedy) = if let Some(other) = &self.shared_with {
-            let remedy = "give each host its own directory, also on a NAS: change `path` in the [[storage]] section of the \
-                 host that has fewer replicas, move their directories there, and run `systemctl restart landfall-vms landfall`";
+            let remedy = "give each host its own directory, also on a NAS. On one of them, run `systemctl stop landfall \
+                 landfall-vms`, change `path` in the [[storage]] section, and move there only the directories of the VMs whose \
+                 REPLICA is that host in `landfall vm list`. Then run `systemctl start landfall`";
             (
                 codes::STORAGE_SHARED,
                 format!("{path} is also used by {other}, and two hosts cannot share a directory"),

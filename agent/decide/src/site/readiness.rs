@@ -52,6 +52,8 @@ const BOOT_RISKS: [(&str, &str, &[&str]); 3] = [
     ),
     (codes::PARTS_UNTRIED, "only a real failover can try the whole definition of", &[codes::PARTS_UNTRIED]),
 ];
+/// The notes that keep a VM from starting as it is defined.
+const MISSING: &[&str] = &[codes::ADAPTER_UNCONNECTED, codes::UNTRUSTED_DEFINITION, codes::FILE_MISSING];
 /// How many characters of another site's message are shown.
 const PEER_MESSAGE_MAX: usize = 300;
 /// For how many days a drill proves that a VM boots. Guests and hosts change, so a quarterly drill is the minimum.
@@ -60,6 +62,11 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// The obstacles that each replica site reported, or `None` if it was asked and did not answer.
 pub type PeerObstacles = BTreeMap<Fqdn, Option<Vec<Refusal>>>;
+
+/// Returns true if `note` predicts trouble at a takeover. Hosts report such notes without being asked about the VM.
+pub fn affects_verdict(note: &Note) -> bool {
+    BOOT_RISKS.iter().flat_map(|(.., causes)| *causes).chain(MISSING).any(|code| *code == note.code)
+}
 
 /// Selects the reasons of `verdict` that its primary site cannot see for itself.
 pub fn shared_obstacles(verdict: Readiness) -> Vec<Refusal> {
@@ -336,7 +343,7 @@ impl ReadinessInputs<'_> {
         problems.add_for_vms(
             (Level::Critical, codes::MISSING_HERE),
             "a network, device or file is missing for",
-            names_with(&[codes::ADAPTER_UNCONNECTED, codes::UNTRUSTED_DEFINITION, codes::FILE_MISSING]),
+            names_with(MISSING),
             "run `landfall doctor` to see which one",
         );
         for (code, prefix, causes) in BOOT_RISKS {

@@ -97,8 +97,10 @@ impl Location {
             content => String::from_utf8_lossy(&content?).into_owned(),
         };
         let is_other = !found.is_empty() && found != own_name;
-        self.limits.shared_with = self.other_writer.observe(is_other.then(|| quoted(&found)));
-        if found == own_name { Ok(()) } else { fs::write(&file, own_name) }
+        let written = if found == own_name { Ok(()) } else { fs::write(&file, own_name) };
+        // A name that cannot be replaced, as on a read-only disk, says nothing about the present.
+        self.limits.shared_with = self.other_writer.observe((is_other && written.is_ok()).then(|| quoted(&found)));
+        written
     }
 }
 

@@ -195,6 +195,7 @@ impl VmSide {
         let is_finding = |note: &Note| {
             note.is_finding()
                 || is_loss(note)
+                || crate::decide::site::readiness::affects_verdict(note)
                 || [codes::REPLICA_NOT_STARTABLE, codes::BRANCH_KEPT].contains(&note.code.as_str())
         };
         let mut bytes = 0;

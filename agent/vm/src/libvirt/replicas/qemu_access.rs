@@ -70,11 +70,14 @@ pub(super) fn inaccessible_dir(root: &Path, path: &Path, user: u32) -> Option<Pa
 /// Adds the remedy for `blocked_dir` to the `error` of a failed start. The start may have failed for another reason, so
 /// the error's own remedy is dropped only if its message is about permissions.
 pub(super) fn with_access_remedy(error: Refusal, blocked_dir: Option<&Path>, user: u32) -> Refusal {
-    let Some(folder) = blocked_dir else { return error };
-    let access = access_remedy(folder, user);
-    match error.remedy.clone().filter(|_| !Phrase::PermissionDenied.is_in(&error.message)) {
-        Some(remedy) => error.remedy(format!("{remedy}; also {access}")),
-        None => error.remedy(access),
+    let (access, own) = (blocked_dir.map(|folder| access_remedy(folder, user)), error.remedy.clone());
+    let remedies = match Phrase::PermissionDenied.is_in(&error.message) {
+        true => [Some("if the replicas are on NFS, export the share with `no_root_squash`".to_owned()), access.or(own)],
+        false => [own, access],
+    };
+    Refusal {
+        remedy: remedies.into_iter().flatten().reduce(|first, second| format!("{first}; also, {second}")),
+        ..error
     }
 }
 
@@ -108,7 +111,8 @@ mod tests {
     #[test]
     fn permission_error_blames_a_directory_only_if_it_is_inaccessible() {
         let message = "Could not open '/srv/vda.qcow2': Permission denied";
-        assert_eq!(remedy_for(message, Some("/srv")), access_remedy(Path::new("/srv"), 107));
-        assert_eq!(remedy_for(message, None), "update libtpms");
+        assert!(remedy_for(message, Some("/srv")).ends_with(&access_remedy(Path::new("/srv"), 107)));
+        let remedy = remedy_for(message, None);
+        assert!(!remedy.contains("setfacl") && remedy.contains("no_root_squash"), "{remedy}");
     }
 }

@@ -232,17 +232,29 @@ pub(super) fn licence_advice(domain: &Element) -> Option<String> {
 
 /// Returns the paths that must exist for QEMU to accept `arguments`. A file that QEMU creates needs its directory.
 fn needed_paths(arguments: &[&str]) -> Vec<String> {
-    const READ_KEYS: [&str; 7] = ["file", "data", "romfile", "filename", "file.filename", "script", "evdev"];
-    const CREATED_KEYS: [&str; 3] = ["path", "logfile", "mem-path"];
-    const CREATING_OPTIONS: [&str; 5] = ["D", "pidfile", "trace", "object", "mem-path"];
+    const KEYS: [&str; 11] = [
+        "file",
+        "data",
+        "romfile",
+        "filename",
+        "file.filename",
+        "script",
+        "evdev",
+        "dir",
+        "path",
+        "logfile",
+        "mem-path",
+    ];
+    const CREATING_OPTIONS: [&str; 5] = ["D", "pidfile", "trace", "chardev", "mem-path"];
     let mut paths = Vec::new();
     for (option, value) in arguments.iter().zip(arguments.iter().skip(1)) {
         let Some(option) = option.strip_prefix('-').map(|name| name.trim_start_matches('-')) else { continue };
         // Two commas stand for one within a value.
         for part in value.replace(",,", "\0").split(',').map(|part| part.replace('\0', ",")) {
             let (key, text) = part.split_once('=').filter(|_| !part.starts_with('/')).unwrap_or(("file", &part));
-            let is_created = CREATED_KEYS.contains(&key) || CREATING_OPTIONS.contains(&option);
-            if !READ_KEYS.contains(&key) && !CREATED_KEYS.contains(&key) {
+            let is_created =
+                CREATING_OPTIONS.contains(&option) || key == "mem-path" || value.starts_with("filter-dump,");
+            if !KEYS.contains(&key) {
                 continue;
             }
             for file in text.split(|letter| letter == ':' && option == "acpitable").filter(|file| file.starts_with('/'))

@@ -204,6 +204,10 @@ fn trusted_qemu_arguments_are_left_out_if_they_name_a_missing_file() {
         (["-chardev", "socket,id=a,path=/gone/socket"], Some("/gone")),
         (["-chardev", "socket,id=a,path=/here/socket"], None),
         (["-D", "/here/log"], None),
+        (["-smbios", "type=11,path=/here/gone"], Some("/here/gone")),
+        (["-object", "secret,id=a,file=/here/gone"], Some("/here/gone")),
+        (["-object", "filter-dump,id=a,netdev=b,file=/here/dump"], None),
+        (["-object", "memory-backend-file,id=a,mem-path=/here/memory"], None),
         (["-smbios", "type=11,value=/only/text"], None),
     ] {
         let derived = with_qemu_arguments(&arguments).derive();
