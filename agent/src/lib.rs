@@ -1,11 +1,35 @@
-//! The Landfall agent: the daemon of one node, as a library that other programs can embed.
+//! The Landfall agent as a library, for programs that replicate VMs without the `landfall` program, or that bring their own
+//! hypervisor.
 //!
-//! - [`Agent`] runs a node, on the real machine or on substitute [`Seams`].
-//! - [`surface`] defines the operations that an agent offers.
-//! - [`VmService`] is the trait to implement for a program that runs VMs.
-//! - [`attach`] connects a VM service to an agent.
+//! Depend on `landfall-agent` and `landfall-proto` from Landfall's git repository, and run the agent within Tokio.
 //!
-//! The modules are layered: each imports only lower ones, and `decide` is the lowest. See ARCHITECTURE.md.
+//! # Running an agent
+//!
+//! 1. [`config::NodeConfig::parse`] reads the text of a configuration file, as `landfall config new` writes it.
+//! 2. [`Agent::start`] opens the data directory and the ports. Pass [`Seams::machine`] for the real clock, network and disk.
+//! 3. [`Agent::found`] creates a site, once. After a restart, the agent continues from its data directory.
+//! 4. [`Agent`] implements [`surface::Operations`], which has a method for each route of the HTTP API, such as
+//!    [`cluster_status`](surface::Operations::cluster_status), [`peer_accept`](surface::Operations::peer_accept) and
+//!    [`vm_list`](surface::Operations::vm_list). Each fails with a [`Refusal`](landfall_proto::Refusal), which has a
+//!    stable code and a remedy.
+//! 5. [`Agent::stop`] hands over the leadership and closes the store. VMs keep running.
+//!
+//! This is `examples/embed_agent.rs`:
+//!
+#![doc = concat!("````no_run\n", include_str!("../../examples/embed_agent.rs"), "````")]
+//!
+//! # Going further
+//!
+//! | To | Use | Example |
+//! |---|---|---|
+//! | run VMs on another hypervisor | implement [`VmService`] with the types of [`vm_service`], pass it to [`Agent::start`], and run an [`attach::Link`], which reports its status and applies the settings | `own_vm_service` |
+//! | follow the settings from another process | [`attach::SocketLink`], an [`attach::AgentLink`] that yields [`attach::wire::FeedEvent`]s | `watch_settings` |
+//! | ask a site for a replica, as a primary does | [`landfall_proto::client::BrokerClient`] | `ask_cap` |
+//!
+//! # What stays compatible
+//!
+//! The four examples compile unchanged with the next release, and so does the way in which they use each item. Every other
+//! item may change, and Landfall's other crates are internal.
 
 pub mod agent;
 mod in_process;

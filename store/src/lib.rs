@@ -3,9 +3,10 @@
 //! [`kv`] defines a key-value store, which [`durable_sled`] implements on disk and [`memory_kv`] for simulations.
 //! [`consensus`] keeps a Raft log in that store and applies it to [`state::State`], which is identical on every host.
 //! [`feed`] streams settings changes. This crate opens no sockets and controls no VMs.
+//!
+//! This crate is internal to Landfall. Programs that embed the agent use `landfall-agent`.
 
 mod checksum;
-#[doc(hidden)]
 pub mod codes;
 pub mod consensus;
 pub mod durable_sled;

@@ -38,12 +38,12 @@ stored_sites! {
     failback_at_level_4: "ca7d3703", store_failback, failback_finishes;
     failback_at_level_7: "adde874c", store_failback, failback_finishes;
     failback_at_level_9: "7cf8b2f8", store_failback, failback_finishes;
-    restore_before_writing_at_level_7: "adde874c", |old| store_restore(old, Cut::BeforeWriting), restore_finishes;
-    restore_from_a_log_at_level_5: "ab9dc564", |old| store_restore(old, Cut::FromLog), restore_finishes;
-    restore_from_a_log_at_level_7: "adde874c", |old| store_restore(old, Cut::FromLog), restore_finishes;
-    restore_in_place_at_level_7: "adde874c", |old| store_restore(old, Cut::InPlace), restore_finishes;
-    restore_from_a_log_at_level_8: "d9e327d9", |old| store_restore(old, Cut::FromLog), restore_finishes;
-    restore_in_place_at_level_9: "7cf8b2f8", |old| store_restore(old, Cut::InPlace), restore_finishes;
+    restore_before_writing_at_level_7: "adde874c", |old| store_restore(old, Cut::BeforeWriting), || restore_finishes(false);
+    restore_from_a_log_at_level_5: "ab9dc564", |old| store_restore(old, Cut::FromLog), || restore_finishes(true);
+    restore_from_a_log_at_level_7: "adde874c", |old| store_restore(old, Cut::FromLog), || restore_finishes(true);
+    restore_in_place_at_level_7: "adde874c", |old| store_restore(old, Cut::InPlace), || restore_finishes(true);
+    restore_from_a_log_at_level_8: "d9e327d9", |old| store_restore(old, Cut::FromLog), || restore_finishes(true);
+    restore_in_place_at_level_9: "7cf8b2f8", |old| store_restore(old, Cut::InPlace), || restore_finishes(true);
 }
 
 const MAIL: &str = "Mail";
@@ -165,6 +165,12 @@ fn version_at(image: &Path, offset: usize) -> Option<u8> {
     File::open(image).ok()?.read_exact_at(&mut byte, offset as u64).ok().map(|()| byte[0] >> 6)
 }
 
+/// Starts a VM that the power cut has stopped.
+fn start(node: &Node, vm: &str) {
+    eventually(LONG, &format!("{vm} to be started"), || node.try_cli(["vm", "start", vm]));
+    node.wait_until_running(LONG, vm);
+}
+
 fn wait_for_success(node: &Node) {
     let run = node.wait_for(LONG, "the run to end", ["site", "status", "last"], |run| run["state"] != "running");
     assert_eq!(run["state"], "succeeded", "{run}");
@@ -207,10 +213,13 @@ fn outage_ends() {
     let proof = eventually(LONG, "the check", || r1.try_cli(["point", "verify", MAIL, "--timeout", "55s"]));
     assert!(proof["damage"].is_null(), "{proof}");
     sites.wait_for_point(MAIL, &content(1, SMALL));
-    r1.wait_until_running(LONG, SHOP);
+    // Trust is the upgrade step of sites from before level 4, which ran each other's commands without it.
+    r1.authorize(sites.p.cap());
+    start(r1, SHOP);
 
     p1.start_and_wait();
     sites.wait_for_point(MAIL, &changed());
+    p1.authorize(sites.r.cap());
     eventually(LONG, "the failback to begin", || r1.try_cli(["site", "failback", "--yes", "--no-wait"]));
     wait_for_success(r1);
     sites.assert_at_home(SHOP, &changed());
@@ -234,6 +243,7 @@ fn failback_finishes() {
     sites.p.start_agents();
     sites.r.start_agents();
     wait_for_success(sites.r.first());
+    start(sites.p.first(), SHOP);
     sites.assert_at_home(SHOP, &content(2, LARGE));
 }
 
@@ -273,10 +283,14 @@ fn store_restore(old: &Path, cut: Cut) {
     _ = fs::remove_file(ballast);
 }
 
-fn restore_finishes() {
+/// `was_stopped` says whether the restore had shut the VM down, and so has to start it again.
+fn restore_finishes(was_stopped: bool) {
     let sites = Sites::upgrade(&["r1"]);
     sites.p.start_agents();
     sites.r.start_agents();
     wait_for_success(sites.p.first());
+    if !was_stopped {
+        start(sites.p.first(), MAIL);
+    }
     sites.assert_at_home(MAIL, &content(1, LARGE));
 }

@@ -1,7 +1,8 @@
 //! The local API of an agent: its JSON types, its operations ([`shapes::Operations`]), a server and a client.
+//!
+//! This crate is internal to Landfall. Programs that embed the agent use `landfall-agent`.
 
 pub mod client;
-#[doc(hidden)]
 pub mod codes;
 pub mod duration;
 pub mod events;

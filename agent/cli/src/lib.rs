@@ -8,9 +8,10 @@
 //! Data goes to standard output, and messages go to standard error. Commands use only the agent's documented local API.
 //! [`run`] never exits the process, but returns the exit code: 0 done, 1 failed, 2 usage, 3 refused for safety, 4 not
 //! found, 5 no quorum or unreachable.
+//!
+//! This crate is internal to Landfall. Programs that embed the agent use `landfall-agent`.
 
 mod amount;
-#[doc(hidden)]
 pub mod codes;
 mod command;
 mod console;

@@ -5,7 +5,7 @@
 //! result, so any decision can be replayed from its arguments alone. Each module is named after the agent module that
 //! calls it.
 //!
-//! This crate is internal to the agent and changes without notice.
+//! This crate is internal to Landfall. Programs that embed the agent use `landfall-agent`.
 #![doc(hidden)]
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -2,8 +2,9 @@
 //!
 //! This crate is independent of the network, the cluster and the async runtime. Its functions are either pure or
 //! perform blocking I/O.
+//!
+//! This crate is internal to Landfall. Programs that embed the agent use `landfall-agent`.
 
-#[doc(hidden)]
 pub mod codes;
 pub mod evidence;
 pub mod folder;

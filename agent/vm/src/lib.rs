@@ -2,13 +2,14 @@
 //! the parser of the configuration file.
 //!
 //! The two services do not depend on each other, and the agent depends on neither. Shared code is in the other modules.
+//!
+//! This crate is internal to Landfall. Programs that embed the agent use `landfall-agent`.
 
 pub mod admission;
 pub mod aside;
 pub mod attach;
 pub mod bars;
 pub mod cable;
-#[doc(hidden)]
 pub mod codes;
 pub mod config;
 pub mod directory;

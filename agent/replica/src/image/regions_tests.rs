@@ -105,7 +105,7 @@ fn sparse_and_dense_block_hash_indexes_agree_as_the_disk_changes() {
         (sparse, plain) = (new, reference);
     }
     for index in [&mut sparse, &mut plain] {
-        let unknown = vec![UNKNOWN; (REGION_BYTES / BLOCK_BYTES - 1) as usize];
+        let unknown = vec![index::UNKNOWN; (REGION_BYTES / BLOCK_BYTES - 1) as usize];
         index.patch(REGION_BYTES / BLOCK_BYTES + 2, &unknown).unwrap();
         index.patch(REGION_BYTES * 7 / BLOCK_BYTES + 5, &[[9; 32]; 3]).unwrap();
     }

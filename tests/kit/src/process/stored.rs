@@ -15,10 +15,13 @@ use crate::say_skipped;
 pub const MOUNTS: &str = "/mnt";
 /// The names of the two disks.
 const DISKS: [&str; 2] = ["p", "r"];
-/// Mounts the images in `$0`, and runs the other arguments. `discard` keeps deleted files out of an archive.
+/// Imitates a new boot, mounts the images in `$0`, and runs the other arguments. `discard` keeps deleted files out of an
+/// archive.
 const ENTER: &str = r#"set -e
 ip link set lo up
 mount -t tmpfs none /mnt
+cat /proc/sys/kernel/random/uuid >/mnt/boot
+mount --bind /mnt/boot /proc/sys/kernel/random/boot_id
 for disk in "$0"/*; do mount --mkdir -o loop,discard "$disk" "/mnt/${disk##*/}"; done
 "$@"
 umount --lazy /mnt/*/ && sync"#;
@@ -73,7 +76,7 @@ impl Stored<'_> {
     fn enter(self, disks: &Path, role: &str) {
         let test = rerun(self.test, role);
         let mut command = Command::new("unshare");
-        command.args(["--mount", "--net", "/bin/sh", "-c", ENTER]).arg(disks);
+        command.args(["--mount-proc", "--net", "--pid", "--kill-child", "/bin/sh", "-c", ENTER]).arg(disks);
         command.arg(test.get_program()).args(test.get_args());
         command.envs(test.get_envs().filter_map(|(name, value)| Some((name, value?))));
         let output = command.output().expect("unshare");

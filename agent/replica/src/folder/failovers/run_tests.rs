@@ -7,6 +7,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{PointName, PromotionId};
 
 use super::closing::{End, Host};
+use crate::folder::test_primary::set_modified;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 use crate::folder::*;
 use crate::image::Source;

@@ -2,7 +2,7 @@
 //! newest recovery point and tries a paused start. Nothing is defined persistently.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;

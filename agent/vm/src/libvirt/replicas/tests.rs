@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 use crate::admission::{Candidate, Freshness};
+use crate::launching;
 use landfall_proto::id::{Epoch, Fingerprint, SenderEpoch, UnixMillis};
 use landfall_proto::machine::MachineClock;
 use landfall_proto::model::{Adapter, AdapterKind, Addresses, DiskSpec, Launch, PointName, VmSpec};
