@@ -46,18 +46,18 @@ pub(crate) async fn handle_scrape(State(operations): State<Arc<dyn Operations>>)
     text.write_scalar("cluster_quorate", "Whether this host belongs to a site that has quorum.", Some(quorate.into()));
     if let Some(cluster) = cluster {
         text.write_cluster(&cluster, operations.as_ref()).await;
-        if let Ok(site) = async { operations.site()?.site_overview().await }.await {
+        if let Ok(site) = operations.site_overview().await {
             text.write_site(&site.status);
             text.write_readiness(&site.readiness);
         }
-        if let Ok(deliveries) = async { operations.site()?.delivery_status().await }.await {
+        if let Ok(deliveries) = operations.delivery_status().await {
             text.write_deliveries(&deliveries);
         }
         let mut vms = operations.vm_list().await.unwrap_or_default();
         // The VM of a self-test stops and moves on purpose, which must raise no alert.
         vms.retain(|vm| !is_selftest(vm.uuid));
         text.write_vms(&vms);
-        let hops = async { operations.site()?.vm_hops().await }.await.unwrap_or_default();
+        let hops = operations.vm_hops().await.unwrap_or_default();
         if !hops.is_empty() {
             text.write_hops(&hops);
         }

@@ -100,8 +100,8 @@ macro_rules! argument {
 }
 
 macro_rules! describe {
-    ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
-        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
+    ($($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
+        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal>;)*) => {
         |spec: &mut SpecBuilder| {$(
             spec.begin(stringify!($name), &[$($doc),*], &[$($command)?]);
             $(argument!(spec, $kind $argument: $shape);)*

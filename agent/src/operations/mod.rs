@@ -38,8 +38,7 @@ use landfall_api::shapes::doctor::DoctorReport;
 use landfall_api::shapes::event::{Event, EventQuery};
 use landfall_api::shapes::failover::{FailoverAnswer, FailoverRequest, FailoverStatus};
 use landfall_api::shapes::network::{
-    NetworkClear, NetworkMapAdd, NetworkMapCreate, NetworkMapRemove, NetworkMapRule, NetworkMapStatus, NetworkSet,
-    NetworkStatus,
+    NetworkClear, NetworkMapCreate, NetworkMapRemove, NetworkMapRule, NetworkMapStatus, NetworkSet, NetworkStatus,
 };
 use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeStatus};
 use landfall_api::shapes::notice::{NoticeDue, NoticePoll};
@@ -188,10 +187,6 @@ impl Operations for Agent {
         Ok(policy::settings_watch(&self.context()?.node, from))
     }
 
-    async fn authorization_list(&self) -> Result<Vec<Authorization>, Refusal> {
-        Ok(authorization::list(&self.context()?.node).into_iter().map(|status| status.entry).collect())
-    }
-
     async fn authorization_status(&self) -> Result<Vec<AuthorizationStatus>, Refusal> {
         Ok(authorization::list(&self.context()?.node))
     }
@@ -284,10 +279,6 @@ impl Operations for Agent {
         alerts::poll_notice(&self.context()?, request).await
     }
 
-    fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
-        Ok(self)
-    }
-
     fn certificate_expiry(&self) -> Option<landfall_api::shapes::Utc> {
         doctor::certificate_expiry(&self.context().ok()?.node).map(Into::into)
     }
@@ -360,19 +351,8 @@ impl Operations for Agent {
         network::clear(&self.context()?.node, &vm, request).await
     }
 
-    async fn network_map_list(&self) -> Result<Vec<NetworkMapRule>, Refusal> {
-        Ok(network::map_list(&self.context()?.node))
-    }
-
     async fn network_map_status(&self) -> Result<Vec<NetworkMapStatus>, Refusal> {
         Ok(network::map_status(&self.context()?.node))
-    }
-
-    async fn network_map_add(
-        &self,
-        NetworkMapAdd { peer, from, to }: NetworkMapAdd,
-    ) -> Result<NetworkMapRule, Refusal> {
-        Ok(self.network_map_create(NetworkMapCreate { peer, from, to, gateways: vec![], dns: vec![] }).await?.rule)
     }
 
     async fn network_map_create(&self, request: NetworkMapCreate) -> Result<NetworkMapStatus, Refusal> {

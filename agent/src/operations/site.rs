@@ -70,10 +70,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[async_trait]
 impl SiteOperations for Agent {
-    async fn site_status(&self) -> Result<SiteStatus, Refusal> {
-        Ok(overview::status(&self.context()?).await)
-    }
-
     async fn site_overview(&self) -> Result<SiteOverview, Refusal> {
         Ok(overview::status_with_readiness(&self.context()?).await)
     }
@@ -146,11 +142,7 @@ impl SiteOperations for Agent {
 
     async fn site_unprotect(&self) -> Result<SiteStatus, Refusal> {
         self.context()?.node.proposer.commit_change(SiteChange::Protect(None)).await?;
-        self.site_status().await
-    }
-
-    async fn run_begin(&self, request: RunRequest, caller: Caller) -> Result<RunStatus, Refusal> {
-        self.run_start(request.into(), caller).await
+        Ok(overview::status(&self.context()?).await)
     }
 
     async fn run_start(&self, start: RunStart, caller: Caller) -> Result<RunStatus, Refusal> {
@@ -171,10 +163,6 @@ impl SiteOperations for Agent {
 
     async fn vms_restart(&self, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
         crate::vms::actions::host_change::restart(&self.context()?, request).await
-    }
-
-    async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
-        commands::status(&self.context()?, run)
     }
 
     async fn run_detail(&self, run: RunSelector) -> Result<RunDetail, Refusal> {
@@ -265,10 +253,6 @@ impl SiteOperations for Agent {
 
     async fn vm_connection(&self, vm: VmSelector, request: ConnectionRequest) -> Result<ConnectionStatus, Refusal> {
         site::run::drill_connections::forward_request(&self.context()?, &vm, request).await
-    }
-
-    async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal> {
-        self.run_screenshot(vm, RunSelector(None)).await
     }
 
     async fn run_screenshot(&self, vm: VmSelector, wanted: RunSelector) -> Result<Screenshot, Refusal> {

@@ -100,32 +100,17 @@ impl Api {
 /// An HTTP method, a path and their handler.
 type Route = (MethodFilter, &'static str, fn(Api, Extractor) -> BoxFuture<'static, HandlerResult>);
 
-/// Builds the routes of an operation table. The caller defines a function `reach`, which returns the agent's
-/// implementation of the trait that the table declares.
+/// Builds the routes of an operation table.
 macro_rules! routes {
-    ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
-        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
+    ($($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
+        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal>;)*) => {
         vec![$((MethodFilter::$method, $path, |api: Api, #[allow(unused, reason = "not all take arguments")] mut request: Extractor| {
             Box::pin(async move {
                 $(let $argument: $shape = request.$kind().await?;)*
-                api.$how(move |agent| async move { reach(&*agent)?.$name($($argument),*).await }).await
+                api.$how(move |agent| async move { agent.$name($($argument),*).await }).await
             })
         })),*]
     };
-}
-
-fn agent_routes() -> Vec<Route> {
-    fn reach(agent: &dyn Operations) -> Result<&dyn Operations, Refusal> {
-        Ok(agent)
-    }
-    operations!(routes)
-}
-
-fn site_routes() -> Vec<Route> {
-    fn reach(agent: &dyn Operations) -> Result<&dyn SiteOperations, Refusal> {
-        agent.site()
-    }
-    site_operations!(routes)
 }
 
 /// Builds the router for the whole local API.
@@ -135,7 +120,8 @@ pub(super) fn router(operations: Arc<dyn Operations>, stopping: watch::Receiver<
     let add = |router: Router<Api>, (method, path, handler): Route| {
         router.route(path, on(method, move |State(api): State<Api>, request: Request| handler(api, request.into())))
     };
-    let router = agent_routes().into_iter().chain(site_routes()).fold(Router::new(), add);
+    let tables: [Vec<Route>; 2] = [operations!(routes), site_operations!(routes)];
+    let router = tables.into_iter().flatten().fold(Router::new(), add);
     router
         .route(
             "/metrics",

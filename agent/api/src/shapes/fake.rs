@@ -60,8 +60,8 @@ impl Fake {
 }
 
 macro_rules! implement {
-    ($of:ident { $($others:tt)* } $this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
-        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
+    ($of:ident { $($others:tt)* } $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
+        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal>;)*) => {
         #[async_trait]
         impl $of for Fake {
             $(async fn $name(&self, $($argument: $shape),*) -> Result<$answer, Refusal> {
@@ -74,18 +74,6 @@ macro_rules! implement {
 
 macro_rules! for_agent {
     ($($rows:tt)*) => { implement! { Operations {
-        async fn authorization_list(&self) -> Result<Vec<Authorization>, Refusal> {
-            panic!("no route leads here")
-        }
-        async fn network_map_list(&self) -> Result<Vec<NetworkMapRule>, Refusal> {
-            panic!("no route leads here")
-        }
-        async fn network_map_add(&self, _: NetworkMapAdd) -> Result<NetworkMapRule, Refusal> {
-            panic!("no route leads here")
-        }
-        fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
-            Ok(self)
-        }
         fn stranger_refused(&self, stranger: Caller) {
             self.calls.lock().unwrap().push(("stranger_refused", json!(stranger.uid)));
         }
@@ -93,20 +81,7 @@ macro_rules! for_agent {
 }
 
 macro_rules! for_site {
-    ($($rows:tt)*) => { implement! { SiteOperations {
-        async fn site_status(&self) -> Result<SiteStatus, Refusal> {
-            panic!("no route leads here")
-        }
-        async fn run_status(&self, _: RunSelector) -> Result<RunStatus, Refusal> {
-            panic!("no route leads here")
-        }
-        async fn vm_screenshot(&self, _: VmSelector) -> Result<Screenshot, Refusal> {
-            panic!("no route leads here")
-        }
-        async fn run_begin(&self, _: RunRequest, _: Caller) -> Result<RunStatus, Refusal> {
-            panic!("no route leads here")
-        }
-    } $($rows)* } };
+    ($($rows:tt)*) => { implement! { SiteOperations {} $($rows)* } };
 }
 
 operations!(for_agent);

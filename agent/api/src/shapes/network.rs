@@ -38,20 +38,6 @@ pub struct NetworkClear {
     pub families: Vec<Family>,
 }
 
-/// The request of `network map add`, without gateways or DNS servers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct NetworkMapAdd {
-    /// The peer's client access point (CAP). May be omitted if there is only one peer.
-    #[serde(default)]
-    pub peer: Option<Fqdn>,
-    /// The subnet at the peer.
-    pub from: Subnet,
-    /// The subnet at this site, with the same prefix length.
-    pub to: Subnet,
-}
-
 /// The request of `network map add`, with optional gateways and DNS servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

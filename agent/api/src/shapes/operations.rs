@@ -6,7 +6,6 @@ use futures_util::stream::BoxStream;
 use super::Utc;
 use super::table::names::*;
 use super::table::operations;
-use crate::codes;
 
 /// A stream of events. An error, if any, is the last item.
 pub type Stream<T> = BoxStream<'static, Result<T, Refusal>>;
@@ -30,8 +29,8 @@ impl std::fmt::Display for Caller {
 }
 
 macro_rules! declare {
-    ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
-        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
+    ($($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
+        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal>;)*) => {
         /// The operations that an agent offers to local clients.
         ///
         /// Any agent accepts any operation, and forwards it to the leader or replica host as needed. An error means
@@ -41,20 +40,9 @@ macro_rules! declare {
         /// cancel safe. The exceptions are the two streams and the operations that the route table marks as `read`,
         /// such as [`SiteOperations::point_files`]. These may be dropped at any time.
         #[async_trait]
-        #[allow(unused_variables, reason = "a default does not read its arguments")]
-        pub trait Operations: Send + Sync + 'static {
-            $($(#[doc = $doc])* async fn $name(&$this, $($argument: $shape),*) -> Result<$answer, Refusal> $default)*
+        pub trait Operations: SiteOperations + Send + Sync + 'static {
+            $($(#[doc = $doc])* async fn $name(&self, $($argument: $shape),*) -> Result<$answer, Refusal>;)*
 
-            /// Returns the authorization table, sorted by primary.
-            async fn authorization_list(&self) -> Result<Vec<Authorization>, Refusal>;
-            /// Returns the subnet mapping rules, without their gateways and DNS servers.
-            async fn network_map_list(&self) -> Result<Vec<NetworkMapRule>, Refusal>;
-            /// Adds a subnet mapping rule without gateways or DNS servers.
-            async fn network_map_add(&self, request: NetworkMapAdd) -> Result<NetworkMapRule, Refusal>;
-            /// Returns the site-wide operations. Fails if the agent does not support them.
-            fn site(&self) -> Result<&dyn SiteOperations, Refusal> {
-                Err(not_supported())
-            }
             /// Returns when this host's certificate expires.
             fn certificate_expiry(&self) -> Option<Utc> {
                 None
@@ -66,8 +54,3 @@ macro_rules! declare {
 }
 
 operations!(declare);
-
-pub(super) fn not_supported() -> Refusal {
-    Refusal::new(landfall_proto::Class::Refused, codes::NOT_SUPPORTED, "this agent does not support that request")
-        .remedy("upgrade Landfall on this host and restart the agent")
-}

@@ -58,7 +58,7 @@ pub struct VmExports {
     pub uuid: VmId,
     /// The VM's exports and seeds that are in progress, or that this request stopped.
     pub exports: Vec<ExportStatus>,
-    /// The hosts that are unreachable or run a version older than 0.5.0.
+    /// The hosts that are unreachable.
     pub silent: Vec<NodeName>,
 }
 

@@ -18,7 +18,6 @@ use super::estimate::{EstimateRequest, SiteEstimate};
 use super::failure::ErrorBody;
 use super::hops::VmHops;
 use super::next::Need;
-use super::operations::not_supported;
 use super::pause::VmPause;
 use super::peer::PeerLevel;
 use super::point::{PointRemove, PointStatus, PointsRemoved};
@@ -29,7 +28,7 @@ use super::resolution::{SiteResolve, SiteResolved};
 use super::restart::{LostHost, Restart, RestartedVm};
 use super::retention::{RetentionLoss, RetentionPreview};
 use super::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred};
-use super::run::{NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus, RunSummary};
+use super::run::{NodeMemory, RunCancel, RunReport, RunSelector, RunStart, RunStatus, RunSummary};
 use super::seed::VmExports;
 use super::settings::SettingDeclaration;
 use super::storage::{StoragePurge, StoragePurged, StorageSpace};
@@ -43,22 +42,12 @@ use super::vm_summary::VmSummary;
 use super::{Caller, Utc};
 
 macro_rules! declare {
-    ($this:ident; $($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
-        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal> $default:tt)*) => {
-        /// The site-wide operations of an agent, obtained from [`Operations::site`](super::Operations::site).
+    ($($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
+        $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal>;)*) => {
+        /// The site-wide operations of an agent, which are part of [`Operations`](super::Operations).
         #[async_trait]
-        #[allow(unused_variables, reason = "a default does not read its arguments")]
         pub trait SiteOperations: Send + Sync {
-            $($(#[doc = $doc])* async fn $name(&$this, $($argument: $shape),*) -> Result<$answer, Refusal> $default)*
-
-            /// Like [`Self::site_overview`], without the readiness verdicts.
-            async fn site_status(&self) -> Result<SiteStatus, Refusal>;
-            /// Like [`Self::run_detail`], without the downtime.
-            async fn run_status(&self, run: RunSelector) -> Result<RunStatus, Refusal>;
-            /// Like [`Self::run_screenshot`], for the latest run.
-            async fn vm_screenshot(&self, vm: VmSelector) -> Result<Screenshot, Refusal>;
-            /// Like [`Self::run_start`], without the additional options.
-            async fn run_begin(&self, request: RunRequest, caller: Caller) -> Result<RunStatus, Refusal>;
+            $($(#[doc = $doc])* async fn $name(&self, $($argument: $shape),*) -> Result<$answer, Refusal>;)*
         }
     };
 }

@@ -136,13 +136,8 @@ async fn remaining_steps(primary: &PrimaryPattern, session: &Session<'_>) -> Vec
 
 /// Asks for confirmation if removing the authorization would stop any VM's replication.
 async fn confirm_removal(primary: &PrimaryPattern, path: &str, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let affected_vms = match session.fetch::<AuthorizationRemoved>(path).await {
-        Ok(preview) => vm_names(preview.stopped.iter().map(|vm| &vm.name)),
-        // Version 0.1.0 agents cannot preview the removal.
-        Err(refusal) if refusal.code == codes::WRONG_METHOD => Some("every VM that the entry allows".to_owned()),
-        Err(refusal) => return Err(refusal.into()),
-    };
-    let Some(vms) = affected_vms else { return Ok(()) };
+    let preview: AuthorizationRemoved = session.fetch(path).await?;
+    let Some(vms) = vm_names(preview.stopped.iter().map(|vm| &vm.name)) else { return Ok(()) };
     Ok(session.console().confirm(&format!("Replication will stop for {vms}. Remove {primary}?"))?)
 }
 

@@ -54,9 +54,7 @@ fn format_progress(export: &ExportStatus) -> String {
 }
 
 fn unreachable_notes(list: &VmExports) -> impl Iterator<Item = String> {
-    list.silent.iter().map(|node| {
-        format!("Exports on {node} are unknown, because the host does not answer or runs a version older than 0.5.0.")
-    })
+    list.silent.iter().map(|node| format!("Exports on {node} are unknown, because the host does not answer."))
 }
 
 impl ToText for VmExports {

@@ -334,7 +334,7 @@ async fn print_status(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), 
     session.prefetch_vm_names_in(&format!("VM {}", status.uuid)).await;
     session.print::<FailoverStatus>(&answer)?;
     hint_next(status.next, session);
-    // Ignore errors: older agents report only the IDs of branches.
+    // If this fails, the status above still has the IDs of the branches.
     if session.prints_tables()
         && !status.branches.is_empty()
         && let Ok(branches) = session.fetch::<Vec<BranchStatus>>(&route(&["vms", &vm.to_string(), "branches"])).await

@@ -13,7 +13,7 @@ use crate::style::Style;
 use crate::summary::vm_names;
 use crate::table::{Facts, ToText};
 
-/// Returns the hops of all VMs that have a third site. An older agent lacks the route, and has no such VMs.
+/// Returns the hops of all VMs that have a third site. An error leaves them out, so that the rest is shown.
 pub(super) async fn fetch(session: &Session<'_>) -> Vec<VmHops> {
     session.fetch("/v1/site/hops").await.unwrap_or_default()
 }

@@ -153,8 +153,8 @@ pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), 
     }
 }
 
-/// Reports deliveries to the agent. Errors are ignored, because an older agent does not know the request, and a channel
-/// that still fails is reported again at its next attempt.
+/// Reports deliveries to the agent. Errors are ignored, because a channel that still fails is reported again at its
+/// next attempt.
 async fn send_report(session: &mut Session<'_>, report: &DeliveryReport) -> HeartbeatDue {
     let answer = session.client().send(Method::POST, "/v1/site/deliveries", Some(report), Patience::Quick).await;
     answer.and_then(|answer| answer.shape()).unwrap_or_default()

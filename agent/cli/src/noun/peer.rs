@@ -132,17 +132,10 @@ async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_
         if authorize { ("/v1/peers/invite/authorized", " --authorize") } else { ("/v1/peers/invite", "") };
     let answer = session.request(Method::POST, path, Some(&request), None, "creating a code").await?;
     session.print::<PeerInvited>(&answer)?;
-    let PeerInvited { expires_at, code, .. } = answer.shape()?;
+    let PeerInvited { expires_at, .. } = answer.shape()?;
     session.console().hint(&format!(
         "The code is valid for one site until {expires_at}. At the other site, run `landfall peer accept CODE{flag}`"
     ));
-    let code = invitation::from_text(Purpose::Pair, &code);
-    if code.is_ok_and(|code| !code.outside.0.is_empty()) {
-        session.console().hint(
-            "The code contains external (NAT) addresses, so every host at the other site needs version 0.2.0 \
-                 or later.",
-        );
-    }
     Ok(())
 }
 

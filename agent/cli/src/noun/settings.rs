@@ -135,8 +135,7 @@ impl ToText for Settings {
 
 /// Formats the value of a setting, adding the time zone if the value contains times of day.
 fn format_setting(Settings { settings, .. }: &Settings, key: &str) -> String {
-    // Version 0.1.0 agents have no `time_zone` setting and use UTC.
-    let zone = settings.get("time_zone").map_or_else(|| "UTC".to_owned(), format_value);
+    let zone = or_dash(settings.get("time_zone").map(format_value));
     let value = or_dash(settings.get(key).map(format_value));
     if LOCAL_TIME_SETTINGS.contains(&key) && value.contains(':') { format!("{value} ({zone})") } else { value }
 }

@@ -22,16 +22,12 @@ use crate::session::{EarlyExit, Session};
 
 pub(super) const PROTECTION_PATH: &str = "/v1/site/protection";
 
-/// Sends `request` to the route that older agents have too, unless it needs the newer one.
 pub(super) async fn request_protection(
     request: &ReplicaSites,
     label: &str,
     session: &mut Session<'_>,
 ) -> Result<Answer, EarlyExit> {
-    match request.extend_to.is_some() || request.moves {
-        true => session.request_long(Method::PUT, "/v1/site/replica-sites", Some(request), None, label).await,
-        false => session.request_long(Method::PUT, PROTECTION_PATH, Some(&request.protect), None, label).await,
-    }
+    session.request_long(Method::PUT, "/v1/site/replica-sites", Some(request), None, label).await
 }
 
 use crate::style::Style;
@@ -84,7 +80,7 @@ pub(super) async fn run(
     query.line_kbit = line_kbit;
     let mut estimate = match request_estimate(&query, session).await {
         Ok(answer) => Some(answer.shape::<SiteEstimate>()?),
-        // The estimate is only advisory, and older agents do not provide it, so print the plan alone.
+        // The estimate is only advisory, so print the plan alone.
         Err(_) if plan.is_some() && line_kbit.is_none() => None,
         Err(exit) => return Err(exit),
     };

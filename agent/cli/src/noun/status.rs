@@ -29,7 +29,7 @@ pub(super) struct Overview {
     pub peers: Vec<PeerStatus>,
     pub vms: Vec<VmStatus>,
     pub doctor: DoctorReport,
-    /// `None` if the request failed, as it does with older agents.
+    /// `None` if the request failed.
     pub site: Option<SiteOverview>,
     /// The VMs that have a third site.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -164,12 +164,11 @@ fn describe_restart(vm: &VmStatus) -> Option<String> {
     Some(format!("{}: {}", vm.name, restart.remedy.as_ref()?))
 }
 
-/// Formats the number of VMs in each phase, or only the total for version 0.1.0 agents, which report no phases.
+/// Formats the number of VMs in each phase.
 pub(crate) fn format_phase_counts(vms: &[VmStatus]) -> String {
-    let Some(phases) = vms.iter().map(|vm| vm.phase).collect::<Option<Vec<_>>>() else { return vms.len().to_string() };
     let mut counts =
         Vec::from([Phase::Sending, Phase::Receiving, Phase::Unprotected].map(|phase| (phase_label(phase), 0)));
-    for words in phases.into_iter().map(phase_label) {
+    for words in vms.iter().filter_map(|vm| vm.phase).map(phase_label) {
         match counts.iter_mut().find(|(label, _)| *label == words) {
             Some((_, count)) => *count += 1,
             None => counts.push((words, 1)),

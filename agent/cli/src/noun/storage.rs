@@ -53,23 +53,20 @@ async fn remove(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result
     let mut target = vm.to_string();
     let asks = !yes && session.console().can_prompt();
     if asks {
-        let plan = purge(&target, true, session).await?.map(|answer| answer.shape::<StoragePurged>()).transpose()?;
-        let writes = plan.as_ref().and_then(describe_writes);
+        let plan: StoragePurged = purge(&target, true, session).await?.shape()?;
+        let writes = describe_writes(&plan);
         let also = writes.map(|writes| format!(", and so will {writes}, which may be the only copy of that data"));
         session.console().confirm(&format!(
             "All recovery points of {vm} on this host will be permanently removed{}. Remove them?",
             also.unwrap_or_default()
         ))?;
-        target = plan.map_or(target, |plan| plan.removed.uuid.to_string());
+        target = plan.removed.uuid.to_string();
     }
-    let purged = if yes || asks { purge(&target, false, session).await? } else { None };
-    let answer = match purged {
-        Some(answer) => answer,
+    let answer = if yes || asks {
+        purge(&target, false, session).await?
+    } else {
         // This request refuses branches and failover images.
-        None => {
-            let path = route(&["storage", &target]);
-            session.request_long(Method::DELETE, &path, None::<&()>, None, "removing").await?
-        }
+        session.request_long(Method::DELETE, &route(&["storage", &target]), None::<&()>, None, "removing").await?
     };
     session.report(&answer, |purged: StoragePurged| {
         let StorageRemoved { node, freed_bytes, .. } = &purged.removed;
@@ -78,17 +75,13 @@ async fn remove(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result
     })
 }
 
-/// Requests the removal of all files of `vm`. Returns `None` if the agent is too old for that.
-async fn purge(vm: &str, dry_run: bool, session: &mut Session<'_>) -> Result<Option<Answer>, EarlyExit> {
+/// Requests the removal of all files of `vm`.
+async fn purge(vm: &str, dry_run: bool, session: &mut Session<'_>) -> Result<Answer, EarlyExit> {
     let mut request = StoragePurge::default();
     request.dry_run = dry_run;
     let path = route(&["storage", vm, "purge"]);
     let label = if dry_run { "checking" } else { "removing" };
-    let is_unknown = |error: &Refusal| [codes::NO_SUCH_ROUTE, codes::NOT_SUPPORTED].contains(&error.code.as_str());
-    match session.request_long(Method::POST, &path, Some(&request), None, label).await {
-        Err(EarlyExit::Failed(errors)) if errors.iter().any(is_unknown) => Ok(None),
-        answer => answer.map(Some),
-    }
+    session.request_long(Method::POST, &path, Some(&request), None, label).await
 }
 
 /// Names the branches and failover images in `purged`, if there are any.
@@ -118,16 +111,13 @@ impl ToText for StorageList {
                 replica.path.display().to_string(),
             ]);
         }
-        if self.not_asked.is_empty() {
+        if self.silent_nodes.is_empty() {
             return table.text(style);
         }
-        // A version 0.1.0 agent lists only its own files, and reports the other hosts as not asked.
-        let unlisted_hosts =
-            if self.silent_nodes.is_empty() { joined(&self.not_asked) } else { joined(&self.silent_nodes) };
         format!(
             "{}\nThe files on these hosts are not listed; run `landfall storage list` there: {}\n",
             table.text(style),
-            printable(&unlisted_hosts)
+            printable(&joined(&self.silent_nodes))
         )
     }
 }

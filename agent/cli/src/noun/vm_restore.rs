@@ -69,7 +69,6 @@ pub(crate) struct RestoreArgs {
 }
 
 impl RestoreArgs {
-    /// Sends the restore request to the oldest route that supports its options, so that older agents accept it.
     async fn send_request(
         &self,
         vm: &VmSelector,
@@ -77,10 +76,6 @@ impl RestoreArgs {
         session: &mut Session<'_>,
     ) -> Result<Answer, EarlyExit> {
         let label = if request.dry_run { "checking" } else { "starting" };
-        if !self.no_undo && !self.discard_damaged && self.image_dir.is_none() && self.overwrite.is_empty() {
-            let path = vm_route(vm, if self.in_place { &["restore", "in-place"] } else { &["restore"] });
-            return session.request_long(Method::POST, &path, Some(request), None, label).await;
-        }
         let mut start = RestoreStart::default();
         start.restore = request.clone();
         (start.in_place, start.no_undo, start.discard_damaged) = (self.in_place, self.no_undo, self.discard_damaged);

@@ -39,16 +39,6 @@ fn confirmation_is_skipped_for_scripts_json_output_and_yes_flag() {
 }
 
 #[test]
-fn authorization_removal_still_prompts_if_older_agent_cannot_list_affected_vms() {
-    let agent = Agent::start();
-    let older = Refusal::new(landfall_proto::Class::Usage, "wrong_method", "it does not take GET");
-    *agent.fake.refusal.lock().unwrap() = Some(older);
-    let (done, asked) = run_interactively(&agent, "n\n", &REMOVE);
-    assert_eq!((done.code, asked), (3, vec!["authorization_preview"]));
-    assert!(done.err.contains("every VM that the entry allows"), "{}", done.err);
-}
-
-#[test]
 fn interactive_peer_removal_lists_affected_vms_and_needs_confirmation() {
     let agent = Agent::start();
     let cap = samples::vm_status().connection_point.unwrap();

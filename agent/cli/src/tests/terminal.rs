@@ -143,7 +143,6 @@ fn status_summary_counts_vms_by_replication_and_failover_state() {
         "1 sent, 0 received, 0 not replicated, 1 branched, 1 on test, 2 failed over, 1 catching up"
     );
     assert_eq!(vms.text(&terminal()).matches("replicating").count(), 1);
-    assert_eq!(crate::noun::status::format_phase_counts(&[vm(None)]), "1", "an agent of 0.1.0 reports no phase");
 }
 
 #[test]

@@ -48,7 +48,7 @@ impl Stored<'_> {
             None => {}
         }
         let has_loop_devices = File::options().write(true).open("/dev/loop-control").is_ok();
-        if !has_loop_devices || !succeeds(Command::new("unshare").args(["--mount", "--net", "ip", "link"])) {
+        if !has_loop_devices || !succeeds(Command::new("unshare").args(["--mount", "--net", "--time", "ip", "link"])) {
             return say_skipped(self.test, "it needs root, namespaces and loop devices");
         }
         let name = self.test.rsplit(':').next().unwrap_or_default();
@@ -76,6 +76,8 @@ impl Stored<'_> {
     fn enter(self, disks: &Path, role: &str) {
         let test = rerun(self.test, role);
         let mut command = Command::new("unshare");
+        let uptime = rustix::time::clock_gettime(rustix::time::ClockId::Boottime).tv_sec;
+        command.args(["--time", "--boottime", &(1 - uptime).to_string()]);
         command.args(["--mount-proc", "--net", "--pid", "--kill-child", "/bin/sh", "-c", ENTER]).arg(disks);
         command.arg(test.get_program()).args(test.get_args());
         command.envs(test.get_envs().filter_map(|(name, value)| Some((name, value?))));

@@ -48,6 +48,6 @@ fn network_requests_reject_invalid_addresses_and_fields() {
         assert!(error.contains(says), "{bad}: {error}");
     }
     let bad = json!({"from": "10.1.0.5/16", "to": "10.9.0.0/16"});
-    let error = serde_json::from_value::<NetworkMapAdd>(bad).unwrap_err().to_string();
+    let error = serde_json::from_value::<NetworkMapCreate>(bad).unwrap_err().to_string();
     assert!(error.contains("10.1.0.0/16"), "{error}");
 }
