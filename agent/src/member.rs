@@ -13,6 +13,7 @@ use landfall_api::events::{Events, Happening};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Calls;
 use landfall_proto::endpoint::TurnedAway;
+use landfall_proto::level::Level;
 use landfall_proto::message::join::Welcome;
 use landfall_proto::model::{Command, External, Found, MemberList, Proposal};
 use landfall_proto::seam::Outside;
@@ -201,6 +202,7 @@ impl Membership {
             quarantines: Default::default(),
             vm_lists: Default::default(),
             last_contacts: Default::default(),
+            outdated_members: Default::default(),
             failover_progress: Arc::default(),
             exports: Default::default(),
             zeroes: Default::default(),
@@ -338,10 +340,12 @@ fn start_leader_workers(node: &Node, down: watch::Sender<DownSince>) {
 
 /// Starts the workers that act on the committed state, once that state is as recent as at the last shutdown.
 ///
-/// The last log entries may contain a pause or a replica move, and take effect only after a leader commits them.
+/// The last log entries may contain a pause or a replica move, and take effect only after a leader commits them. The
+/// workers also assume the features of [`Level::OLDEST_LIVE`], which an old store reaches just after its first election.
 async fn start_workers_when_caught_up(context: AgentContext, receiver: Receiver) {
     let AgentContext { node, replicas, senders, failover, .. } = &context;
     node.consensus.caught_up().await;
+    drop(node.consensus.watch_state().wait_for(|state| state.level >= Level::OLDEST_LIVE).await);
     replicas.start_workers();
     node.tasks.spawn(transfer::start(replicas.clone()));
     receiver.start_worker();
@@ -350,7 +354,7 @@ async fn start_workers_when_caught_up(context: AgentContext, receiver: Receiver)
     failover.start_workers();
     crate::vms::versions::start(&context);
     crate::vms::extension::claims::start(&context);
-    crate::site::start_workers(context).await;
+    crate::site::start_workers(&context);
 }
 
 fn start_listeners(node: &Node, services: &Arc<Services>) {

@@ -220,8 +220,7 @@ impl Calls {
         dial(self.endpoint(alpn), self.candidate_routes(to, alpn), to, alpn).await
     }
 
-    /// Stops dialling nodes at their observed source addresses, like versions before level 4. For tests of one-way
-    /// links.
+    /// Stops dialling nodes at their observed source addresses. For tests of one-way links.
     pub fn never_call_back(&self) {
         self.0.dials_observed.store(false, Ordering::Relaxed);
     }

@@ -23,6 +23,9 @@ impl Level {
     /// The level of the first release. Assumed for agents that do not report a level.
     pub const FIRST: Self = Self(1);
 
+    /// The lowest level of a connection: that of version 0.7.0. Stored values of all levels remain readable.
+    pub const OLDEST_LIVE: Self = Self(9);
+
     /// The highest level that this version supports. Raise it with the first format change after a release.
     pub const OWN: Self = Self(10);
 

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime};
 use rand_chacha::ChaCha20Rng;
-use rand_chacha::rand_core::{RngCore, SeedableRng};
+use rand_chacha::rand_core::{Rng, SeedableRng};
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::net::sockopt;
 use rustix::time::{ClockId, clock_gettime};
@@ -25,6 +25,10 @@ impl Outside {
             clock: Arc::new(MachineClock),
             random: Arc::new(MachineRandom(SystemRandom::new())),
             net: Arc::new(MachineNet),
+            #[expect(
+                deprecated,
+                reason = "ring has no post-quantum key exchange, but it builds quickly with cc alone"
+            )]
             crypto: Arc::new(rustls::crypto::ring::default_provider()),
         }
     }

@@ -122,6 +122,19 @@ impl Refusal {
     pub fn is_retryable(&self) -> bool {
         matches!(self.class, Class::Failed | Class::Unreachable)
     }
+
+    /// Returns the error for a host or site that is older than version 0.7.0. It is retryable, so that work resumes
+    /// after the upgrade.
+    pub fn outdated(message: impl Into<String>) -> Self {
+        Self::new(Class::Failed, codes::OLDER_VERSION, message.into()).remedy(Self::INSTALL)
+    }
+
+    /// The remedy for [`Refusal::outdated`].
+    pub const INSTALL: &str = concat!(
+        "install Landfall ",
+        env!("CARGO_PKG_VERSION"),
+        " on every host that runs a version older than 0.7.0; `landfall cluster status` lists the versions of a site"
+    );
 }
 
 impl fmt::Display for Refusal {

@@ -11,7 +11,7 @@ use quinn::{
 };
 use quinn_proto::InvalidCid;
 use rand_chacha::ChaCha20Rng;
-use rand_chacha::rand_core::{RngCore, SeedableRng};
+use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use crate::alpn::Alpn;
 use crate::certificate::NodeKey;

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use landfall_kit::process::{Node, VmFolder, eventually, pair_with_one_copy};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use crate::stage::{LONG, WORK, enable, export, found, number, primaries, replicas, wait_for_new_points};

@@ -125,10 +125,6 @@ impl Holder for StoredDisk<'_> {
         let answer = |asked: &Question| self.store.hashes(self.target, asked.node_bytes, asked.first, asked.count);
         questions.iter().map(answer).collect()
     }
-
-    fn grows_by_zeroes(&self) -> bool {
-        true
-    }
 }
 
 /// A disk in memory; long runs of zeroes are holes.

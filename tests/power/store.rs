@@ -11,7 +11,7 @@ use landfall_kit::power::{Medium, PowerCuts, PowerDisk, Workload};
 use landfall_proto::id::NodeName;
 use landfall_store::durable_sled::{DurableSled, OpenError};
 use landfall_store::kv::{Batch, Health, Kv, KvError};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 use tokio::runtime::Runtime;
 

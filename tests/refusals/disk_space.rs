@@ -9,7 +9,6 @@ use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair};
 use landfall_kit::say_skipped;
 use landfall_replica::folder::reclaim::MergeSizes;
 use landfall_replica::image::room::{self, Allowance, StateRoom};
-use landfall_replica::image::{ChangeSetWriter, extent};
 
 use crate::small_disk::{Small, newest, start};
 use crate::{LONG, SOON, cluster};
@@ -90,20 +89,11 @@ fn concurrent_disk_reservations_never_overlap_or_use_space_kept_for_cluster_stat
     let refusal = room::reserve(path, "a fold", 3 * MIB).unwrap_err();
     assert!(refusal.message.contains("MiB free, but a fold needs 3.0 MiB, and 128.0 MiB are reserved"), "{refusal}");
     assert!(Allowance::new(path, "a copy").unwrap().take(3 * MIB).is_err());
-    let spool = || {
-        let mut writer = ChangeSetWriter::create(&path.join("spool"), None).unwrap().leaving(0);
-        writer.append(&extent::data(0, 0, vec![1; 4096])).unwrap();
-        writer
-    };
-    assert!(spool().lacks().is_some());
 
     fs::write(path.join("fold"), vec![1; 4 << 20]).unwrap();
     granted[0].written(4 * MIB);
     assert_eq!(room::available(path), Ok(2 * MIB));
     granted.clear();
-    let mut writer = spool();
-    assert!(room::balance(path).unwrap().reserved > 0);
-    writer.seal(None).unwrap();
     assert_eq!(room::balance(path).unwrap().reserved, 0);
 }
 

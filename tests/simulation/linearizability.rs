@@ -20,7 +20,7 @@ use landfall_kit::wgl::{Entry, History, Register, RegisterAnswer, RegisterCall, 
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, MemberId, Position, RequestId, Revision, VmId};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, Place};
 use landfall_proto::model::{AuthorizationEntry, CaLine, Command, DiskSpec, Frequency, MemberList, Peer, VmSpec};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 use tokio::time::{sleep, timeout};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_api::shapes::operations::Operations;
 use landfall_api::shapes::token::TokenCreate;
 use landfall_kit::sim::Weather;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::seeds::each_seed;

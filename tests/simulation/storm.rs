@@ -8,7 +8,7 @@ use landfall_api::shapes::operations::{Caller, Operations};
 use landfall_api::shapes::settings::SettingsSet;
 use landfall_kit::rounds;
 use landfall_kit::sim::{SeededRandom, Weather};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 use tokio::time::{Instant, sleep, timeout};
 

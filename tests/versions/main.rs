@@ -5,9 +5,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod mixed;
-mod small_root;
+mod outdated;
 mod stage;
 mod stored;
 mod stored_sites;
-mod third_site;
 mod upgrade;

@@ -1,14 +1,10 @@
 //! Paired clusters of different versions, and nodes that are too old for their cluster.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use landfall_kit::process::{Cluster, Node, eventually};
-use landfall_proto::level::Level;
 
-use crate::stage::{
-    LEVEL, LONG, NEW, WORK, at_level, before_level_4, change, earlier, partners, partners_below, quick, replicate,
-    wait_for_new_points,
-};
+use crate::stage::{LAST, LEVEL, LONG, NEW, WORK, at_level, change, quick, release, replicate, wait_for_new_points};
 
 fn one(program: &Path, cluster: &str, cap: &str, node: &str) -> Cluster {
     Cluster::of(program, cluster, cap).spec(quick(node)).start()
@@ -16,17 +12,8 @@ fn one(program: &Path, cluster: &str, cap: &str, node: &str) -> Cluster {
 
 #[test]
 fn sites_of_different_versions_replicate_fail_over_and_fail_back() {
-    fail_over_and_back(&partners("paired sites of different versions"));
-}
-
-#[test]
-fn every_earlier_release_replicates_fails_over_and_fails_back() {
-    fail_over_and_back(&earlier("paired sites of earlier releases"));
-}
-
-fn fail_over_and_back(programs: &[PathBuf]) {
-    let pairs = programs.iter().flat_map(|old| [(old.as_path(), Path::new(NEW)), (Path::new(NEW), old.as_path())]);
-    for (p_program, r_program) in pairs {
+    let Some(old) = release(LAST, "paired sites of different versions") else { return };
+    for (p_program, r_program) in [(old.as_path(), Path::new(NEW)), (Path::new(NEW), old.as_path())] {
         println!("from {} to {}", p_program.display(), r_program.display());
         let r = one(r_program, "Cluster-R", "r.example.test", "r1");
         let p = one(p_program, "Cluster-P", "p.example.test", "p1");
@@ -44,7 +31,7 @@ fn fail_over_and_back(programs: &[PathBuf]) {
 
 #[test]
 fn site_fails_back_between_versions_and_across_an_upgrade() {
-    let Some(old) = partners_below(Level::OWN, "a failback between versions").pop() else { return };
+    let Some(old) = release(LAST, "a failback between versions") else { return };
     for is_home_older in [true, false] {
         let program = |is_older| if is_older { old.as_path() } else { Path::new(NEW) };
         let r = one(program(!is_home_older), "Cluster-R", "r.example.test", "r1");
@@ -71,33 +58,8 @@ fn site_fails_back_between_versions_and_across_an_upgrade() {
 }
 
 #[test]
-fn replication_interval_of_5_seconds_is_refused_until_the_paired_site_is_upgraded() {
-    let Some(old) = before_level_4("a frequency of seconds") else { return };
-    let r = one(&old, "Cluster-R", "r.example.test", "r1");
-    let p = one(Path::new(NEW), "Cluster-P", "p.example.test", "p1");
-    replicate(&p, &r);
-    let (p1, set) = (p.first(), ["vm", "set", WORK, "--frequency", "5"]);
-    let is_refused = |command: &[&str]| {
-        let refused = p1.try_cli(command.iter().copied()).unwrap_err();
-        assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
-        assert!(refused.message.starts_with("r.example.test uses compatibility level"), "{refused}");
-    };
-    is_refused(&set);
-    p1.cli(["vm", "disable", WORK]);
-    is_refused(&["vm", "enable", WORK, "--to", r.cap(), "--frequency", "15"]);
-    p1.cli(["vm", "enable", WORK, "--to", r.cap()]);
-    change(r.first(), NEW);
-    eventually(LONG, "the frequency to be accepted", || p1.try_cli(set));
-    assert_eq!(r.first().cli(["vm", "show", WORK])["frequency_seconds"], 5);
-    wait_for_new_points(r.first());
-}
-
-#[test]
 fn outdated_host_is_refused_at_join_and_receives_no_data_it_cannot_read() {
-    partners_below(Level::OWN, "hosts that are too old").iter().for_each(|old| too_old(old));
-}
-
-fn too_old(old: &Path) {
+    let Some(old) = &release(LAST, "hosts that are too old") else { return };
     let r = Cluster::of(NEW, "Cluster-R", "r.example.test").spec(quick("r1")).spec(quick("r2")).start();
     let (r1, r2) = (r.node("r1"), r.node("r2"));
     at_level(r1, LEVEL);
@@ -125,27 +87,4 @@ fn change_back(node: &Node) {
     node.kill_with_argument("vm-service");
     node.install(Path::new(NEW));
     node.start_and_wait();
-}
-
-#[test]
-fn external_host_address_is_sent_to_a_paired_site_once_that_site_is_upgraded() {
-    let Some(old) = before_level_4("an outside address") else { return };
-    let r = one(Path::new(NEW), "Cluster-R", "r.example.test", "r1");
-    let p = one(&old, "Cluster-P", "p.example.test", "p1");
-    replicate(&p, &r);
-    let (r1, p1) = (r.first(), p.first());
-    let outside = format!("localhost:{}", r1.ports().0.port());
-    let file = std::fs::read_to_string(r1.config_file()).unwrap();
-    std::fs::write(r1.config_file(), format!("outside = \"{outside}\"\n{file}")).unwrap();
-    let before = p1.cli(["peer", "list"])[0]["position"].clone();
-    change(r1, NEW);
-    eventually(LONG, "the older peer to get the new list", || {
-        let peers = p1.cli(["peer", "list"]);
-        if peers[0]["position"] != before { Ok(()) } else { Err(peers.to_string()) }
-    });
-    wait_for_new_points(r1);
-    change(p1, NEW);
-    p1.wait_for(LONG, "the upgraded peer to get the address", ["peer", "list"], |peers| {
-        peers[0]["members"][0]["outside"] == outside.as_str()
-    });
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, VmFolder, eventually};
-use landfall_kit::{rounds, say_skipped};
+use landfall_kit::say_skipped;
 use landfall_proto::level::Level;
 use serde_json::Value;
 
@@ -28,46 +28,23 @@ pub fn released(test: &str) -> Vec<PathBuf> {
     programs
 }
 
-/// The older programs that mixed clusters run: each in the long form, else only the newest.
-pub fn partners(test: &str) -> Vec<PathBuf> {
-    newest_unless_long(released(test))
-}
-
-/// The same among those of a lower level than `bound`.
-pub fn partners_below(bound: Level, test: &str) -> Vec<PathBuf> {
-    let level =
-        |program: &Path| settled_level(Cluster::of(program, "One", "one.example.test").node("n1").start().first());
-    newest_unless_long(released(test).into_iter().filter(|program| level(program) < u64::from(bound.0)).collect())
-}
-
-/// The older programs that [`partners`] leaves out.
-pub fn earlier(test: &str) -> Vec<PathBuf> {
-    let mut programs = released(test);
-    programs.truncate(programs.len() - newest_unless_long(programs.clone()).len());
-    programs
-}
-
-fn newest_unless_long(mut programs: Vec<PathBuf>) -> Vec<PathBuf> {
-    if rounds(0, 1) == 0 {
-        programs.drain(..programs.len().saturating_sub(1));
+/// The program of version 0.`minor`. Reports the test as skipped if it is missing.
+pub fn release(minor: u32, test: &str) -> Option<PathBuf> {
+    let found = released(test).into_iter().rfind(|program| version(program)[..2] == [0, minor]);
+    if found.is_none() {
+        say_skipped(test, &format!("LANDFALL_RELEASED names no program of version 0.{minor}"));
     }
-    programs
+    found
 }
+
+/// The minor version of the last release, which works beside this version.
+pub const LAST: u32 = 7;
 
 /// The version that a program prints.
 fn version(program: &Path) -> Vec<u32> {
     let printed = Command::new(program).arg("--version").output().unwrap().stdout;
     let printed = String::from_utf8(printed).unwrap();
     printed.split_whitespace().nth(1).expect(&printed).split('.').map(|part| part.parse().expect(&printed)).collect()
-}
-
-/// The newest older program that has no level 4, which came with 0.2.0.
-pub fn before_level_4(test: &str) -> Option<PathBuf> {
-    let found = released(test).into_iter().rfind(|program| version(program) < vec![0, 2]);
-    if found.is_none() {
-        say_skipped(test, "LANDFALL_RELEASED names no program before 0.2.0");
-    }
-    found
 }
 
 /// A node that sends a change set every 500 ms, and keeps points a second apart.

@@ -38,12 +38,12 @@ stored_sites! {
     failback_at_level_4: "ca7d3703", store_failback, failback_finishes;
     failback_at_level_7: "adde874c", store_failback, failback_finishes;
     failback_at_level_9: "7cf8b2f8", store_failback, failback_finishes;
-    restore_before_writing_at_level_7: "adde874c", |old| store_restore(old, Cut::BeforeWriting), || restore_finishes(false);
-    restore_from_a_log_at_level_5: "ab9dc564", |old| store_restore(old, Cut::FromLog), || restore_finishes(true);
+    restore_before_writing_at_level_7: "adde874c", |old| store_restore(old, Cut::BeforeWriting), || restore_finishes(true);
+    restore_from_a_log_at_level_5: "ab9dc564", |old| store_restore(old, Cut::FromLog), || restore_finishes(false);
     restore_from_a_log_at_level_7: "adde874c", |old| store_restore(old, Cut::FromLog), || restore_finishes(true);
     restore_in_place_at_level_7: "adde874c", |old| store_restore(old, Cut::InPlace), || restore_finishes(true);
-    restore_from_a_log_at_level_8: "d9e327d9", |old| store_restore(old, Cut::FromLog), || restore_finishes(true);
-    restore_in_place_at_level_9: "7cf8b2f8", |old| store_restore(old, Cut::InPlace), || restore_finishes(true);
+    restore_from_a_log_at_level_8: "d9e327d9", |old| store_restore(old, Cut::FromLog), || restore_finishes(false);
+    restore_in_place_at_level_9: "7cf8b2f8", |old| store_restore(old, Cut::InPlace), || restore_finishes(false);
 }
 
 const MAIL: &str = "Mail";
@@ -283,14 +283,25 @@ fn store_restore(old: &Path, cut: Cut) {
     _ = fs::remove_file(ballast);
 }
 
-/// `was_stopped` says whether the restore had shut the VM down, and so has to start it again.
-fn restore_finishes(was_stopped: bool) {
+/// With `has_cuts`, the power fails again as soon as the plan is in today's format, and twice while the image is written.
+fn restore_finishes(has_cuts: bool) {
     let sites = Sites::upgrade(&["r1"]);
+    let (p1, image) = (sites.p.first(), sites.image(MAIL));
+    let plan = p1.data_dir().join(format!("restore-{}/plan.json", VmFolder::new(MAIL).uuid()));
+    let is_restored = |offset| version_at(&image, offset) == Some(1);
+    let moments: [&dyn Fn() -> bool; 3] =
+        [&|| plan.exists() || is_restored(LARGE - 1), &|| is_restored(LARGE / 4 * 3), &|| is_restored(LARGE - 1)];
+    for moment in moments.into_iter().filter(|_| has_cuts) {
+        sites.r.start_agents();
+        p1.start();
+        sites.cut_power_when(moment);
+    }
     sites.p.start_agents();
     sites.r.start_agents();
-    wait_for_success(sites.p.first());
-    if !was_stopped {
-        start(sites.p.first(), MAIL);
+    wait_for_success(p1);
+    // Otherwise, the restore itself must start the VM that it has shut down.
+    if has_cuts {
+        start(p1, MAIL);
     }
     sites.assert_at_home(MAIL, &content(1, LARGE));
 }

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::process::{Cluster, eventually};
 use landfall_kit::rounds;
 
 use crate::stage::{
-    LEVEL, LONG, NEW, WORK, at_level, change, earlier, partners, quick, replicate, settled_level, wait_for_new_points,
+    LAST, LEVEL, LONG, NEW, WORK, at_level, change, quick, release, replicate, settled_level, wait_for_new_points,
 };
 
 const NODES: [&str; 4] = ["r1", "r2", "r3", "rw"];
@@ -27,16 +27,11 @@ fn orders(nodes: &[&'static str]) -> Vec<Vec<&'static str>> {
 
 #[test]
 fn replication_continues_through_a_rolling_upgrade_in_any_host_order() {
-    let programs = partners("upgrades in any order");
+    let Some(old) = release(LAST, "upgrades in any order") else { return };
     // The founder owns the CAP at first: upgraded first, and last.
     let short = [vec!["r1", "rw", "r3", "r2"], vec!["r3", "r2", "rw", "r1"]];
     let orders = if rounds(0, 1) == 0 { short.to_vec() } else { orders(&NODES) };
-    programs.iter().for_each(|old| orders.iter().for_each(|order| upgraded(old, order)));
-}
-
-#[test]
-fn every_earlier_release_can_be_upgraded() {
-    earlier("upgrades from earlier releases").iter().for_each(|old| upgraded(old, &NODES));
+    orders.iter().for_each(|order| upgraded(&old, order));
 }
 
 fn upgraded(old: &Path, order: &[&str]) {
@@ -45,7 +40,6 @@ fn upgraded(old: &Path, order: &[&str]) {
     let r = r.specs(["r1", "r2", "r3"].map(quick)).witness("rw").start();
     let p = Cluster::of(old, "Cluster-P", "p.example.test").spec(quick("p1")).start();
     replicate(&p, &r);
-    // Older versions ran the commands of any authorized site.
     r.first().cli(["authorization", "add", p.cap()]);
     let level = settled_level(r.first());
     let (last, before) = order.split_last().unwrap();
@@ -54,9 +48,6 @@ fn upgraded(old: &Path, order: &[&str]) {
         r.wait_formed();
         wait_for_new_points(r.first());
         at_level(r.node(node), level);
-    }
-    if level < 4 {
-        refuses_level_4(r.node(before[0]), last);
     }
     moves(&r);
     // Until the level is raised, each node may be downgraded.
@@ -87,19 +78,6 @@ fn upgraded(old: &Path, order: &[&str]) {
     change(p.first(), NEW);
     at_level(p.first(), LEVEL);
     wait_for_new_points(r.first());
-}
-
-/// What came with level 4 is refused at `node`, and the refusal names the node `last` that is behind.
-fn refuses_level_4(node: &Node, last: &str) {
-    eventually(LONG, "trust to be refused with the host to upgrade", || {
-        let refused = node.try_cli(TRUST).unwrap_err();
-        assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
-        if refused.message.starts_with(&format!("{last} still runs")) { Ok(()) } else { Err(refused.message) }
-    });
-    for limit in [["--quota", "1G"], ["--networks", "br0"]] {
-        let refused = node.try_cli(TRUST[..3].iter().chain(&limit).copied()).unwrap_err();
-        assert!(refused.code == "older_version" && refused.message.starts_with(last), "{refused}");
-    }
 }
 
 /// Moves the replica to another node.

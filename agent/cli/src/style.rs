@@ -75,7 +75,7 @@ impl Style {
         let local = |word: &str| {
             let (time, rest) = word.split_at_checked(UTC_EXAMPLE.len())?;
             let time: Timestamp = time.parse().ok().filter(|_| !rest.contains(char::is_alphanumeric))?;
-            Some(format!("{}{rest}", time.to_zoned(self.zone.clone()?).strftime("%F %T %Z")))
+            Some(format!("{}{rest}", time.to_zoned_datetime(self.zone.clone()?).strftime("%F %T %Z")))
         };
         text.split_inclusive(char::is_whitespace).map(|word| local(word).unwrap_or_else(|| word.to_owned())).collect()
     }

@@ -1,7 +1,7 @@
 //! Parses times given on the command line: local times, times with a zone, and durations relative to now.
 
 use jiff::civil::{DateTime, Time};
-use jiff::{Timestamp, ToSpan, Zoned};
+use jiff::{Timestamp, ToSpan, ZonedDateTime};
 use landfall_api::shapes::Utc;
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
@@ -12,16 +12,16 @@ use crate::pasted_time;
 /// Parses a time, reading a bare duration or time of day as being in the future.
 pub(super) fn parse_future(text: &str) -> Result<Utc, Refusal> {
     let remedy = "use a time of day (22:00), a date and time (2026-11-22 22:00), or a duration from now (+8h)";
-    let now = Zoned::now();
+    let now = ZonedDateTime::now();
     parse_time(&normalize(text, &now, 1), &now, 1).ok_or_else(|| Refusal::invalid("start", text, remedy))
 }
 
 /// Parses a time, reading a bare duration or time of day as being in the past.
 pub(super) fn parse_past(text: &str) -> Result<Utc, Refusal> {
-    parse_past_at(text, &Zoned::now())
+    parse_past_at(text, &ZonedDateTime::now())
 }
 
-fn parse_past_at(text: &str, now: &Zoned) -> Result<Utc, Refusal> {
+fn parse_past_at(text: &str, now: &ZonedDateTime) -> Result<Utc, Refusal> {
     let remedy = "use a time of day (22:00), a date with an optional time (2026-11-22 22:00), or an age (3d); for a time \
          zone other than this host's, add UTC or an offset (+01:00)";
     let normalized = normalize(text, now, -1);
@@ -30,7 +30,7 @@ fn parse_past_at(text: &str, now: &Zoned) -> Result<Utc, Refusal> {
 }
 
 /// Rewrites `text` into a format that [`parse_time`] accepts. Returns it unchanged if that is unnecessary or impossible.
-fn normalize(text: &str, now: &Zoned, direction: i16) -> String {
+fn normalize(text: &str, now: &ZonedDateTime, direction: i16) -> String {
     let normalize_pasted = || pasted_time::normalize(text, now.date(), direction);
     parse_time(text, now, direction.into())
         .is_none()
@@ -40,9 +40,9 @@ fn normalize(text: &str, now: &Zoned, direction: i16) -> String {
 }
 
 /// Fails for a past local time that daylight saving repeated or skipped, because a guess could be an hour off.
-fn check_unambiguous(text: &str, now: &Zoned) -> Result<(), Refusal> {
+fn check_unambiguous(text: &str, now: &ZonedDateTime) -> Result<(), Refusal> {
     let Some(local) = parse_local(text.trim(), now, -1) else { return Ok(()) };
-    let ambiguous = now.time_zone().to_ambiguous_zoned(local);
+    let ambiguous = now.time_zone().to_ambiguous_zoned_datetime(local);
     match (ambiguous.clone().earlier(), ambiguous.later()) {
         (Ok(earlier), Ok(later)) if earlier != later && later <= *now => {
             let [earlier, later] = [earlier, later].map(|time| time.strftime("%FT%T%:z").to_string());
@@ -57,19 +57,19 @@ fn check_unambiguous(text: &str, now: &Zoned) -> Result<(), Refusal> {
 }
 
 /// Parses `text` as a local date and time. Returns `None` if `text` has a UTC offset.
-fn parse_local(text: &str, now: &Zoned, direction: i64) -> Option<DateTime> {
+fn parse_local(text: &str, now: &ZonedDateTime, direction: i64) -> Option<DateTime> {
     let iso = Some(as_iso(text)).filter(|iso| iso.parse::<Timestamp>().is_err())?;
     iso.parse().ok().or_else(|| {
         // Reject a time of day with an offset, because jiff would silently ignore the offset.
         let (hour, rest) = text.split_once(':').filter(|_| !text.contains(['+', '-']))?;
         let today = now.date().to_datetime(format!("{hour:0>2}:{rest}").parse::<Time>().ok()?);
-        let is_today = (today.to_zoned(now.time_zone().clone()).ok()? > *now) == (direction > 0);
+        let is_today = (today.to_zoned_datetime(now.time_zone().clone()).ok()? > *now) == (direction > 0);
         if is_today { Some(today) } else { today.checked_add(direction.days()).ok() }
     })
 }
 
 /// Parses a time. `direction` is 1 if a bare duration or time of day is after `now`, and -1 if before.
-fn parse_time(text: &str, now: &Zoned, direction: i64) -> Option<Utc> {
+fn parse_time(text: &str, now: &ZonedDateTime, direction: i64) -> Option<Utc> {
     let (text, sign) = (text.trim(), if direction > 0 { '+' } else { '-' });
     let relative = || {
         let seconds = parse_duration(text.trim_start_matches(sign).trim_end_matches(" ago")).ok()?.as_secs();
@@ -79,11 +79,12 @@ fn parse_time(text: &str, now: &Zoned, direction: i64) -> Option<Utc> {
             )
             .ok()
     };
-    let local_time = || Some(parse_local(text, now, direction)?.to_zoned(now.time_zone().clone()).ok()?.timestamp());
+    let local_time =
+        || Some(parse_local(text, now, direction)?.to_zoned_datetime(now.time_zone().clone()).ok()?.timestamp());
     // The format that Landfall prints on a terminal: 2026-10-25 02:30:00 CEST.
     let with_zone_name = || {
         let (time, zone) = text.rsplit_once(' ')?;
-        let ambiguous = now.time_zone().to_ambiguous_zoned(parse_local(time, now, direction)?);
+        let ambiguous = now.time_zone().to_ambiguous_zoned_datetime(parse_local(time, now, direction)?);
         let mut candidates = [ambiguous.clone().earlier(), ambiguous.later()].into_iter().flatten();
         candidates
             .find(|zoned| zoned.strftime("%Z").to_string().eq_ignore_ascii_case(zone))
@@ -123,7 +124,7 @@ mod tests {
     fn ambiguous_daylight_saving_time_is_refused_with_both_offsets() {
         let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let refused = |text, now: &str| {
-            check_unambiguous(text, &now.parse::<Timestamp>().unwrap().to_zoned(zone.clone())).err()?.remedy
+            check_unambiguous(text, &now.parse::<Timestamp>().unwrap().to_zoned_datetime(zone.clone())).err()?.remedy
         };
         for text in ["2:30", "2026-10-25 02:30", "25.10.2026 2:30:00"] {
             let remedy = refused(text, "2026-10-25T08:00Z").unwrap();
@@ -131,7 +132,7 @@ mod tests {
         }
         assert!(refused("2:30", "2026-03-29T08:00Z").is_some(), "that time was skipped");
         assert_eq!(refused("2:30", "2026-10-25T01:10Z"), None, "its second time is yet to come");
-        let now = "2026-10-25T08:00Z".parse::<Timestamp>().unwrap().to_zoned(zone.clone());
+        let now = "2026-10-25T08:00Z".parse::<Timestamp>().unwrap().to_zoned_datetime(zone.clone());
         assert_eq!(parse_time("2026-10-25 02:30:00 CET", &now, -1), "2026-10-25T01:30Z".parse().ok());
         for text in ["3:30", "2026-10-25 02:30:00 CET", "2026-10-25T02:30:00+01:00", "6h ago"] {
             assert_eq!(refused(text, "2026-10-25T08:00Z"), None, "{text}");
@@ -141,7 +142,7 @@ mod tests {
     #[test]
     fn timestamps_in_common_log_formats_are_parsed() {
         let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
-        let now = "2026-12-29T20:00Z".parse::<Timestamp>().unwrap().to_zoned(zone);
+        let now = "2026-12-29T20:00Z".parse::<Timestamp>().unwrap().to_zoned_datetime(zone);
         for (text, expected) in [
             ("Dec 29 07:55:38", "2026-12-29T06:55:38Z"),
             ("Dec  9 07:55:38", "2026-12-09T06:55:38Z"),

@@ -115,7 +115,6 @@ impl Unpacker {
     /// Returns `request` with its extent decompressed. Requests without a compressed extent are returned unchanged.
     pub fn whole(&mut self, request: DataRequest) -> Result<DataRequest, Refusal> {
         Ok(match request {
-            DataRequest::FillPacked(packed) => DataRequest::Fill(self.unpack(&packed)?),
             DataRequest::ExtentPacked(packed) => DataRequest::Extent(self.unpack(&packed)?),
             other => other,
         })

@@ -8,14 +8,14 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use landfall_proto::id::InterfaceName;
 use landfall_proto::model::{Family, HostAddress};
 use netlink_packet_core::{
-    DefaultNla, Emitable, ErrorBuffer, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
+    Emitable, ErrorBuffer, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
     NetlinkBuffer, NetlinkHeader, Parseable,
 };
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
 };
-use netlink_packet_route::link::{LinkFlags, LinkHeader};
+use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkHeader, LinkMessage};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
@@ -64,8 +64,10 @@ impl Rtnetlink {
 
     /// Looks up an interface by name.
     pub fn link(&mut self, interface: &InterfaceName) -> io::Result<Option<Link>> {
+        let mut query = LinkMessage::default();
+        query.attributes.push(LinkAttribute::IfName(interface.to_string()));
         let mut link_header = None;
-        let result = self.request(libc::RTM_GETLINK, NLM_F_REQUEST, &LinkQuery(interface), |kind, payload| {
+        let result = self.request(libc::RTM_GETLINK, NLM_F_REQUEST, &query, |kind, payload| {
             if kind == libc::RTM_NEWLINK {
                 link_header = LinkHeader::parse(payload).ok();
             }
@@ -104,17 +106,17 @@ impl Rtnetlink {
         let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         let mut message = address_message(index, address);
         let seconds = u32::try_from(LIFETIME.as_secs()).unwrap_or(1);
-        let mut lifetime = CacheInfo::default();
+        let mut lifetime = AddressCacheInfo::default();
         (lifetime.ifa_valid, lifetime.ifa_preferred) = (seconds, seconds);
         let mut address_flags = AddressFlags::empty();
         if address.ip().is_ipv6() {
             // Deprecate the address, so that outgoing connections never use it: they would break when it moves.
             lifetime.ifa_preferred = 0;
             // Duplicate address detection would leave the address unusable for a second, or forever after a conflict.
-            address_flags |= AddressFlags::Nodad;
-            message.header.flags = AddressHeaderFlags::Nodad;
+            address_flags |= AddressFlags::NoDad;
+            message.header.flags = AddressHeaderFlags::NoDad;
             if has_route {
-                address_flags |= AddressFlags::Noprefixroute;
+                address_flags |= AddressFlags::NoPrefixRoute;
             }
         }
         message.attributes.extend([AddressAttribute::CacheInfo(lifetime), AddressAttribute::Flags(address_flags)]);
@@ -166,13 +168,14 @@ impl Rtnetlink {
         mut on_message: impl FnMut(u16, &[u8]),
     ) -> io::Result<()> {
         self.sequence = self.sequence.wrapping_add(1);
+        let mut payload = Vec::new();
+        body.emit(&mut payload).map_err(io::Error::other)?;
         let mut header = NetlinkHeader::default();
-        let length = header.buffer_len() + body.buffer_len();
-        header.length = u32::try_from(length).unwrap_or(u32::MAX);
+        header.length = u32::try_from(size_of::<libc::nlmsghdr>() + payload.len()).unwrap_or(u32::MAX);
         (header.message_type, header.flags, header.sequence_number) = (kind, flags, self.sequence);
-        let mut bytes = vec![0; length];
-        header.emit(&mut bytes);
-        body.emit(&mut bytes[header.buffer_len()..]);
+        let mut bytes = Vec::new();
+        header.emit(&mut bytes).map_err(io::Error::other)?;
+        bytes.extend(payload);
         let socket = self.socket.as_raw_fd();
         send(socket, &bytes, MsgFlags::empty())?;
         let mut reply = vec![0; REPLY_BUFFER_BYTES];
@@ -189,7 +192,7 @@ impl Rtnetlink {
     fn parse_datagram(&self, mut rest: &[u8], flags: u16, on_message: &mut impl FnMut(u16, &[u8])) -> io::Result<bool> {
         let malformed = |error: &dyn std::fmt::Display| io::Error::new(io::ErrorKind::InvalidData, error.to_string());
         while !rest.is_empty() {
-            let message = NetlinkBuffer::new_checked(rest).map_err(|error| malformed(&error))?;
+            let message = NetlinkBuffer::new(rest).map_err(|error| malformed(&error))?;
             let length = usize::try_from(message.length()).unwrap_or(usize::MAX).next_multiple_of(4).min(rest.len());
             rest = &rest[length..];
             // Skip replies to an earlier, abandoned request.
@@ -198,8 +201,9 @@ impl Rtnetlink {
             }
             match i32::from(message.message_type()) {
                 libc::NLMSG_ERROR => {
-                    let error = ErrorBuffer::new_checked(message.payload()).map_err(|error| malformed(&error))?;
-                    let code = error.code().map_or(0, |code| code.get());
+                    let error =
+                        ErrorBuffer::new(message.payload(), message.flags()).map_err(|error| malformed(&error))?;
+                    let code = error.code();
                     return if code == 0 { Ok(true) } else { Err(io::Error::from_raw_os_error(code.saturating_abs())) };
                 }
                 libc::NLMSG_DONE => return Ok(true),
@@ -210,27 +214,6 @@ impl Rtnetlink {
             }
         }
         Ok(false)
-    }
-}
-
-/// The body of an `RTM_GETLINK` request by name: the fixed header, then `IFLA_IFNAME`.
-struct LinkQuery<'a>(&'a InterfaceName);
-
-impl LinkQuery<'_> {
-    fn name(&self) -> DefaultNla {
-        DefaultNla::new(libc::IFLA_IFNAME, self.0.as_str().bytes().chain([0]).collect())
-    }
-}
-
-impl Emitable for LinkQuery<'_> {
-    fn buffer_len(&self) -> usize {
-        LinkHeader::default().buffer_len() + self.name().buffer_len()
-    }
-
-    fn emit(&self, buffer: &mut [u8]) {
-        let header = LinkHeader::default();
-        header.emit(buffer);
-        self.name().emit(&mut buffer[header.buffer_len()..]);
     }
 }
 

@@ -5,8 +5,8 @@ use std::io;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST};
 use netlink_packet_route::tc::{
-    TcAction, TcActionAttribute, TcActionMirror, TcActionMirrorOption, TcActionOption, TcActionType, TcAttribute,
-    TcFilterU32, TcFilterU32Option, TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption, TcU32Key,
+    TcAction, TcActionAttribute, TcActionGeneric, TcActionMirror, TcActionMirrorOption, TcActionOption, TcActionType,
+    TcAttribute, TcFilterU32, TcFilterU32Option, TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption, TcU32Key,
     TcU32Selector, TcU32SelectorFlags,
 };
 use nix::libc;
@@ -17,7 +17,7 @@ const CHANGE_FLAGS: u16 = NLM_F_REQUEST | NLM_F_ACK;
 const ADD_FLAGS: u16 = CHANGE_FLAGS | NLM_F_CREATE | NLM_F_EXCL;
 
 /// The parent of the filters for incoming frames, under either hook (`ingress` or `clsact`).
-const INGRESS_PARENT: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
+const INGRESS_PARENT: TcHandle = TcHandle::new(u16::MAX, TcHandle::MIN_INGRESS);
 
 /// A `u32` filter that selects incoming frames.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +34,7 @@ impl Rtnetlink {
     /// Adds the ingress hook to the interface `index`; returns whether it was missing.
     pub fn add_ingress(&mut self, index: u32) -> io::Result<bool> {
         let mut message = tc_message(index);
-        (message.header.handle, message.header.parent) = (TcHandle { major: u16::MAX, minor: 0 }, TcHandle::INGRESS);
+        (message.header.handle, message.header.parent) = (TcHandle::new(u16::MAX, 0), TcHandle::INGRESS);
         message.attributes.push(TcAttribute::Kind("ingress".to_owned()));
         match self.request(libc::RTM_NEWQDISC, ADD_FLAGS, &message, |_, _| {}) {
             Err(error) if error.raw_os_error() == Some(libc::EEXIST) => Ok(false),
@@ -78,17 +78,17 @@ impl Rtnetlink {
         to: u32,
         (mode, verdict): (TcMirrorActionType, TcActionType),
     ) -> io::Result<()> {
-        let mut target = TcMirror::default();
-        (target.eaction, target.ifindex, target.generic.action) = (mode, to, verdict);
+        let mut generic = TcActionGeneric::default();
+        generic.action = verdict;
+        let target = TcMirror::new(generic, mode, to);
         let mut action = TcAction::default();
         action.attributes = vec![
             TcActionAttribute::Kind(TcActionMirror::KIND.to_owned()),
-            TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(target))]),
+            TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Params(target))]),
         ];
         let mut selector = TcU32Selector::default();
         selector.flags = TcU32SelectorFlags::Terminal;
         selector.keys = frames.keys.iter().map(|word| u32_key(*word)).collect();
-        selector.nkeys = u8::try_from(selector.keys.len()).map_err(io::Error::other)?;
         let options = [TcFilterU32Option::Selector(selector), TcFilterU32Option::Action(vec![action])];
         let mut message = filter_message(frames, from);
         message.attributes = vec![

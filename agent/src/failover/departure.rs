@@ -9,7 +9,7 @@ use landfall_api::shapes::words::Step;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::state::VmRecord;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
@@ -209,9 +209,8 @@ impl Departures {
     async fn recheck_admission(&self, departure: &Departure, primary: &Primary) -> Result<bool, Refusal> {
         let vm = primary.vm.id;
         let state = self.node.state();
-        // Skip the memory check for a site run, which sums its VMs at the other site, and if an older host cannot
-        // record `--overcommit`.
-        let skips_memory_check = state.site.run_of(vm).is_some() || state.level < feature::ADMISSION;
+        // Skip the memory check for a site run, which sums its VMs at the other site.
+        let skips_memory_check = state.site.run_of(vm).is_some();
         let overcommit = skips_memory_check || state.site.overcommitted.get(&vm) == Some(&departure.id);
         let admission = Box::pin(peer::request_admission(&self.node, &state, primary, overcommit)).await;
         if self.node.state().vm(vm).departure != Some(departure) {

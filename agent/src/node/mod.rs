@@ -128,6 +128,8 @@ pub struct Handles {
     pub vm_lists: vm_service::vm_locations::VmObservations,
     /// When each paired site last sent a message to this node.
     pub last_contacts: network::peer_contact::LastContacts,
+    /// The members that are refused because of their version.
+    pub outdated_members: members::levels::OutdatedMembers,
     /// The current step and error of each failover that this node is involved in.
     pub failover_progress: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
     /// The progress of precomputing the hashes of all-zero disk regions.

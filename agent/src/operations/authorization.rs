@@ -7,11 +7,11 @@ use landfall_api::shapes::authorization::{
 };
 use landfall_api::shapes::settings::SettingsSet;
 use landfall_api::shapes::vm::NamedVm;
+use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
-use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 
 use crate::decide::operations::storage_name::{self, HostStorage, UnknownStorage};
@@ -58,12 +58,6 @@ pub async fn change(
     primary: PrimaryPattern,
     update: AuthorizationChange,
 ) -> Result<AuthorizationStatus, Refusal> {
-    let what = match (&update.quota_bytes, &update.networks) {
-        (Some(_), _) => "a quota",
-        (None, Some(_)) => "a list of networks",
-        (None, None) => "trusting a primary site",
-    };
-    super::pairing::await_level(node, what, feature::ALLOWANCES).await?;
     let state = node.state();
     // Check only a new storage location, so that trust can be withdrawn even if the old location is gone.
     if update.storage.is_some() || !state.authorization.contains(&primary) {

@@ -23,8 +23,9 @@ use crate::cluster::owner::flapping;
 use crate::codes;
 use crate::decide::cluster::rollback as decided;
 use crate::decide::vms::next_step::lost_host_remedy;
-use crate::gossip::{Facts, member_versions};
+use crate::gossip::Facts;
 use crate::latest::Latest;
+use crate::node::members::levels::member_versions;
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::{Node, members::member_view};
 use crate::vms::context::AgentContext;
@@ -51,7 +52,7 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
         warnings.push(format!("{host} cannot hold the CAP's address: {why}"));
     }
     let owner = current_leader(node, &state);
-    let versions = member_versions(&state, &node.view.latest());
+    let versions = member_versions(node);
     let program = |name: &NodeName| versions.iter().find(|program| program.node == *name);
     let members = state
         .members

@@ -32,8 +32,9 @@ use crate::decide::site;
 use crate::decide::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::decide::vms::hops::{self, Assessment};
 use crate::gossip::facts::Facts as NodeFacts;
-use crate::gossip::member_versions;
+
 use crate::latest::Latest;
+use crate::node::members::levels::member_versions;
 use crate::node::{Node, members::member_view};
 use crate::site::plan::space_check;
 use crate::site::protection::estimate;
@@ -276,7 +277,7 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
             .flat_map(|(node, facts)| facts.twins.into_iter().map(move |twin| (node.clone(), twin)))
             .collect(),
         rolled_back: rollback::rolled_back_nodes(node),
-        versions: (node.state().level, member_versions(&node.state(), &node.view.latest())),
+        versions: (node.state().level, member_versions(node)),
         quarantined: flapping::quarantined_nodes(node),
         pending_notices: notices.map(|((_, cap), row)| (row.name.to_string(), cap.clone())).collect(),
         unknown_storage: authorization::unknown_storage(node, state),

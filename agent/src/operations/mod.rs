@@ -49,7 +49,6 @@ use landfall_api::shapes::point::{
 };
 use landfall_api::shapes::seed::{SeedRequest, Seeded};
 use landfall_api::shapes::settings::{Settings, SettingsEvent, SettingsRevision, SettingsSet};
-use landfall_api::shapes::site::SiteOperations;
 use landfall_api::shapes::storage::{StorageList, StorageRemoved};
 use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus};
 use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStart, VmStatus};
@@ -57,6 +56,7 @@ use landfall_api::shapes::vm_set::VmSet;
 use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
+use landfall_proto::level::Level;
 use landfall_vm::attach::status::{VmServiceApplied, VmServiceStatus};
 use reverse_connections::stay_reachable;
 use run_findings::record_findings;
@@ -70,6 +70,9 @@ use crate::vms::actions::{
 };
 use crate::vms::context::AgentContext;
 use crate::vms::status::{self, failover_status};
+
+/// How long `cluster init` waits for the new site to reach its level.
+const RAISE_DEADLINE: std::time::Duration = std::time::Duration::from_secs(5);
 
 impl Agent {
     fn context(&self) -> Result<AgentContext, Refusal> {
@@ -105,6 +108,9 @@ impl Operations for Agent {
         self.start_storage_workers();
         let membership = self.member()?;
         clusters::wait_for_quorum(&membership.control.node).await?;
+        let mut states = membership.control.node.consensus.watch_state();
+        // A site begins at level 1. The leader raises it at once, and commands wait for that anyway.
+        drop(tokio::time::timeout(RAISE_DEADLINE, states.wait_for(|state| state.level == Level::OWN)).await);
         time_zone::init_from_host(&membership.control.node).await;
         clusters::status(&membership.control.node)
     }

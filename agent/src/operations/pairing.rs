@@ -9,10 +9,9 @@ use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerStatus
 use landfall_api::shapes::token::ttl;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Endpoint;
-use landfall_proto::feature;
 use landfall_proto::id::Fingerprint;
 use landfall_proto::invitation::{self, Purpose};
-use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::level::{Form, Since};
 use landfall_proto::message::join::{Ask, BY_KEY, Invitation, JoinAnswer};
 use landfall_proto::model::{Command, External, HostPort, MemberList, TicketKind};
 use landfall_proto::{Class, Refusal};
@@ -22,7 +21,6 @@ use super::policy::peer_status;
 use crate::cluster::membership::address_change::wait_until_announced;
 use crate::cluster::membership::join;
 use crate::codes;
-use crate::node::members::levels::require_level;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::network::connectivity::{self, AgentPort};
 use crate::node::quorum::no_quorum::no_quorum_error;
@@ -41,18 +39,10 @@ pub async fn peer_invite(node: &Node, request: PeerInvite) -> Result<PeerInvited
 
 /// Creates a pairing code that also authorizes the accepting site to replicate here.
 pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<PeerInvited, Refusal> {
-    await_level(node, "a pairing code with --authorize", feature::ALLOWANCES).await?;
     super::authorization::check_storage(node, &"default".parse()?).map_err(|refusal| {
         refusal.remedy("omit --authorize, and after pairing run `landfall authorization add PEER --storage NAME`")
     })?;
     create_code(node, request, TicketKind::PairAndAuthorize(Form)).await
-}
-
-/// Fails unless the site has reached the format `level`, and waits briefly for a new site to reach it. `what` names the
-/// feature in the error.
-pub(super) async fn await_level(node: &Node, what: &str, level: Level) -> Result<(), Refusal> {
-    drop(timeout(SETTLE_TIMEOUT, node.consensus.watch_state().wait_for(|state| state.level >= level)).await);
-    require_level(node, what, level)
 }
 
 async fn create_code(node: &Node, request: PeerInvite, kind: TicketKind) -> Result<PeerInvited, Refusal> {
@@ -74,9 +64,6 @@ pub async fn peer_accept(node: &Node, request: PeerAccept) -> Result<PeerStatus,
         )
         .field("code")
         .remedy("run `landfall peer accept CODE` at the other site"));
-    }
-    if !invitation.outside.0.is_empty() {
-        await_level(node, &format!("the outside address of {}", invitation.cap), feature::OUTSIDE_ADDRESSES).await?;
     }
     wait_until_announced(node).await?;
     let own_record = Box::new(join::own_peer_record(node)?);

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Direction;
-use landfall_proto::feature;
 use landfall_proto::id::Fqdn;
 use landfall_proto::message::control::Reach;
 use landfall_proto::model::Peer;
@@ -67,10 +66,7 @@ async fn keep_connections_open(agent: &Agent, cap: &Fqdn) -> Option<()> {
     loop {
         let (node, peer) = node_and_peer(agent, cap)?;
         let list_versions = Some((peer.list.position, node.state().members_changed));
-        // Older versions only connect to the addresses in the member list.
-        if peer.list.level.0 >= feature::OUTSIDE_ADDRESSES
-            && (tested_versions != list_versions || next_test <= Instant::now())
-        {
+        if tested_versions != list_versions || next_test <= Instant::now() {
             tested_versions = list_versions;
             match can_peer_connect(&node, &peer).await {
                 Some(false) => break,

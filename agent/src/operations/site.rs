@@ -25,7 +25,7 @@ use landfall_api::shapes::retention::{RetentionLoss, RetentionPreview};
 use landfall_api::shapes::rewind::{
     PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred,
 };
-use landfall_api::shapes::run::{RunCancel, RunReport, RunRequest, RunSelector, RunStart, RunStatus, RunSummary};
+use landfall_api::shapes::run::{RunCancel, RunReport, RunSelector, RunStart, RunStatus, RunSummary};
 use landfall_api::shapes::seed::VmExports;
 use landfall_api::shapes::settings::SettingDeclaration;
 use landfall_api::shapes::site::{

@@ -15,7 +15,7 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Member, SiteChange};
 use landfall_proto::replica_record::{FoundFolder, ImportReport, ImportRequest, ImportStep, Standing};
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::imports::{UNKNOWN_HOME, imported, is_live};
 
@@ -104,11 +104,7 @@ pub(crate) fn awaits_confirmation(state: &State, home: &Fqdn, vm: VmId) -> bool 
 /// is that request, if it is a placement. Does nothing if there is no such folder.
 pub(crate) async fn import_for(node: &Node, home: &Fqdn, vm: VmId, place: Option<&Place>) -> Result<(), Refusal> {
     let state = node.state();
-    if state.level >= feature::STORAGE_IMPORTS
-        && !is_selftest(vm)
-        && !has_trace(&state, vm)
-        && state.permit(home).is_ok()
-    {
+    if !is_selftest(vm) && !has_trace(&state, vm) && state.permit(home).is_ok() {
         import_unknown(node, &state, home, vm, place).await?;
     }
     let state = node.state();

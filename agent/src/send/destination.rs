@@ -1,7 +1,6 @@
 //! The destination of a sender, and the behavior that depends on it.
 
 use landfall_proto::extension::OutageMark;
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{Compression, Member, Primary};
@@ -56,16 +55,6 @@ impl Destination {
             Self::Peer(_) | Self::ThirdSite(..) => state.resolved_settings().compression,
             Self::LocalReplica => Compression::Off,
         }
-    }
-
-    /// Returns true if the destination can record which image each disk of a point was read from.
-    pub(super) fn records_disk_identities(&self, state: &State) -> bool {
-        !self.is_peer() || self.level(state) >= feature::DISK_IDENTITIES
-    }
-
-    /// Returns true if the destination keeps the identity of a disk while it is excluded.
-    pub(super) fn records_excluded_disks(&self, state: &State) -> bool {
-        self.is_peer() && self.level(state) >= feature::DISK_EXCLUSION
     }
 
     /// Returns true if a resync may have to wait for the `auto_resync` window, which protects the link between sites.

@@ -13,7 +13,7 @@ use landfall_proto::level::{Form, Since};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, PassedOver, Place};
 use landfall_proto::message::control::HolderFigures;
 use landfall_proto::model::{Command, Outcome, Replica, VmSpec};
-use landfall_proto::{Class, Code, Refusal, feature};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::extension::extension;
 use landfall_store::state::extension::forwarding::{forwarding_site, refuse_direct};
@@ -165,8 +165,7 @@ async fn take_over(
         if !is_marked {
             take_over::check_takeover(replica, &holder, since_contact, local_site, node.retention_clock.after(0))?;
         }
-        retained =
-            holder.points.last().map(|newest| newest.sequence).filter(|_| state.level >= feature::RETAINED_POINTS);
+        retained = holder.points.last().map(|newest| newest.sequence);
     }
     let Place { request, vm, frequency, recovery_points, lineage, .. } = place;
     let (name, primary, old_primary) = (vm.name.clone(), primary.clone(), &replica.primary);
@@ -302,7 +301,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         let term = node.owner.active_term().ok_or_else(no_quorum_error)?;
         let state = node.state();
         let storage = permit_for(&state, primary, place.vm.id)?.storage;
-        // This is also checked when the entry is applied, but a cluster with older members applies the older rule.
+        // This is also checked when the entry is applied, but no host should be asked for a replica before that.
         state.refuse_other_primary(place.vm.id, primary)?;
         let existing = state.replicas.get(&place.vm.id);
         except = except.or_else(|| existing.filter(|r| Some(r.epoch) == instead_of).map(Replica::receiver));

@@ -13,9 +13,9 @@ use crate::cluster::membership::{address_change, renewal, rollback, rotation};
 use crate::cluster::owner;
 use crate::codes;
 use crate::decide::cluster::proposal_rights;
-use crate::failover::admission::compat::cached_checks;
 use crate::failover::split_brain::rights;
 use crate::node::Node;
+use crate::node::members::levels;
 use crate::node::network::{admission, connectivity, peer_contact, peers};
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::vm_service::{notes, vm_list};
@@ -31,6 +31,13 @@ impl AgentContext {
     pub async fn answer(&self, caller: &Caller, request: ControlRequest) -> ControlAnswer {
         let verb = Verb::of_control(&request);
         if let Err(refusal) = admission::authorize(&self.node, caller, verb, vm_between(&request)) {
+            return ControlAnswer::Refused(refusal);
+        }
+        // Member lists are always exchanged, because they announce the end of a site's upgrade.
+        if let Caller::PeerNode { cap, .. } = caller
+            && !matches!(request, ControlRequest::Members(_))
+            && let Err(refusal) = levels::check_sites(&self.node.state(), cap)
+        {
             return ControlAnswer::Refused(refusal);
         }
         if request == ControlRequest::ReachBack {
@@ -70,7 +77,6 @@ impl AgentContext {
                     self.after_import(cap, vm, release::handle_hand_off(self, cap, details)).await
                 }
                 ControlRequest::Runs(vm) => release::answer_is_running(self, cap, vm).await,
-                ControlRequest::Rehearsal(_, vm) => cached_checks::handle_legacy_request(&self.node, cap, vm).await,
                 ControlRequest::Return { vm, back, parent, check } => {
                     let details = split_brain::ReversalRequest { vm, back, parent, dry_run: check };
                     split_brain::handle_reversal(self, cap, details).await
@@ -123,6 +129,7 @@ impl AgentContext {
             | ControlRequest::HandOff { .. }
             | ControlRequest::Runs(_)
             | ControlRequest::Rehearsal(..)
+            | ControlRequest::Vms
             | ControlRequest::ReachBack
             | ControlRequest::Site(..)
             | ControlRequest::Job(..)
@@ -143,7 +150,6 @@ impl AgentContext {
             ControlRequest::CouldHoldAddress => owner::handle_address_query(node),
             ControlRequest::Figures(vm) => ControlAnswer::Figures(Box::new(self.vm_stats(vm).await)),
             ControlRequest::AwaitSettings(revision) => done_or_refused(await_settings(node, revision).await),
-            ControlRequest::Vms => ControlAnswer::Vms(node.vms.local()),
             ControlRequest::VmsAfter(_, after) => list_vms_after(node, after).await,
             ControlRequest::Confirm => confirm_leadership(node),
             ControlRequest::Prove { vm, point, begin } => {

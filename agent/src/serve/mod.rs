@@ -30,6 +30,7 @@ use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::cluster::membership::join;
 use crate::cluster::membership::raft_wire::{self, RaftFrame};
 use crate::gossip::{GossipInbox, RejectReason};
+use crate::node::members::levels;
 use crate::node::network::{admission, peer_contact, peers};
 use crate::replica_host::receive::Receiver;
 use crate::vms::context::AgentContext;
@@ -75,7 +76,7 @@ pub async fn accept_connections(endpoint: Endpoint, services: Arc<Services>) {
 }
 
 async fn serve_connection(link: Link, services: Arc<Services>) {
-    if !admit_caller(&link, &services).await {
+    if !levels::admit_link(&services.context.node, &link) || !admit_caller(&link, &services).await {
         return;
     }
     tracing::debug!(caller = ?link.caller().key(), alpn = ?link.alpn(), from = %link.remote(), "connection");
@@ -166,7 +167,8 @@ async fn serve_request(
         Alpn::Broker => match caller.cap() {
             Some(primary) => {
                 let handle = async |request: BrokerRequest| {
-                    Some(match admission::authorize(node, &caller, Verb::of_broker(&request), None) {
+                    let allowed = admission::authorize(node, &caller, Verb::of_broker(&request), None);
+                    Some(match allowed.and_then(|()| levels::check_sites(&node.state(), primary)) {
                         Ok(()) => {
                             broker::answer_with_replicas(node, Some(&services.context.replicas), primary, request).await
                         }

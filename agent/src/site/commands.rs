@@ -10,7 +10,7 @@ use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteRequest};
 use landfall_proto::model::{Goal, PromotionId, PromotionState, RunChoices, RunOptions, SiteChange, SiteRun};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::check_start;
 use landfall_store::state::imports::known_sites;
@@ -30,7 +30,6 @@ use crate::codes;
 use crate::decide::site;
 use crate::decide::site::run::repeated_commands::{self, RunSelection};
 use crate::decide::site::run_view::{self, goal_noun};
-use crate::node::members::levels::require_level;
 use crate::node::{Node, network::rpc};
 use crate::vms::context::AgentContext;
 use crate::vms::join_bounded;
@@ -110,7 +109,6 @@ pub async fn start_run(
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    require_level(node, "a site-wide failover, failback or drill", feature::RUNS)?;
     let keeps_own = request.name.as_ref().zip(state.cap()).is_some_and(|(name, here)| names_site(&state, name, here))
         && state.failovers().any(|vm| state.is_recovered(vm.id));
     let with = resolve_all(node, &with).await?;
@@ -304,15 +302,10 @@ pub(super) fn plan_status(
         } else {
             " of the VMs that need a replica at the home site"
         };
-        let when = if state.level_with(&run.peer) >= feature::SENDING_AHEAD {
-            "once the home site has a recovery point"
-        } else {
-            "now"
-        };
         warnings.extend((via_replica_count > 0).then(|| {
             format!(
-                "The failovers{which} become final {when}. This deletes the hourly recovery points from before \
-                 the failover."
+                "The failovers{which} become final once the home site has a recovery point. This deletes the hourly \
+                 recovery points from before the failover."
             )
         }));
         if !warnings.iter().any(|warning| warning == DISCARD_WARNING) {
@@ -349,7 +342,6 @@ pub fn status(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Ref
 
 /// Allows a run to write directly into the VMs' disks (`--in-place`).
 pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Refusal> {
-    require_level(&context.node, "--in-place", feature::ROUNDS)?;
     let (number, _) = find_run(&context.node.state(), run, |_| true)?;
     context.node.proposer.commit_change(SiteChange::InPlace(Form, number)).await?;
     status(context, run)

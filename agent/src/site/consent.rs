@@ -3,18 +3,16 @@
 use landfall_api::events::Happening;
 use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::Refusal;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Consent, SiteChange};
-use landfall_proto::{Refusal, feature};
 
 use crate::node::Node;
-use crate::node::members::levels::require_level;
 use crate::vms::actions::failover::confirm_name;
 use crate::vms::status::census::resolve;
 
 /// Commits the consents in `request` for the VM's next failback.
 pub async fn allow(node: &Node, vm: &VmSelector, request: FailbackAllow) -> Result<FailbackAllowed, Refusal> {
-    require_level(node, "`failover allow`", feature::CONSENTS)?;
     let id = resolve(node, vm).await?;
     let name = node.state().vm(id).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
     confirm_name(&name, request.name.as_deref(), request.yes)?;

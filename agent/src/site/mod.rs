@@ -28,48 +28,42 @@ pub mod run;
 
 use std::time::Duration;
 
-use landfall_proto::id::{Fqdn, MemberId};
+use landfall_proto::Refusal;
+use landfall_proto::id::MemberId;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::{Refusal, feature};
 
 use crate::codes;
 use crate::node::{Node, network::rpc};
 use crate::vms::ask_peer;
 use crate::vms::context::AgentContext;
 
-/// Starts this host's site-wide workers, once the site's compatibility level supports runs.
-pub async fn start_workers(context: AgentContext) {
-    let AgentContext { node, replicas, .. } = &context;
-    drop(node.consensus.watch_state().wait_for(|state| state.level >= feature::RUNS).await);
-    node.start_loop("runs", &context, |context| async move { run::executor::execute_runs(&context).await });
+/// Starts this host's site-wide workers.
+pub fn start_workers(context: &AgentContext) {
+    let AgentContext { node, replicas, .. } = context;
+    node.start_loop("runs", context, |context| async move { run::executor::execute_runs(&context).await });
     node.start_loop(
         "booting-guests",
-        &context,
+        context,
         |context| async move { run::vm_probes::watch_booting_vms(&context).await },
     );
     node.start_loop("trails", replicas, |replicas| async move { replicas.points.watch_trails().await });
     node.start_loop("room-of-guests", replicas, |replicas| async move { replicas.space.monitor_guest_space().await });
-    drill_schedule::start(&context);
+    drill_schedule::start(context);
     crate::vms::actions::selftest::start_expiry_worker(node);
-    protection::vm_profiles::start(&context);
-    protection::pauses::start(&context);
+    protection::vm_profiles::start(context);
+    protection::pauses::start(context);
     protection::guest_networks::start(node);
-    protection::peer_sync::start(&context);
-    protection::rule::start(&context);
-    points::retention::start_retention_worker(&context);
-    points::default_retention::start_worker(&context);
-    points::retention::start_arrival_worker(&context);
-    report::charts::start(&context);
+    protection::peer_sync::start(context);
+    protection::rule::start(context);
+    points::retention::start_retention_worker(context);
+    points::default_retention::start_worker(context);
+    points::retention::start_arrival_worker(context);
+    report::charts::start(context);
 }
 
 /// Returns a duration of `count` minutes. Tests can shorten a minute in the configuration file.
 fn minutes(node: &Node, count: u64) -> Duration {
     Duration::from_millis(node.config.testing.minute_ms() * count)
-}
-
-/// Returns true if the compatibility level of `peer` supports site-wide runs.
-fn peer_supports_runs(node: &Node, peer: &Fqdn) -> bool {
-    node.state().peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::RUNS)
 }
 
 /// Sends a request to a host of this site, or handles it locally if `member` is this host.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{FilesRequest, FoundFiles, MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::model::{PromotionId, RunChoices, SiteChange};
+use landfall_proto::model::{PromotionId, SiteChange};
 use landfall_proto::replica_record::ImportRequest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -185,11 +185,6 @@ pub async fn handle_peer(
         }
         SiteRequest::Rehearse(_, run, disks) => {
             return Ok(Some(SiteAnswer::Plan(arrival::plan_arrival(context, from, *run, Some(disks)).await?)));
-        }
-        SiteRequest::Failback { run, check } => {
-            return Ok(Some(SiteAnswer::Plan(
-                planned_move::handle_failback(context, from, &run, RunChoices::default(), check).await?,
-            )));
         }
         SiteRequest::FailbackWith(_, run, check, choices) => {
             return Ok(Some(SiteAnswer::Plan(

@@ -49,6 +49,9 @@ pub enum DialError {
         /// The peer's TLS alert.
         alert: Alert,
     },
+    /// The remote node's level is below [`crate::level::Level::OLDEST_LIVE`].
+    #[error("{0} runs a version of Landfall that is older than 0.7.0")]
+    Outdated(SocketAddr),
     /// The handshake failed.
     #[error("the connection to {address} failed: {error}")]
     Failed {
@@ -96,6 +99,7 @@ impl From<DialError> for Refusal {
                 let refusal = Self::new(Class::Refused, codes::NOT_ADMITTED, text).remedy(close.remedy());
                 Self { field: close.field().map(str::to_owned), ..refusal }
             }
+            DialError::Outdated(_) => Self::outdated(text),
             DialError::Unable(refusal) => refusal,
         }
     }

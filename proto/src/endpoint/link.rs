@@ -100,6 +100,20 @@ impl Link {
         close.apply(&self.0.connection, reason);
     }
 
+    /// Closes the connection and returns true if the other end is too old. The old ALPN names are still accepted,
+    /// because only a completed handshake can identify that host and tell it the reason.
+    pub fn close_if_outdated(&self) -> bool {
+        let is_outdated = self.level() < Level::OLDEST_LIVE;
+        if is_outdated {
+            let version = env!("CARGO_PKG_VERSION");
+            self.close(
+                Close::Protocol,
+                &format!("this host is too old for Landfall {version}; install {version} here"),
+            );
+        }
+        is_outdated
+    }
+
     /// Returns true if both handles refer to the same connection.
     pub fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)

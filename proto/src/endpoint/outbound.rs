@@ -59,6 +59,7 @@ impl Inner {
         let link =
             self.table.insert(connection, (alpn, level), Direction::Outbound, proven, caller).map_err(refused_error)?;
         match link.recheck_trust(&self.trust.view()) {
+            None if link.close_if_outdated() => Err(DialError::Outdated(address)),
             None => Ok(link),
             Some(_) => Err(refused_error(Close::Removed)),
         }

@@ -37,11 +37,11 @@ pub(super) mod leveled {
     use serde::{Deserialize, Deserializer, Serializer};
 
     use super::PART_NUMBERS;
-    use crate::{feature, level};
+    use crate::level;
 
     pub fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
         if PART_NUMBERS.contains(number) {
-            level::require(feature::PARTS);
+            level::require(level::Level(7));
         }
         serializer.serialize_u64(*number)
     }
@@ -50,7 +50,7 @@ pub(super) mod leveled {
         let has_levels = !deserializer.is_human_readable();
         let number = u64::deserialize(deserializer)?;
         if has_levels && PART_NUMBERS.contains(&number) {
-            level::check_decodable(feature::PARTS)?;
+            level::check_decodable(level::Level(7))?;
         }
         Ok(number)
     }
@@ -60,7 +60,7 @@ pub(super) mod leveled {
 mod tests {
     use super::*;
     use crate::codec::{decode, encode, encode_answer, level_of};
-    use crate::feature;
+
     use crate::id::Root;
     use crate::level::Level;
 
@@ -83,7 +83,7 @@ mod tests {
     fn batch_number_of_split_transfer_cannot_be_encoded_for_older_agent() {
         let part = tip(next_number(1, None));
         let mut bytes = encode(&part).unwrap();
-        assert_eq!((level_of(&bytes), decode(&bytes).ok()), (feature::PARTS, Some(part)));
+        assert_eq!((level_of(&bytes), decode(&bytes).ok()), (Level(7), Some(part)));
         assert!(encode_answer(&part, Level(6)).is_err());
         bytes[0] = 6;
         assert!(decode::<Tip>(&bytes).is_err());

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use super::ca_history::CaLine;
 use super::cap_address::CapAddress;
 use super::external::External;
-use crate::feature;
 use crate::id::{ClusterName, Fingerprint, Fqdn, MemberId, NodeName, Position, UnixMillis};
 use crate::level::{Level, Since};
 
@@ -71,13 +70,10 @@ pub struct MemberList {
 }
 
 impl MemberList {
-    /// Downgrades the list so that a cluster at `level` can commit it.
+    /// Limits the list's level to that of the cluster that commits it, as all of that cluster's hosts do.
     #[must_use]
     pub fn known_at(mut self, level: Level) -> Self {
         self.level.0 = self.level.0.min(level);
-        if level < feature::OUTSIDE_ADDRESSES {
-            self.members.iter_mut().for_each(|member| member.outside = Since::default());
-        }
         self
     }
 
@@ -113,7 +109,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Downgrades the record so that a cluster at `level` can commit it.
+    /// See [`MemberList::known_at`].
     #[must_use]
     pub fn known_at(mut self, level: Level) -> Self {
         self.list = self.list.known_at(level);

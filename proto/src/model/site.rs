@@ -4,7 +4,6 @@
 use serde::{Deserialize, Serialize};
 
 use super::plan::truncate_text;
-use crate::feature;
 use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
 use crate::level::{Form, Level};
 use crate::model::{
@@ -236,18 +235,13 @@ pub struct SiteRun {
 }
 
 impl SiteRun {
-    /// The maximum number of VMs per run below level 5, where a run must fit one control frame.
-    pub const VMS_MAX: usize = 200;
-    /// The maximum number of VMs per run since level 5.
-    pub const VMS_MAX_SINCE_5: usize = 2_000;
+    /// The number of VMs whose rows always fit into one control frame or log entry.
+    pub const VMS_PER_MESSAGE: usize = 200;
+    /// The maximum number of VMs per run.
+    pub const VMS_MAX: usize = 2_000;
 
     /// The maximum length of each text in a run, in bytes.
     pub const TEXT_MAX: usize = 500;
-
-    /// Returns the maximum number of VMs per run at `level`.
-    pub fn vms_max(level: Level) -> usize {
-        if level >= feature::LARGE_RUNS { Self::VMS_MAX_SINCE_5 } else { Self::VMS_MAX }
-    }
 
     /// Returns the row of `vm`.
     pub fn row(&self, vm: VmId) -> Option<&RunVm> {
@@ -289,7 +283,7 @@ impl SiteRun {
             usize::from(proof.is_some()) + usize::from(note.is_some()) + 2 * refusals
         };
         let count: usize = self.vms.iter().map(|row| count_texts(&row.progress)).sum();
-        let budget = if self.vms.len() > Self::VMS_MAX { 240 * self.vms.len() } else { 16_000 };
+        let budget = if self.vms.len() > Self::VMS_PER_MESSAGE { 240 * self.vms.len() } else { 16_000 };
         let bytes = (budget / count.max(1)).min(Self::TEXT_MAX);
         self.vms.iter_mut().for_each(|row| row.progress = std::mem::take(&mut row.progress).bounded(bytes));
         self.fault.iter_mut().for_each(|fault| truncate_refusal(fault, Self::TEXT_MAX));

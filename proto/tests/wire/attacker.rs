@@ -67,7 +67,7 @@ impl Forged<'_> {
 
 /// Returns a TLS configuration that presents the given certificate and key, if any. They need not match.
 pub fn tls(shown: Option<(&[u8], &NodeKey)>, alpn: &str) -> rustls::ClientConfig {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = landfall_proto::seam::Outside::machine().crypto;
     let builder = rustls::ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::id::{Revision, UnixMillis};
 use landfall_proto::model::{Command, Outcome};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::test_cluster::{ONE, TestCluster, founding};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use landfall_proto::id::{Fingerprint, MemberId, NodeName, Term, UnixMillis};
 use landfall_proto::model::{Answer, Command, Found, Outcome, Proposal, Ticket, TicketKind, Timing};
 use landfall_proto::seam::{Clock, Random, Time};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::time::Instant;
 

@@ -131,7 +131,8 @@ mod tests {
 
     /// Noon UTC on a day of 2026, in milliseconds since 1970.
     fn noon(month: i8, day: i8) -> UnixMillis {
-        let noon = jiff::civil::date(2026, month, day).at(12, 0, 0, 0).to_zoned(jiff::tz::TimeZone::UTC).unwrap();
+        let noon =
+            jiff::civil::date(2026, month, day).at(12, 0, 0, 0).to_zoned_datetime(jiff::tz::TimeZone::UTC).unwrap();
         UnixMillis(u64::try_from(noon.timestamp().as_millisecond()).unwrap())
     }
 

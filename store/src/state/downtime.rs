@@ -1,10 +1,10 @@
 //! Measures the VM downtime of a move, failback or restore.
 
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{RunStep, RunVm};
 
 use super::{Entry, State};
+use crate::state::introduced;
 
 /// Returns the longest downtime in site run `number`: from a VM's shutdown until its guest responded or, if no
 /// response is recorded, until the VM started.
@@ -20,7 +20,7 @@ impl State {
     /// Records the shutdown time of a run's VM when it first reaches `Stopping` or `Stopped`.
     pub(super) fn record_shutdown(&mut self, entry: Entry, row: (u64, VmId), step: RunStep) {
         let is_down = matches!(step, RunStep::Stopping | RunStep::Stopped);
-        if is_down && self.level >= feature::RECOVERY && !self.site.shutdowns.contains(&row) {
+        if is_down && self.level >= introduced::RECOVERY && !self.site.shutdowns.contains(&row) {
             self.site.shutdowns.put(row, entry.wall);
         }
     }

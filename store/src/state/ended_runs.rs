@@ -3,7 +3,6 @@
 //! Rows are keyed by host name, so they survive the host's removal and `cluster recover`. They also outlive the
 //! failover, and remain until the host reports that the VM is gone.
 
-use landfall_proto::feature;
 use landfall_proto::id::{NodeName, UnixMillis, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_proto::planted::{self, Bug};
@@ -11,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use crate::limits;
+use crate::state::introduced;
 
 /// Why a run has ended on its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,7 +58,7 @@ impl State {
     pub(super) fn end_run_on_host(&mut self, vm: VmId, end: RunEnd, since: UnixMillis) {
         let host = self.promotions.get(&vm).and_then(|promotion| self.members.get(&promotion.holder));
         let Some(host) = host.map(|member| member.node.clone()) else { return };
-        let is_supported = self.level >= feature::ENDED_RUNS && !planted::is(Bug::LostRunForgotten);
+        let is_supported = self.level >= introduced::ENDED_RUNS && !planted::is(Bug::LostRunForgotten);
         let Some(running) = self.running(vm).filter(|_| is_supported) else { return };
         // Keep `Lost`: the host still has writes from an earlier run that are in no recovery point.
         let end = self.ended_run(vm, &host).map(|run| run.end).filter(|end| *end == RunEnd::Lost).unwrap_or(end);

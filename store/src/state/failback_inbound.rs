@@ -7,7 +7,7 @@ use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::model::{
     Goal, HomeContent, HomeStep, PromotionId, Replica, RunStep, Side, SiteRun, UnknownRight, VmSpec,
 };
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::forks::failover_changed_error;
@@ -16,6 +16,7 @@ use super::run::{departure_in, stale_run_error};
 use super::vm::check_vm;
 use super::{Entry, SiteState, State};
 use crate::codes;
+use crate::state::introduced;
 
 /// The stage of a failback at the VM's home site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,7 +151,7 @@ impl State {
         inbound.token = run.token;
         self.clear_inbound_refusal(vm);
         self.rivals.take(&vm);
-        if self.level >= feature::TAKEOVERS {
+        if self.level >= introduced::TAKEOVERS {
             self.site.takeovers.put(vm, entry.wall);
         }
         // The other site holds the right to run the VM, and must learn that it is contested.

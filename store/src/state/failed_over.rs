@@ -3,15 +3,16 @@
 //! This record has the form of a `Primary`, but grants no right to run the VM. It survives restores and restarts on
 //! other hosts, and is deleted when the VM is no longer failed over.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{SenderEpoch, VmId};
 use landfall_proto::model::{Frequency, Primary, PromotionId, StayChange};
-use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
 
 use super::forks::failover_changed_error;
 use super::primary::{new_primary, unreplicated_error};
 use super::vm::check_vm;
 use super::{Entry, State};
+use crate::state::introduced;
 
 /// The replication settings and power state of a failed-over VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +76,7 @@ impl State {
 
     /// Returns the `FailedOver` row mutably, or `None` if `vm` is not failed over or the cluster's level is too low.
     pub(super) fn edit_failed_over(&mut self, vm: VmId) -> Option<&mut FailedOver> {
-        let record = self.failed_over_record(vm).filter(|_| self.level >= feature::FAILED_OVER_RECORDS)?;
+        let record = self.failed_over_record(vm).filter(|_| self.level >= introduced::FAILED_OVER_RECORDS)?;
         self.site.failed_over.put(vm, record);
         self.site.failed_over.edit(&vm)
     }

@@ -8,7 +8,6 @@
 //!       '--------- 8 = 4   9   10                          the VM's own points, after a failover from point 4
 //! ```
 
-use landfall_proto::feature;
 use landfall_proto::id::{Epoch, UnixMillis, VmId};
 use landfall_proto::model::{Answer, Outcome, PointName, PromotionId, SeenDisk, StayStep};
 use landfall_proto::{Class, Refusal};
@@ -17,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{Entry, State};
 use crate::codes;
 use crate::limits;
+use crate::state::introduced;
 
 /// A fork of a replica: an existing recovery point that is listed again as the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,11 +70,6 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Returns true if every host supports recovery points of failed-over VMs.
-    pub fn knows_own_points(&self) -> bool {
-        self.level >= feature::OWN_POINTS
-    }
-
     /// Returns the latest fork of the replica of `vm`, which every copy must apply.
     pub fn fork_of(&self, vm: VmId) -> Option<Fork> {
         self.site.forks.get(&vm).copied()
@@ -88,7 +83,7 @@ impl State {
     /// Returns true if the failed-over `vm` is currently replicated into its replica at this site.
     pub fn makes_own_points(&self, vm: VmId) -> bool {
         let is_open = self.promotions.get(&vm).is_some_and(|promotion| !promotion.state.is_over());
-        is_open && self.has_forked(vm) && (self.moves_in_as(vm).is_none() || self.level >= feature::SENDING_AHEAD)
+        is_open && self.has_forked(vm) && (self.moves_in_as(vm).is_none() || self.level >= introduced::SENDING_AHEAD)
     }
 
     /// Returns the first point number created by the failed-over `vm`, or `None` once the primary's points resume.

@@ -2,7 +2,7 @@
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
 use landfall_proto::model::{Answer, FailoverStep, Outcome, Promotion, PromotionId, PromotionState, Return, Side};
-use landfall_proto::{Class, Code, Refusal, feature};
+use landfall_proto::{Class, Code, Refusal};
 
 use super::InboundStage;
 use super::replica::new_replica;
@@ -10,6 +10,7 @@ use super::reversal::{COMPARE_STATUS_REMEDY, keep_what_runs_at, vm_error};
 use super::{Entry, State};
 use crate::codes;
 use crate::limits;
+use crate::state::introduced;
 
 /// The error code returned when this site is not the VM's primary site.
 pub const NO_PRIMARY: &str = codes::NO_PRIMARY;
@@ -143,7 +144,7 @@ impl State {
         }
         let holder = self.require_primary(vm)?.sender.ok_or_else(|| Refusal::not_found("node", "sender"))?;
         let branch = !self.departures.contains(&vm);
-        let is_torn = self.level >= feature::TORN_IMPORTS && self.site.half_restored.contains(&vm);
+        let is_torn = self.level >= introduced::TORN_IMPORTS && self.site.half_restored.contains(&vm);
         self.convert_to_replica(entry, vm, from, back.id, holder)?;
         if is_torn {
             // `finish_demotion` must still know that the disks are no state of the VM.
@@ -230,7 +231,7 @@ impl State {
         self.returns.take(&vm);
         // Half-written disks serve only as the base for the first change set, so no failover may start from them. A
         // rewind has chosen an older point.
-        let is_torn = self.level >= feature::TORN_IMPORTS && self.site.half_restored.take(&vm).is_some();
+        let is_torn = self.level >= introduced::TORN_IMPORTS && self.site.half_restored.take(&vm).is_some();
         let is_startable = !is_torn || self.rewinds_to(vm).is_some();
         if let Some(replica) = self.replicas.edit(&vm) {
             replica.acknowledged |= is_startable;

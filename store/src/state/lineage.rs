@@ -9,7 +9,6 @@
 //!                '-- the VM's stay here --'
 //! ```
 
-use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Answer, KnownDisk, PromotionId, SeenDisk, TakenIn};
 use serde::{Deserialize, Serialize};
@@ -17,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::disks::is_excluded;
 use super::{Entry, SiteState, State};
 use crate::limits;
+use crate::state::introduced;
 
 /// A placeholder for the newest point when its number is unknown.
 pub(super) const FROM_NEWEST: u64 = u64::MAX;
@@ -112,7 +112,7 @@ impl State {
 
     /// Records that `vm` starts at this site from point `from`.
     pub(super) fn begin_stay(&mut self, entry: Entry, vm: VmId, from: u64) {
-        if self.level >= feature::STAYS {
+        if self.level >= introduced::STAYS {
             self.prune_point_history();
             self.site.cancel_stay(vm);
             self.site.change_stays(vm, |stays| stays.push(Stay { from, since: entry.wall, next: None }));
@@ -148,7 +148,7 @@ impl State {
             let as_unchanged =
                 |disk: &KnownDisk| SeenDisk { target: disk.target.clone(), image: disk.image, keeps_data: true };
             // An excluded disk does not go back to `from`, and may have been replaced since.
-            let is_inherited = |disk: &&KnownDisk| self.level < feature::DISK_EXCLUSION || !is_excluded(disk);
+            let is_inherited = |disk: &&KnownDisk| self.level < introduced::DISK_EXCLUSION || !is_excluded(disk);
             let seen: Vec<SeenDisk> = row.disks.iter().filter(is_inherited).map(as_unchanged).collect();
             self.site.record_disks(entry, vm, number, from, &seen);
         }

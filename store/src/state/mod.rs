@@ -34,6 +34,7 @@ mod history;
 mod holder;
 mod hook_results;
 pub mod imports;
+mod introduced;
 mod kept_points;
 mod labels;
 pub mod last_images;

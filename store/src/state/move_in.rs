@@ -1,13 +1,13 @@
 //! *Moving in*: a VM that was failed over to its home site switches back to its original disk images. Its failover
 //! ends, and a new one continues from the same data.
 
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Answer, Outcome, PointName, Progress, PromotionId, PromotionState, RunStep, SiteRun};
 use landfall_proto::{Class, Refusal};
 
 use super::{Entry, State, departure_in};
 use crate::codes;
+use crate::state::introduced;
 
 impl State {
     /// Returns true if a failback would move `vm`, which is failed over to its home, into its original images.
@@ -15,7 +15,7 @@ impl State {
         let Some(promotion) = self.promotions.get(&vm) else { return false };
         let is_open = matches!(promotion.state, PromotionState::Running | PromotionState::Completed);
         let has_moved_in = |run: &SiteRun| departure_in(run, vm) == promotion.id;
-        self.level >= feature::MOVING_IN
+        self.level >= introduced::MOVING_IN
             && is_open
             && promotion.order.is_none()
             && !self.site.runs.values().any(has_moved_in)

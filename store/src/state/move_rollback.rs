@@ -1,11 +1,12 @@
 //! Rolls back a planned move: a VM that fails to start on its new host returns to the host or site that it came from.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{FailoverKind, Progress, PromotionId, PromotionState, RunStep, SiteRun};
-use landfall_proto::{Refusal, feature};
 
 use super::forks::failover_changed_error;
 use super::{Entry, State};
+use crate::state::introduced;
 
 impl State {
     /// Returns true if the move of the failed-over `vm` can be rolled back without loss, provided that it never
@@ -25,7 +26,7 @@ impl State {
                 was_taken && promotion.state == PromotionState::Running
             }
         };
-        self.level >= feature::ENDED_RUNS && has_origin && !self.has_forked(vm) && !self.is_right_unknown(vm)
+        self.level >= introduced::ENDED_RUNS && has_origin && !self.has_forked(vm) && !self.is_right_unknown(vm)
     }
 
     pub(super) fn roll_back_move(&mut self, entry: Entry, vm: VmId, why: &Refusal) -> Result<(), Refusal> {

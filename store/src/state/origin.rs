@@ -5,7 +5,6 @@
 //! and it outlives the replication.
 
 use landfall_proto::authority::ca_fingerprint;
-use landfall_proto::feature;
 use landfall_proto::id::{Fingerprint, Fqdn, SenderEpoch, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{Answer, OldCopy, Outcome, Peer, PromotionId, PromotionState, Provenance, Return, Side};
@@ -17,6 +16,7 @@ use super::extension::{extension, live_chain};
 use super::{Entry, State};
 use crate::codes;
 use crate::limits;
+use crate::state::introduced;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Origin {
@@ -73,7 +73,7 @@ impl State {
     /// them.
     pub fn old_copies(&self) -> impl Iterator<Item = (VmId, &OldCopy)> {
         let is_relevant =
-            |vm: &VmId| self.level >= feature::THIRD_SITES || self.is_vm_local(*vm) || self.replicas.contains(vm);
+            |vm: &VmId| self.level >= introduced::THIRD_SITES || self.is_vm_local(*vm) || self.replicas.contains(vm);
         let origins = self.site.origins.iter().filter(move |(vm, _)| is_relevant(vm));
         origins.flat_map(|(vm, origin)| origin.old_copies.iter().map(|old| (*vm, old)))
     }
@@ -112,7 +112,7 @@ impl State {
         let home = report.home.clone().filter(|home| is_other(home) && !vm.is_home);
         // Keep old copies that the report omits: the VM may have left before `from` learned of them.
         let is_unreported = |old: &&OldCopy| {
-            self.level >= feature::THIRD_SITES && report.old_copies.iter().all(|reported| reported.site != old.site)
+            self.level >= introduced::THIRD_SITES && report.old_copies.iter().all(|reported| reported.site != old.site)
         };
         let old_copies = report.old_copies.iter().chain(stored.old_copies.iter().filter(is_unreported));
         let old_copies = old_copies.filter(|old| is_other(&old.site)).take(limits::OLD_COPIES);
@@ -154,7 +154,7 @@ impl State {
 
     /// Returns the destination of `vm` if it is a third site, whose initial replication precedes the reversal.
     pub fn third_destination(&self, vm: VmId) -> Option<&Fqdn> {
-        self.destination(vm).filter(|to| self.level >= feature::SENDING_AHEAD && Some(*to) != self.vm(vm).peer())
+        self.destination(vm).filter(|to| self.level >= introduced::SENDING_AHEAD && Some(*to) != self.vm(vm).peer())
     }
 
     /// Cancels the initial replication to a third site. `vm` remains failed over.
@@ -176,14 +176,14 @@ impl State {
     pub fn may_claim_branch(&self, vm: VmId, site: &Fqdn) -> bool {
         let record = self.vm(vm);
         let is_open = record.departure.is_none() && record.rival.is_some_and(|rival| rival.keep != Some(Side::Here));
-        self.level >= feature::THIRD_SITES && is_open && self.is_third_site(vm, site)
+        self.level >= introduced::THIRD_SITES && is_open && self.is_third_site(vm, site)
     }
 
     fn is_third_site(&self, vm: VmId, site: &Fqdn) -> bool {
         let group = |site| self.permit(site).ok().map(|permit| permit.trust_group);
         let Some(primary) = self.primaries.get(&vm).filter(|primary| primary.to != *site) else { return false };
         let shares_trust_group =
-            self.level >= feature::ORIGINS && group(site).is_some() && group(site) == group(&primary.to);
+            self.level >= introduced::ORIGINS && group(site).is_some() && group(site) == group(&primary.to);
         // A site of the VM's chain has a bar of its own, and never redirects the replication.
         (shares_trust_group || self.has_idle_replica(vm, site)) && !is_other_replica_site(self, vm, site)
     }
@@ -204,7 +204,8 @@ impl State {
     pub(super) fn change_origin(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
         let mut origin = self.site.origins.take(&vm).map(|origin| Origin::clone(&origin)).unwrap_or_default();
         change(&mut origin);
-        if self.level >= feature::ORIGINS && origin != Origin::default() && self.site.origins.len() < limits::ORIGINS {
+        if self.level >= introduced::ORIGINS && origin != Origin::default() && self.site.origins.len() < limits::ORIGINS
+        {
             self.site.origins.put(vm, origin);
         }
     }

@@ -2,11 +2,12 @@
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Answer, Outcome};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, State};
 use crate::codes;
+use crate::state::introduced;
 
 /// The maximum delay of an initial replication: seven days, as in Hyper-V.
 const MAX_START_DELAY_MS: u64 = 7 * 24 * 3600 * 1000;
@@ -119,7 +120,7 @@ impl State {
     /// Requests a resync before the next change set is sent.
     pub(super) fn request_resync(&mut self, entry: Entry, vm: VmId) -> Answer {
         self.edit_sending(vm)?.resync = Some(entry.position);
-        if self.level >= feature::BEHIND_REPORTS {
+        if self.level >= introduced::BEHIND_REPORTS {
             self.site.ordered_resyncs.put(vm, entry.position);
         }
         Ok(Outcome::Done)
@@ -180,7 +181,6 @@ mod tests {
     #[test]
     fn overlapping_replication_pauses_expire_at_the_latest_end_time() {
         let (mut bench, _) = Bench::ready();
-        bench.state.level = feature::TIMED_PAUSES;
         enable(&mut bench, None).unwrap();
         let id = vm(2).id;
         let pause_for = |hours| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, hours * HOUR)));

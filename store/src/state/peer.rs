@@ -11,6 +11,7 @@ use super::ticket::Purpose;
 use super::{Entry, State};
 use crate::codes;
 use crate::limits;
+use crate::state::introduced;
 
 fn check_member_list(list: &MemberList) -> Result<(), Refusal> {
     let mut ids: Vec<_> = list.members.iter().map(|member| member.id).collect();
@@ -85,7 +86,8 @@ impl State {
         check_member_list(list)?;
         let current_position = stored.list.position;
         let is_older = list.position < current_position && !planted::is(Bug::PeerListGoesBack);
-        if is_older || (list.position == current_position && list.clone().known_at(stored.list.level.0) != stored.list)
+        if is_older
+            || (list.position == current_position && introduced::list_at(list, stored.list.level.0) != stored.list)
         {
             let message = format!(
                 "the member list of {} as of {} is not newer than the one as of {current_position}",

@@ -6,11 +6,12 @@ use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, MemberId, SenderEpoch, Un
 use landfall_proto::level::Since;
 use landfall_proto::model::{Answer, Bandwidth, Frequency, Outcome, Primary, VmSpec};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 
 use super::pause::check_start;
 use super::vm::{check_excluded, check_points, check_vm};
 use super::{Entry, State};
+use crate::state::introduced;
 use crate::{codes, limits};
 
 /// The options for enabling a VM's replication.
@@ -181,7 +182,7 @@ impl State {
             self.refuse_departing(vm)?;
             self.refuse_related_bar(vm)?;
             if self.rivals.get(&vm).is_some_and(|rival| !rival.yielded)
-                && !(self.level >= feature::SUSPECT_SITES && self.overrules_rival(vm))
+                && !(self.level >= introduced::SUSPECT_SITES && self.overrules_rival(vm))
             {
                 self.refuse_branched(vm)?;
             }
@@ -192,7 +193,7 @@ impl State {
         self.site.extensions.take(&vm);
         self.retain_lineage(vm);
         self.departures.take(&vm);
-        if self.level >= feature::HISTORY {
+        if self.level >= introduced::HISTORY {
             self.tests.take(&vm);
         }
         if let Some(primary) = self.primaries.take(&vm) {

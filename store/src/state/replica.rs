@@ -17,6 +17,7 @@ use super::vm::{check_points, check_vm};
 use super::{Entry, State};
 use crate::codes;
 use crate::limits;
+use crate::state::introduced;
 
 /// The maximum number of holds on replaced points below level 10.
 pub(super) const MAX_REPLACED_POINTS: usize = 4;
@@ -109,7 +110,7 @@ impl State {
         let here = self.site_name();
         let message = format!("{here} already has a replica with the UUID {vm} from another site");
         let supports_take_over =
-            self.peers.get(primary).is_some_and(|peer| peer.list.level.0 >= feature::FIXED_PRIMARY);
+            self.peers.get(primary).is_some_and(|peer| peer.list.level.0 >= introduced::FIXED_PRIMARY);
         let moved_remedy = match supports_take_over {
             true => "add `--take-over` to reuse the replica and its recovery points".to_owned(),
             false => format!("run `landfall vm disable {vm}` there first, or at {here} if that site is gone"),
@@ -152,7 +153,7 @@ impl State {
         }
         if let Some(replica) = self.replicas.get(&id) {
             Self::check_trust(replica, request.primary, &permit)?;
-            if self.level >= feature::FIXED_PRIMARY {
+            if self.level >= introduced::FIXED_PRIMARY {
                 self.refuse_other_primary(id, request.primary)?;
             }
             let is_on_other_host = replica.receiver() != holder && !self.returns.contains(&id);
@@ -247,7 +248,7 @@ impl State {
         let replica = self.require_replica(vm.id)?;
         self.refuse_promoted(vm.id)?;
         Self::check_trust(replica, primary, &self.permit(primary)?)?;
-        if self.level >= feature::FIXED_PRIMARY {
+        if self.level >= introduced::FIXED_PRIMARY {
             self.refuse_other_primary(vm.id, primary)?;
         }
         check_vm(vm)?;

@@ -3,7 +3,6 @@
 //! Each restart begins a new *run* (an instance of the VM on one host). The failover keeps its ID and point, so the
 //! VM's home site sees no change.
 
-use landfall_proto::feature;
 use landfall_proto::id::{Epoch, MemberId, VmId};
 use landfall_proto::model::{PointName, Promotion, PromotionId};
 use landfall_proto::planted::{self, Bug};
@@ -14,6 +13,7 @@ use super::ended_runs::RunEnd;
 use super::forks::failover_changed_error;
 use super::{Entry, State};
 use crate::codes;
+use crate::state::introduced;
 
 /// One run of a failed-over VM: its overlay images on one host, based on one recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ impl State {
     fn may_hand_over(&self, vm: VmId, to: MemberId) -> bool {
         let is_open = self.promotions.get(&vm).is_some_and(|promotion| !promotion.state.is_over());
         let came_from = self.running(vm).and_then(|running| running.handed_over_by);
-        let may_pass_on = came_from == Some(to) || self.level >= feature::ENDED_RUNS;
+        let may_pass_on = came_from == Some(to) || self.level >= introduced::ENDED_RUNS;
         self.makes_own_points(vm) || (is_open && !self.has_forked(vm) && may_pass_on)
     }
 
@@ -74,7 +74,7 @@ impl State {
         self.refuse_unknown(vm)?;
         self.require_host(to)?;
         // A host that has lost only the images of the run still has the points.
-        let may_stay = !is_planned && self.level >= feature::ENDED_RUNS;
+        let may_stay = !is_planned && self.level >= introduced::ENDED_RUNS;
         if (to != promotion.holder || may_stay) && (replica.in_sync.contains(&to) || !is_planned) {
             return Ok(());
         }
@@ -152,7 +152,7 @@ impl State {
             if !replica.in_sync.contains(&to) {
                 replica.in_sync = [to].into();
                 // `cluster recover` clears this flag if the survivor has no points.
-                replica.acknowledged |= self.level >= feature::ENDED_RUNS;
+                replica.acknowledged |= self.level >= introduced::ENDED_RUNS;
             }
         }
         self.tests.take_if(&vm, |test| test.node == from);

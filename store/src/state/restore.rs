@@ -7,10 +7,11 @@
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{Goal, Progress, RunChoices, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 
 use super::reversal::vm_error;
 use super::{Entry, SiteState, State};
+use crate::state::introduced;
 use crate::{codes, limits};
 
 const IN_SITE_RUN: &str = "is part of a running site failover, failback, drill or restore";
@@ -77,7 +78,7 @@ pub fn check_restore(state: &State, vm: VmId, choices: &RunChoices) -> Result<()
     }
     if primary.paused.is_some() && !choices.no_undo {
         let why = "has its replication paused, so its current state cannot be saved before the restore";
-        let skip = if state.level >= feature::RECOVERY {
+        let skip = if state.level >= introduced::RECOVERY {
             "; or add --no-undo to restore without saving that state"
         } else {
             ""
@@ -97,7 +98,7 @@ impl State {
     /// undo, may supersede it.
     pub fn restore_that_gives_way(&self, vm: VmId) -> Option<u64> {
         let (number, _, row) = self.site.restore_of(vm)?;
-        (self.level >= feature::RESTORE_ANYWHERE && row.progress.step >= RunStep::Booting).then_some(number)
+        (self.level >= introduced::RESTORE_ANYWHERE && row.progress.step >= RunStep::Booting).then_some(number)
     }
 
     /// Checks that a restore or rewind of `vm` can begin, and ends the runs that it supersedes.
@@ -147,7 +148,7 @@ impl State {
             has_lost_node && (RunStep::Stopped..=RunStep::Released).contains(&row.progress.step)
         };
         let vms: Vec<VmId> = self.site.restores().map(|(.., row)| row).filter(may_write).map(|row| row.vm).collect();
-        if self.level >= feature::HALF_RESTORED {
+        if self.level >= introduced::HALF_RESTORED {
             vms.into_iter().for_each(|vm| self.site.half_restored.put(vm, ()));
         }
     }
@@ -167,7 +168,7 @@ impl State {
         }
         self.advance_run(entry, (number, vm, from), progress, None)?;
         match progress.step {
-            RunStep::Released if self.level >= feature::HALF_RESTORED => self.site.half_restored.put(vm, ()),
+            RunStep::Released if self.level >= introduced::HALF_RESTORED => self.site.half_restored.put(vm, ()),
             RunStep::Starting => {
                 self.site.half_restored.take(&vm);
                 self.site.consents.take(&vm);

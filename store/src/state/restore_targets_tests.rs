@@ -1,19 +1,19 @@
 //! What a primary's restore can and cannot do to the points at the replica site.
 
-use landfall_proto::feature;
 use landfall_proto::id::Root;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, SiteChange};
 
 use super::super::fixture::{Bench, HOUR, vm};
 use super::*;
+use crate::state::introduced;
 
 const SOON: UnixMillis = UnixMillis(2 * HOUR);
 const LATER: UnixMillis = UnixMillis(100 * HOUR);
 
 fn replica_site() -> Bench {
     let (mut bench, [holder, ..]) = Bench::ready();
-    bench.state.level = feature::RECOVERY;
+    bench.state.level = introduced::RECOVERY;
     bench.acknowledged(1, holder, &[]);
     bench
 }

@@ -4,7 +4,6 @@
 //! its images are recorded. The site that runs the VM retains its home, lineage and old copies. `site adopt`, or `vm
 //! disable` of a VM that is at home, deletes all of these except the old copies.
 
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::PromotionId;
@@ -13,6 +12,7 @@ use landfall_proto::{Class, Refusal};
 use super::origin::Origin;
 use super::{Entry, State};
 use crate::codes;
+use crate::state::introduced;
 
 impl State {
     /// Returns the failover by which `vm` left this site, its home. Its old images and definition are recorded under
@@ -32,7 +32,7 @@ impl State {
     }
 
     fn update_retained_records(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
-        if self.level >= feature::BELONGINGS {
+        if self.level >= introduced::BELONGINGS {
             self.change_origin(vm, change);
         }
     }
@@ -79,7 +79,7 @@ impl State {
     /// Deletes the retained records of `vm` if site `from` has adopted it. A placement request without a lineage
     /// implies adoption, provided that `from` is new enough to retain lineages.
     pub(super) fn detect_adoption(&mut self, vm: VmId, from: &Fqdn, lineage: Option<PromotionId>) {
-        let keeps_lineages = self.peers.get(from).is_some_and(|peer| peer.list.level.0 >= feature::BELONGINGS);
+        let keeps_lineages = self.peers.get(from).is_some_and(|peer| peer.list.level.0 >= introduced::BELONGINGS);
         if self.awaits_unreplicated(vm) && keeps_lineages && lineage.is_none() {
             self.record_return(vm);
             self.forget_retained_records(vm);

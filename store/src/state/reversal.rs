@@ -19,6 +19,7 @@ use super::primary::new_primary;
 use super::second_version::diverging_failover;
 use super::site::SavedSendOptions;
 use super::{Entry, Phase, State};
+use crate::state::introduced;
 use crate::{codes, limits};
 
 /// Returns advice, valid at either site, on resolving a split brain in favour of site `from`.
@@ -97,7 +98,8 @@ impl State {
     /// Returns true if a failback reverses the replication of `vm` without first completing its failover. Completing it
     /// would remove recovery points (invariant R21).
     pub fn keeps_earlier_points(&self, vm: VmId) -> bool {
-        self.level >= feature::SENDING_AHEAD && self.site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback)
+        self.level >= introduced::SENDING_AHEAD
+            && self.site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback)
     }
 
     fn is_reversed(&self, vm: VmId, id: PromotionId) -> bool {
@@ -176,7 +178,7 @@ impl State {
 
     pub(super) fn check_detached_limit(&self) -> Result<(), Refusal> {
         let detached = self.lineages.keys().filter(|vm| self.replicated(**vm).is_none()).count();
-        let limit = if self.level >= feature::ORIGINS { limits::ORIGINS } else { limits::DETACHED };
+        let limit = if self.level >= introduced::ORIGINS { limits::ORIGINS } else { limits::DETACHED };
         Self::check_limit(detached, limit, "VMs adopted from other sites")
     }
 
@@ -209,7 +211,7 @@ impl State {
             return Err(vm_error(codes::OTHER_PROMOTION, message, COMPARE_STATUS_REMEDY));
         }
         // The split brain must be resolved with the site that runs the branch.
-        if is_third && self.level >= feature::THIRD_SITES {
+        if is_third && self.level >= introduced::THIRD_SITES {
             self.set_primary_peer(entry, vm, &rival.from);
         } else if is_third {
             self.switch_replica_site(entry, vm, &rival.from);

@@ -5,6 +5,7 @@ use landfall_proto::model::{Command, FailoverStep, Loss, PointName, PromotionId,
 
 use super::State;
 use super::fixture::{Bench, R1, cap, vm};
+use crate::state::introduced;
 
 pub(super) const VM: u128 = 7;
 pub(super) const POINT: PointName = PointName { sequence: 3, root: Root([9; 32]) };
@@ -112,7 +113,7 @@ fn former_primary_accepts_reverse_replication_only_after_giving_up_the_right_to_
 #[test]
 fn half_restored_disks_reused_as_a_replica_are_not_startable_until_the_next_recovery_point() {
     let mut p = primary();
-    p.state.level = landfall_proto::feature::TORN_IMPORTS;
+    p.state.level = introduced::TORN_IMPORTS;
     p.ok(step(FailoverStep::Depart { id: id(1) }));
     p.ok(step(FailoverStep::Release { id: id(1), point: POINT }));
     p.ok(step(FailoverStep::Departed { id: id(1) }));

@@ -12,13 +12,14 @@ use landfall_proto::model::{
     Answer, DepartureState, FailoverStep, Goal, Progress, PromotionId, Proven, Rewind, RunChoices, RunStep, RunVm,
     SiteRun, StepOutcome,
 };
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 
 use super::imports::known_sites;
 use super::primary::unreplicated_error;
 use super::selftest::{check_selftest_run, is_selftest_run};
 use super::{Entry, SiteState, State};
 use crate::codes;
+use crate::state::introduced;
 
 /// When a VM that was handed over to this cluster starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,7 +160,7 @@ impl State {
     /// Fails unless the other site of `run` is paired. A run in which that site takes no part needs only its replicas.
     fn require_site_of(&self, run: &SiteRun) -> Result<(), Refusal> {
         let is_local = matches!(run.goal, Goal::Failover | Goal::Drill | Goal::Rewind);
-        let may_be_unpaired = is_local && self.level >= feature::STORAGE_IMPORTS;
+        let may_be_unpaired = is_local && self.level >= introduced::STORAGE_IMPORTS;
         match self.peers.contains(&run.peer) || (may_be_unpaired && known_sites(self).contains(&&run.peer)) {
             true => Ok(()),
             false => Err(Refusal::not_found("peer", run.peer.as_str())),
@@ -176,8 +177,8 @@ impl State {
             return Ok(());
         }
         self.require_site_of(run)?;
-        Self::check_limit(run.vms.len().saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
-        let is_failback = run.goal == Goal::Failback && self.level >= feature::MOVING_IN;
+        Self::check_limit(run.vms.len().saturating_sub(1), introduced::vms_max(self.level), "VMs in one run")?;
+        let is_failback = run.goal == Goal::Failback && self.level >= introduced::MOVING_IN;
         let mut seen_vms = BTreeSet::new();
         let is_foreign = |row: &&RunVm| {
             // A VM that fails back may currently replicate to a third site.
@@ -216,7 +217,7 @@ impl State {
 
     /// Records the VMs that `run` fails back in rounds, or starts from their last round.
     fn begin_rounds(&mut self, entry: Entry, run: &SiteRun) {
-        let knows_rounds = self.level >= feature::ROUNDS;
+        let knows_rounds = self.level >= introduced::ROUNDS;
         for row in run.vms.iter().filter(|row| knows_rounds && row.progress.step == RunStep::Waiting) {
             match run.goal {
                 Goal::Failover => self.take_over_inbound(entry, run, row.vm),
@@ -241,7 +242,7 @@ impl State {
             return Ok(());
         }
         self.require_site_of(batch)?;
-        Self::check_limit(total.saturating_sub(1), SiteRun::vms_max(self.level), "VMs in one run")?;
+        Self::check_limit(total.saturating_sub(1), introduced::vms_max(self.level), "VMs in one run")?;
         let begun = self.site.beginning.0.get(&batch.peer).filter(|begun| begun.token == batch.token);
         let mut vms = begun.map(|begun| begun.vms.clone()).unwrap_or_default();
         let Some(repeated) = vms.len().checked_sub(offset) else {
@@ -277,7 +278,7 @@ impl State {
         }
         let mut progress = progress.clone().bounded(SiteRun::TEXT_MAX);
         let host = progress.node.as_ref().and_then(|node| self.member_named(node)).map(|member| member.id);
-        match (step, host.filter(|_| self.level >= feature::HISTORY && self.has_vm_itself(vm))) {
+        match (step, host.filter(|_| self.level >= introduced::HISTORY && self.has_vm_itself(vm))) {
             (Some(FailoverStep::Test { id, point, .. }), Some(node)) => {
                 drop(self.begin_test_on_host(entry, vm, *id, *point, node)?)
             }

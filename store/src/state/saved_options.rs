@@ -1,12 +1,12 @@
 //! Saves a VM's options when its replication is disabled, and restores them when it is enabled again.
 
-use landfall_proto::feature;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Bandwidth, Boot, VmPlan};
 use serde::{Deserialize, Serialize};
 
 use super::State;
 use crate::limits;
+use crate::state::introduced;
 
 /// The options of a replication that has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ impl State {
     pub(super) fn retain_options(&mut self, vm: VmId) {
         let record = self.vm(vm);
         let points = record.primary.map(|row| row.recovery_points).or(record.replica.map(|row| row.recovery_points));
-        let Some(recovery_points) = points.filter(|_| self.level >= feature::FORMER_OPTIONS) else { return };
+        let Some(recovery_points) = points.filter(|_| self.level >= introduced::FORMER_OPTIONS) else { return };
         let options = FormerOptions {
             boot: self.site.boot(vm),
             recovery_points,

@@ -7,10 +7,11 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{DiskSpec, SiteRun, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::selftest::{SELFTEST_BYTES_MAX, SELFTEST_DAY_DIVISOR, is_selftest, selftest_id};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 
 use super::{Entry, State};
 use crate::codes;
+use crate::state::introduced;
 
 /// The lifetime of a self-test VM in minutes, for messages.
 const LIFETIME_MINUTES: u64 = 24 * 60 / SELFTEST_DAY_DIVISOR;
@@ -82,7 +83,7 @@ pub fn check_selftest_size(state: &State, vm: VmId, disks: &[DiskSpec]) -> Resul
 impl State {
     /// Returns true if the rules for self-tests apply to `vm`. Older hosts would treat it as an ordinary VM.
     pub(super) fn is_selftest(&self, vm: VmId) -> bool {
-        self.level >= feature::SELFTESTS && is_selftest(vm)
+        self.level >= introduced::SELFTESTS && is_selftest(vm)
     }
 
     /// Returns true if `run` belongs to a self-test, and therefore blocks no other run.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, Position, StorageName, UnixMillis, VmId, VmName};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::model::{
@@ -9,7 +10,6 @@ use landfall_proto::model::{
     LaunchImage, Moment, Outcome, PointName, Primary, Profile, PromotionId, Protection, Proven, ReportedRestore,
     RuleServers, RunChoices, SiteChange, SiteRun, StepOutcome, Subnet, VmPlan,
 };
-use landfall_proto::{Refusal, feature};
 use serde::{Deserialize, Serialize};
 
 use super::ended_runs::EndedRun;
@@ -33,6 +33,7 @@ use super::vm::check_points;
 use super::volume_bars::VolumeBar;
 use super::{Debt, Entry, Fork, PlannedRestart, Running, State, Stay, Table};
 use crate::limits;
+use crate::state::introduced;
 
 // Each table has a permanent tag for its snapshot rows, and the format level that introduced it.
 site_tables! {
@@ -335,7 +336,7 @@ impl State {
     fn record_unprotected(&mut self, peer: &Fqdn, names: &[VmName]) -> Result<(), Refusal> {
         self.site_mut_if_paired(peer)?
             .unprotected
-            .put(peer.clone(), names.iter().take(SiteRun::VMS_MAX).cloned().collect());
+            .put(peer.clone(), names.iter().take(SiteRun::VMS_PER_MESSAGE).cloned().collect());
         Ok(())
     }
 
@@ -386,7 +387,7 @@ impl State {
             excluded: primary.excluded.clone(),
             regained: Since(None),
         };
-        if self.level >= feature::RUNS && options != SavedSendOptions::default() {
+        if self.level >= introduced::RUNS && options != SavedSendOptions::default() {
             self.site.sent_as.put(primary.vm.id, options);
         }
     }

@@ -8,17 +8,18 @@ use std::fmt::Display;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Goal, PromotionId, Side, SiteRun};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 
 use super::State;
 use super::forks::failover_changed_error;
 use super::run::departure_in;
 use super::second_version::second_version;
 use crate::codes;
+use crate::state::introduced;
 
 /// Returns when this site, the home of `vm`, took it over, or `None` once either version has been given up.
 pub fn takeover_here(state: &State, vm: VmId) -> Option<UnixMillis> {
-    if state.level >= feature::TAKEOVERS {
+    if state.level >= introduced::TAKEOVERS {
         return state.site.takeovers.get(&vm).copied();
     }
     // Below this level, infer the takeover from the run that started the VM from a failback round.

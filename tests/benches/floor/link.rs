@@ -111,7 +111,7 @@ impl Client {
 }
 
 fn crypto() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    landfall_proto::seam::Outside::machine().crypto
 }
 
 fn endpoint(server: Option<ServerConfig>) -> Endpoint {

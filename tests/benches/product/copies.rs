@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 
 use landfall_kit::process::as_soon_as;
 use landfall_kit::table::{Aim, Row, Unit};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 use serde_json::Value;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use landfall_kit::process::{Cluster, Node, as_soon_as, pair};
 use landfall_kit::table::{Aim, Row, Unit};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 use serde_json::Value;
 

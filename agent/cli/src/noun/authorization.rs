@@ -7,7 +7,6 @@ use landfall_proto::id::{PrimaryPattern, StorageName, TrustGroup};
 use landfall_proto::model::{Networks, Quota};
 use serde::Deserialize;
 
-use crate::codes;
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;

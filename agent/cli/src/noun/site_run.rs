@@ -208,7 +208,7 @@ async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, 
             let line =
                 printable(&format!("{}  {}{obstacle_text}{remedy}", crate::table::pad(&vm.name, width), vm.words));
             if last_lines.insert(vm.uuid, line.clone()).as_ref() != Some(&line) {
-                session.console().hint(&format!("{}  {line}", jiff::Zoned::now().strftime("%T")));
+                session.console().hint(&format!("{}  {line}", jiff::ZonedDateTime::now().strftime("%T")));
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;

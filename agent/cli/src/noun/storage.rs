@@ -5,7 +5,6 @@ use hyper::Method;
 use landfall_proto::display::format_size;
 
 use super::{storage_import, storage_rebuild};
-use crate::codes;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
@@ -13,7 +12,6 @@ use crate::table::{Table, ToText, joined, json_name, or_dash, printable};
 use landfall_api::client::{Answer, route};
 use landfall_api::shapes::storage::{StorageList, StoragePurge, StoragePurged, StorageRemoved, StoredState};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::Refusal;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {

@@ -19,12 +19,11 @@ pub struct MemberVersion {
 
 /// Returns the lowest level that the members' connections use, if it is higher than `current`.
 ///
-/// Returns `None` if any member is disconnected, because that member may have been downgraded.
+/// A disconnected member may have been downgraded, and counts as [`Level::OLDEST_LIVE`]. No older version can connect,
+/// and waiting for it would let one dead host block an old site for ever.
 pub fn raised_level(current: Level, member_levels: impl IntoIterator<Item = Option<Level>>) -> Option<Level> {
-    let mut lowest = Level::OWN;
-    for level in member_levels {
-        lowest = lowest.min(level?);
-    }
+    let lowest =
+        member_levels.into_iter().map(|level| level.unwrap_or(Level::OLDEST_LIVE)).fold(Level::OWN, Level::min);
     (lowest > current).then_some(lowest)
 }
 
@@ -42,12 +41,12 @@ pub fn findings(site_level: Level, members: &[MemberVersion]) -> Vec<Finding> {
     let highest = members.iter().map(|member| member.level).max().unwrap_or(site_level);
     let finding_for = |member: &MemberVersion| {
         let (level, code, message) = match member.level {
-            level if level < site_level => (
+            level if level < site_level.max(Level::OLDEST_LIVE) => (
                 Severity::Critical,
                 codes::NODE_TOO_OLD,
                 format!(
-                    "the host runs {} (level {level}), which is too old for the site's compatibility level \
-                     {site_level}, so it receives no site updates",
+                    "the host runs {} (level {level}), which is too old for the other hosts, so it receives no site \
+                     updates",
                     member.version
                 ),
             ),
@@ -62,8 +61,7 @@ pub fn findings(site_level: Level, members: &[MemberVersion]) -> Vec<Finding> {
             _ => return None,
         };
         let (code, about) = (code.to_owned(), member.node.to_string());
-        let remedy =
-            "upgrade Landfall on that host to the same version as the other hosts, then restart its agent".to_owned();
+        let remedy = format!("install Landfall {} on that host, then restart its agent", env!("CARGO_PKG_VERSION"));
         Some(Finding { level, code, about, message, remedy })
     };
     members.iter().filter_map(finding_for).collect()
@@ -73,7 +71,7 @@ pub fn findings(site_level: Level, members: &[MemberVersion]) -> Vec<Finding> {
 mod tests {
     use super::*;
 
-    const OLD: Level = Level::FIRST;
+    const OLD: Level = Level::OLDEST_LIVE;
     const NEW: Level = Level::OWN;
 
     #[test]
@@ -84,14 +82,15 @@ mod tests {
         assert_eq!(raised_level(NEW, [Some(NEW)]), None);
         assert_eq!(raised_level(NEW, [Some(OLD)]), None, "it never goes back");
         assert_eq!(raised_level(OLD, [Some(Level(NEW.0 + 1))]), Some(NEW), "this program speaks no more");
+        assert_eq!(raised_level(Level::FIRST, [Some(NEW), None]), Some(OLD), "a dead host does not block an old site");
     }
 
     #[test]
     fn outdated_member_is_reported_with_its_version() {
         let program =
-            |node: &str, level| MemberVersion { node: node.parse().unwrap(), version: "0.1.0".to_owned(), level };
+            |node: &str, level| MemberVersion { node: node.parse().unwrap(), version: "0.7.0".to_owned(), level };
         let programs = [program("r1", NEW), program("r2", OLD)];
-        assert_eq!(describe_outdated(&programs, NEW), "r2 still runs 0.1.0 (level 1)");
+        assert_eq!(describe_outdated(&programs, NEW), "r2 still runs 0.7.0 (level 9)");
         assert_eq!(describe_outdated(&programs, OLD), "");
         let found = |now| {
             let found = findings(now, &programs);
@@ -100,5 +99,6 @@ mod tests {
         assert_eq!(found(OLD), [(Severity::Warning, "level_kept_down".to_owned(), "r2".to_owned())]);
         assert_eq!(found(NEW), [(Severity::Critical, "node_too_old".to_owned(), "r2".to_owned())]);
         assert_eq!(findings(OLD, &programs[1..]), []);
+        assert_eq!(findings(Level(8), &[program("r3", Level(8))])[0].code, "node_too_old");
     }
 }

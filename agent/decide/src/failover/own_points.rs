@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::model::{PromotionState, Replica};
 use landfall_store::State;
@@ -16,8 +15,7 @@ pub fn is_arriving(state: &State, vm: VmId) -> bool {
 /// recovery points at this site.
 pub fn is_reversed_by_run(state: &State, vm: VmId) -> bool {
     // A VM that failed over to its home already has local points. They continue until the other site has one (R21).
-    let has_points = state.level >= feature::SENDING_AHEAD
-        && state.vm(vm).promotion.is_some_and(|promotion| promotion.order.is_none());
+    let has_points = state.vm(vm).promotion.is_some_and(|promotion| promotion.order.is_none());
     is_arriving(state, vm) && !has_points && !state.site.stays_failed_over(vm)
 }
 
@@ -28,24 +26,21 @@ pub fn next_destination(state: &State, vm: VmId) -> Option<&Fqdn> {
     record
         .promotion
         .filter(|promotion| promotion.state == PromotionState::Reversing && !is_reversed_by_run(state, vm))?;
-    let to = state.destination(vm).or(record.peer())?;
-    // A site that is no longer paired never gets a point, so the VM keeps its own.
-    let level = if state.peers.contains(to) { state.level_with(to) } else { state.level };
-    (level >= feature::SENDING_AHEAD).then_some(to)
+    state.destination(vm).or(record.peer())
 }
 
 /// Returns true if the replica of the failed-over `vm` must be forked once the VM has started. A fork lists the start
 /// point again as the newest, so that new points can follow it.
 pub fn is_fork_due(state: &State, vm: VmId) -> bool {
     let is_open = state.vm(vm).promotion.is_some_and(|promotion| !promotion.state.is_over());
-    state.knows_own_points() && is_open && !state.has_forked(vm) && !is_reversed_by_run(state, vm)
+    is_open && !state.has_forked(vm) && !is_reversed_by_run(state, vm)
 }
 
 /// Returns true if the points from before the failover of `vm` may be deleted. The fork must come first, because its
 /// sequence number must be higher than theirs.
 pub fn may_remove_earlier_points(state: &State, vm: VmId) -> bool {
     let is_completed = state.vm(vm).promotion.is_some_and(|promotion| promotion.state == PromotionState::Completed);
-    is_completed && (state.has_forked(vm) || !state.knows_own_points() || is_reversed_by_run(state, vm))
+    is_completed && (state.has_forked(vm) || is_reversed_by_run(state, vm))
 }
 
 /// Returns the `live` hosts with a second copy, on which the failed-over VM can restart. Drained hosts come last.

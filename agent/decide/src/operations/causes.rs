@@ -2,9 +2,9 @@
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::Replica;
-use landfall_proto::{Refusal, feature};
 use landfall_store::state::State;
 
 use crate::codes;
@@ -15,7 +15,7 @@ pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) ->
     let mut remedy =
         "check whether that site is down or only the link is, in which case its VMs are still running".to_owned();
     let can_fail_over = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
-    if state.level >= feature::RUNS && state.replicas.values().any(can_fail_over) {
+    if state.replicas.values().any(can_fail_over) {
         remedy += &format!(". If the site is down, run `landfall site failover {cap}` to start all its VMs here");
     }
     Finding {
@@ -28,7 +28,10 @@ pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) ->
 }
 
 /// Returns the advice for a paired site that is up, but refuses this site.
-pub fn refusing_peer_remedy(cap: &Fqdn) -> String {
+pub fn refusing_peer_remedy(cap: &Fqdn, is_outdated: bool) -> String {
+    if is_outdated {
+        return Refusal::INSTALL.to_owned();
+    }
     format!(
         "run `landfall peer list` at {cap}; if this site is missing there, pair the sites again, starting with `landfall \
          peer invite --authorize`"
@@ -42,7 +45,7 @@ pub fn refusing_peer_finding(cap: &Fqdn, why: &Refusal) -> Finding {
         code: codes::PEER_REFUSES.to_owned(),
         about: cap.to_string(),
         message: format!("the site is up, but refuses this site: {}", excerpt(why)),
-        remedy: refusing_peer_remedy(cap),
+        remedy: refusing_peer_remedy(cap, why.code == codes::OLDER_VERSION),
     }
 }
 
@@ -69,6 +72,7 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
         codes::PRIMARY_REFUSES => !subjects_of(codes::PEER_REFUSES).is_empty(),
         codes::RUNS_TWICE => subjects_of(codes::CLAIMED_ELSEWHERE).contains(&finding.about.as_str()),
         codes::THIRD_SITE_SILENT => subjects_of(codes::FORWARDING_LATE).contains(&finding.about.as_str()),
+        codes::NODE_DOWN => subjects_of(codes::NODE_TOO_OLD).contains(&finding.about.as_str()),
         codes::QUORUM_AT_RISK => !down_hosts.is_empty(),
         codes::POINT_LATE => orphaned_vms.iter().chain(&waiting_vms).any(|vm| *vm == finding.about),
         _ => false,
@@ -78,11 +82,12 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
     causes.sort_by_key(|finding| match finding.code.as_str() {
         // Without quorum, no other remedy for a failed-over VM works.
         codes::NO_QUORUM if is_outage => 0,
+        codes::NODE_TOO_OLD => 0,
         codes::RUNS_TWICE | codes::CLAIMED_ELSEWHERE => 1,
         // The remedies of the other findings would start or keep older data.
         codes::FAILOVER_SUPERSEDED | codes::OUTAGE_MARKED if finding.level == Level::Critical => 1,
         // This finding's remedy starts all affected VMs with one command.
-        codes::PEER_SILENT if !orphaned_vms.is_empty() && state.level >= feature::RUNS => 2,
+        codes::PEER_SILENT if !orphaned_vms.is_empty() => 2,
         codes::PRIMARY_SILENT | codes::SENDER_SILENT | codes::FAILED_OVER_STOPPED => 3,
         codes::HOLDER_SILENT | codes::RIGHT_UNKNOWN if is_outage => 3,
         _ => 4,

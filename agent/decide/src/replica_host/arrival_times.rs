@@ -86,8 +86,7 @@ pub fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMi
         let dated = dates.iter().find(|(dated, _)| *dated == point);
         return dated.map(|(_, at)| *at).or(kept.map(|at| at.max(taken_at)));
     }
-    // Below compatibility level 5, the site only samples the newest sequence number. The samples are valid within one
-    // replica.
+    // Before version 0.3.0, the site only sampled the newest sequence number. The samples are valid within one replica.
     let samples = || site.kept_of(vm).map(|(sequence, kept)| (sequence, kept.at)).chain(site.arrivals_of(vm).to_vec());
     let since = state.replicas.get(&vm).map(|replica| replica.created_at).unwrap_or_default();
     let covering = samples().filter(|(sequence, at)| *sequence >= point.sequence && *at >= since).map(|(_, at)| at);

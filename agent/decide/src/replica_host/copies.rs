@@ -14,7 +14,7 @@ use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha20Rng;
 
 use super::placement::{self, Candidate, NodeState, PlacementRequest};

@@ -9,7 +9,7 @@ use landfall_proto::message::broker::PassedOver;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha20Rng;
 
 use super::storage_limits::StorageLimits;

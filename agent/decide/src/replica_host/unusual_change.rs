@@ -7,7 +7,6 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::unusual_change::UnusualChangeStatus;
 use landfall_proto::display::format_size;
-use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::PointName;
 use landfall_proto::planted::{self, Bug};
@@ -125,11 +124,11 @@ impl ChangeMeter {
 }
 
 impl ChangeRule {
-    /// Returns the rule of this site, or `None` if some of its hosts do not support it. `floor_bytes` is for tests.
-    pub fn of(state: &State, day_ms: u64, floor_bytes: Option<u64>) -> Option<Self> {
+    /// Returns the rule of this site. `floor_bytes` is for tests.
+    pub fn of(state: &State, day_ms: u64, floor_bytes: Option<u64>) -> Self {
         let factor = state.resolved_settings().unusual_change;
         let floor_bytes = floor_bytes.unwrap_or(FLOOR_BYTES);
-        (state.level >= feature::UNUSUAL_CHANGE).then_some(Self { factor, floor_bytes, day_ms })
+        Self { factor, floor_bytes, day_ms }
     }
 
     fn hour_ms(self) -> u64 {
@@ -444,7 +443,7 @@ mod tests {
     #[test]
     fn change_rate_warning_and_the_recovery_point_it_protects_survive_reverse_replication() {
         let [_, mut away] = Sites::new().states;
-        away.level = feature::UNUSUAL_CHANGE;
+        away.level = landfall_proto::level::Level::OLDEST_LIVE;
         let (now, until, id) = (UnixMillis(DAY), UnixMillis(7 * DAY), PromotionId(1));
         let held = PointName { sequence: POINT.sequence - 1, ..POINT };
         let change =

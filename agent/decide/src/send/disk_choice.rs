@@ -17,7 +17,7 @@ pub fn is_resync_ordered(state: &State, sending: &Primary) -> bool {
 #[cfg(test)]
 mod tests {
     use landfall_api::shapes::next::Action;
-    use landfall_proto::feature;
+
     use landfall_proto::model::Command;
 
     use super::*;
@@ -26,7 +26,7 @@ mod tests {
     #[test]
     fn automatic_resync_after_split_brain_is_not_an_operator_request() {
         let [mut home, _] = Sites::new().after(1, Action::Unplanned).after(0, Action::KeepHere).states;
-        home.level = feature::BEHIND_REPORTS;
+        home.level = landfall_proto::level::Level::OLDEST_LIVE;
         let primary = home.primaries.get(&VM).unwrap();
         assert!(primary.resync > Some(primary.sender_epoch.0), "no automatic resync was requested");
         assert!(!is_resync_ordered(&home, primary));

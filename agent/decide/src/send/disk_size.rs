@@ -5,38 +5,23 @@
 
 use landfall_api::shapes::doctor::{self, Finding};
 use landfall_proto::display::{format_duration, format_size};
-use landfall_proto::feature;
-use landfall_proto::id::{DiskTarget, Fqdn};
-use landfall_proto::level::Level;
+use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{DiskSpec, Frequency};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::tree::check_size;
 
 use crate::codes;
 
-/// Maximum disk size at levels below [`feature::HUGE_DISKS`].
+/// The largest disk for which every host prepares its table of zeroes in advance.
 pub const ORDINARY_DISK_BYTES_MAX: u64 = 4 << 40;
 /// How long QEMU stalls a VM's disks at the start of a cycle, per TiB of their size, while it builds its bitmaps.
 const STALL_MS_PER_TIB: u64 = 14;
 /// The shortest stall that the users of a VM notice.
 const NOTICEABLE_STALL_MS: u64 = 100;
 
-/// Fails if any of `disks` has a size that `site` cannot replicate at its compatibility `level`.
-pub fn check_limits(disks: &[DiskSpec], site: &Fqdn, level: Level) -> Result<(), Refusal> {
-    disks.iter().try_for_each(|disk| check_size(&disk.target, disk.bytes))?;
-    let Some(huge) = disks.iter().find(|disk| disk.bytes > ORDINARY_DISK_BYTES_MAX && level < feature::HUGE_DISKS)
-    else {
-        return Ok(());
-    };
-    let message = format!(
-        "disk {} is {}, but a host of {site} runs a Landfall version that supports at most 4 TiB",
-        huge.target,
-        format_size(huge.bytes)
-    );
-    Err(Refusal::new(Class::Refused, codes::DISK_SIZE, message).field("disk.bytes").remedy(format!(
-        "upgrade every host of {site} to Landfall 0.5.0; run `landfall cluster status` at that site to find the \
-         older hosts"
-    )))
+/// Fails if any of `disks` has a size that cannot be replicated.
+pub fn check_limits(disks: &[DiskSpec]) -> Result<(), Refusal> {
+    disks.iter().try_for_each(|disk| check_size(&disk.target, disk.bytes))
 }
 
 /// Advises a longer interval for the VM `name` if its `disks` are so large that frequent cycles stall it noticeably.
@@ -141,12 +126,8 @@ mod tests {
 
     #[test]
     fn oversized_disk_is_refused_with_its_size_in_tebibytes() {
-        let refused = |bytes, level| {
-            let disks = [DiskSpec { target: "vda".parse().unwrap(), bytes }];
-            check_limits(&disks, &"dr.example.com".parse().unwrap(), Level(level)).err().map(|refusal| refusal.message)
-        };
-        assert_eq!([refused(4 << 40, 6), refused(64 << 40, 7)], [None, None]);
-        assert!(refused(8 << 40, 6).unwrap().starts_with("disk vda is 8.0 TiB, but a host of dr.example.com"));
-        assert!(refused(65 << 40, 7).unwrap().starts_with("disk vda is 65.0 TiB, but a replicated disk"));
+        let check = |bytes| check_limits(&[DiskSpec { target: "vda".parse().unwrap(), bytes }]);
+        assert_eq!(check(64 << 40), Ok(()));
+        assert!(check(65 << 40).unwrap_err().message.starts_with("disk vda is 65.0 TiB, but a replicated disk"));
     }
 }

@@ -64,8 +64,6 @@ pub enum SpoolLimit {
     Within(u64),
     /// Spool up to this many bytes, however much has to be read.
     Largest(u64),
-    /// Spool as much as fits. No round follows if that is too little, because the replica host does not accept batches.
-    Only,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use landfall_api::shapes::doctor::Finding;
-use landfall_proto::feature;
 use landfall_proto::id::NodeName;
 use landfall_proto::model::{Goal, Moment, RunStep, RunVm, SiteRun, StepFile};
 use landfall_proto::planted::{self, Bug};
@@ -68,7 +67,7 @@ pub fn hook_input(state: &State, number: u64, run: &SiteRun, moment: Moment) -> 
 }
 
 /// Returns findings for hook scripts that are unusable or differ between `nodes`. Any node may lead during a disaster.
-pub fn findings(state: &State, nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Finding> {
+pub fn findings(nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let Some((reference, reference_steps)) = nodes.iter().max_by_key(|(_, steps)| steps.len()) else { return findings };
     let content = |steps: &[StepFile]| BTreeSet::from_iter(steps.iter().map(|step| (step.name.clone(), step.hash)));
@@ -87,15 +86,6 @@ pub fn findings(state: &State, nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Findi
                  runs its own";
             findings.push(warning(codes::STEPS_DIFFER, node, message, remedy.to_owned()));
         }
-    }
-    if state.level < feature::HISTORY && !reference_steps.is_empty() {
-        let message = "hook scripts do not run while any host of this site has an older version of Landfall".to_owned();
-        findings.push(warning(
-            codes::STEP_UNUSABLE,
-            reference,
-            message,
-            "run `landfall node list` to find the older hosts, and upgrade them".to_owned(),
-        ));
     }
     findings
 }

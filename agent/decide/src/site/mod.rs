@@ -81,18 +81,8 @@ pub fn vms_failed_over_home<'a>(state: &'a State, peer: &'a Fqdn) -> impl Iterat
     state.failovers().filter(|vm| vm.promotion.is_some()).map(|vm| vm.id).filter(is_home_from_peer)
 }
 
-/// Returns the maximum number of VMs in one site operation with `peer`.
-pub fn run_limit(state: &State, peer: &Fqdn) -> usize {
-    SiteRun::vms_max(state.peers.get(peer).map_or(state.level, |peer| peer.list.level.0.min(state.level)))
-}
-
-/// Returns the remedy for having more VMs than the `limit` of one site operation.
-pub fn run_limit_remedy(limit: usize) -> &'static str {
-    match limit < SiteRun::VMS_MAX_SINCE_5 {
-        true => "upgrade every host of both sites to raise the limit to 2,000 VMs",
-        false => "replicate the remaining VMs to another site",
-    }
-}
+/// The remedy for having more VMs than one site operation can handle.
+pub const RUN_LIMIT_REMEDY: &str = "replicate the remaining VMs to another site";
 
 /// Returns why an operation as of `time` skips a VM that was deleted at its primary site.
 ///
@@ -164,7 +154,10 @@ fn usual_step(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteS
             SiteAction::Status,
             format!("a {} is under way; run `landfall site status` to see its progress", goal_noun(run.goal)),
         ),
-        None if is_refusing => suggest_step(Need::Due, SiteAction::Status, refusing_peer_remedy(cap)),
+        None if is_refusing => {
+            let is_outdated = state.level_with(cap) < landfall_proto::level::Level::OLDEST_LIVE;
+            suggest_step(Need::Due, SiteAction::Status, refusing_peer_remedy(cap, is_outdated))
+        }
         None if !undecided.is_empty() => suggest_step(
             Need::Due,
             SiteAction::Status,
@@ -327,11 +320,11 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding
             "add memory or a host; run `landfall site status` to see how much is needed",
         ));
     }
-    let (count, limit) = (peer.sent.max(peer.received) as usize, run_limit(state, cap));
+    let (count, limit) = (peer.sent.max(peer.received) as usize, SiteRun::VMS_MAX);
     if count > limit {
         let message =
             format!("{count} VMs replicate with that site, but a site failover or drill can handle only {limit}");
-        findings.push(warning(codes::RUN_TOO_LARGE, cap, message, run_limit_remedy(limit)));
+        findings.push(warning(codes::RUN_TOO_LARGE, cap, message, RUN_LIMIT_REMEDY));
     }
     let failed =
         peer.drill.as_ref().map(|drill| failed_drill_vms(drill, |vm| state.replicas.contains(&vm))).unwrap_or_default();

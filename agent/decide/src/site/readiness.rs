@@ -177,8 +177,6 @@ impl ReadinessInputs<'_> {
         };
         let (verdict, sentence) = if !reasons.is_empty() {
             (Verdict::NotReady, "Failed-over VMs are not protected against the loss of a host".to_owned())
-        } else if !self.state.knows_own_points() {
-            (Verdict::NotReady, format!("A host runs an older version, {total_loss}"))
         } else if !without_point.is_empty() {
             let subject = format_names_with_verb(&without_point);
             let sentence =
@@ -240,7 +238,7 @@ impl ReadinessInputs<'_> {
 
     fn check_replication(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus], receives: bool) {
         let (peer, local_unprotected) = (problems.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
-        // A peer below compatibility level 5 does not report which unprotected VMs are exempt.
+        // The count is missing until the peer has sent it.
         let peer_unprotected =
             self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
         let (count, site) =

@@ -1,27 +1,13 @@
 //! Decides when the VM of a self-test expires, and how `doctor` reports one that may have been left behind.
 
 use landfall_api::shapes::doctor::Finding;
-use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::selftest::{SELFTEST_DAY_DIVISOR, is_selftest};
-use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::selftest::selftests;
 
 use super::warning;
 use crate::codes;
-
-/// Fails if `vm` is a self-test VM, and this site or the site `to` would treat it as an ordinary VM.
-pub fn check_levels(state: &State, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
-    if !is_selftest(vm) || state.level_with(to) >= feature::SELFTESTS {
-        return Ok(());
-    }
-    let site = if state.level < feature::SELFTESTS { "this site" } else { to.as_str() };
-    let message =
-        format!("a self-test needs Landfall 0.7.0 on every host of both sites, but {site} has an older version");
-    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
-        .field("vm")
-        .remedy(format!("run `landfall cluster status` at {site} to find the older hosts, and upgrade them")))
-}
 
 /// Returns the self-test VMs whose lifetime is over, whatever their phase. `day_ms` is the length of a day.
 pub fn expired(state: &State, now: UnixMillis, day_ms: u64) -> Vec<VmId> {
@@ -46,7 +32,7 @@ pub fn leftover_advice(state: &State, vm: VmId, name: &str) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::level::{Form, Level, Since};
+    use landfall_proto::level::{Form, Level};
     use landfall_proto::model::{
         Boot, Command, DiskSpec, Found, Frequency, Goal, Progress, PromotionId, RunOptions, RunVm, SiteChange, SiteRun,
         VmSpec,
@@ -104,23 +90,6 @@ mod tests {
     }
 
     #[test]
-    fn selftest_is_refused_unless_both_sites_run_a_version_that_supports_it() {
-        let to: Fqdn = name("away.test");
-        for (here, there, is_allowed) in [(8, 9, false), (9, 8, false), (9, 9, true)] {
-            let [mut home, away] = Sites::new().states;
-            home.level = Level(here);
-            let mut list = away.member_list().unwrap();
-            list.level = Since(Level(there));
-            list.position = away.applied;
-            commit(&mut home, Command::Relist(list)).unwrap();
-            let checked = check_levels(&home, selftest_id(1), &to);
-            assert_eq!(checked.is_ok(), is_allowed, "{here}, {there}");
-            assert!(checked.err().is_none_or(|why| why.message.contains("0.7.0")));
-            assert_eq!(check_levels(&home, VM, &to), Ok(()));
-        }
-    }
-
-    #[test]
     fn only_a_selftest_vm_expires_and_only_after_two_hours() {
         let state = replica_site();
         assert!(expired(&state, UnixMillis(7_200_000), DAY_MS).is_empty());
@@ -146,7 +115,7 @@ mod tests {
     #[test]
     fn selftest_is_ignored_by_capacity_planning_default_cancel_and_last_drill_lookup() {
         let mut state = replica_site();
-        let home: Fqdn = name("home.test");
+        let home: landfall_proto::id::Fqdn = name("home.test");
         assert_eq!(capacity::replicas_in_boot_order(&state, &home).len(), 1);
         change(&mut state, SiteChange::Begin(Box::new(drill(selftest_id(1)))));
         assert_eq!(run_to_cancel(&state, None).unwrap_err().code, codes::NOTHING_TO_CANCEL);

@@ -146,11 +146,6 @@ fn wants_second_copy(state: &State) -> bool {
 /// than normal.
 fn normal_loss_text(state: &State, replica: &Replica, host: &NodeName, reports: &Reports) -> Option<String> {
     let total_loss = total_loss_text(state, replica.vm.id, host);
-    if !state.knows_own_points() {
-        return Some(format!(
-            "; no recovery points are created while a host of this site runs an older version, so {total_loss}"
-        ));
-    }
     if !state.has_forked(replica.vm.id) {
         return Some(format!("; no recovery points are created until the VM has started, so {total_loss}"));
     }

@@ -2,7 +2,6 @@
 //! another host.
 
 use landfall_api::shapes::next::{Action, NextStep};
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_store::State;
 use landfall_store::state::VmRecord;
@@ -14,7 +13,7 @@ use super::{Observed, vm_argument};
 pub(in crate::vms) fn step_remedy(state: &State, vm: &VmRecord<'_>, seen: &Observed, next: &NextStep) -> String {
     let is_failback_step = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
     // A failback cannot choose between two versions that were both started on purpose.
-    match is_failback_step && vm.is_failed_over() && state.level >= feature::RUNS && !awaits_choice(state, vm.id) {
+    match is_failback_step && vm.is_failed_over() && !awaits_choice(state, vm.id) {
         true if seen.peer_silent => "once the VM's primary site is reachable, run `landfall site failback`".to_owned(),
         true => "run `landfall site failback` to protect the VM again".to_owned(),
         false => next.sentence.clone(),
@@ -33,10 +32,9 @@ pub fn lost_host_remedy(state: &State, vm: VmId) -> String {
 /// Returns instructions for starting the failed-over `vm` when its host has lost its images.
 pub fn lost_images_remedy(state: &State, vm: VmId) -> String {
     let host = host_name(state, vm);
-    let power_off = if state.level >= feature::ENDED_RUNS { String::new() } else { format!("power off {host}, then ") };
     format!(
         "if the storage of {host} is not mounted, mount it, and if another disk was mounted over it, unmount that; if \
-         the storage is lost, {power_off}{}",
+         the storage is lost, {}",
         newest_data_remedy(state, vm)
     )
 }
@@ -44,7 +42,7 @@ pub fn lost_images_remedy(state: &State, vm: VmId) -> String {
 /// Returns instructions for continuing from the newest surviving data of the failed-over `vm`.
 fn newest_data_remedy(state: &State, vm: VmId) -> String {
     let host = host_name(state, vm);
-    if !state.knows_own_points() || state.vm(vm).promotion.is_some_and(|promotion| promotion.state.is_over()) {
+    if state.vm(vm).promotion.is_some_and(|promotion| promotion.state.is_over()) {
         return force_cancel_remedy(vm);
     }
     let second =

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use landfall_api::shapes::next::Phase as Shown;
 use landfall_api::shapes::vm::{Health, ReplicationState};
-use landfall_proto::feature;
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::Command;
 
@@ -170,9 +169,8 @@ fn assert_status_of_each_phase(all: &[Sites]) {
 }
 
 #[test]
-fn failed_over_vm_status_suggests_site_failback_command_if_the_cluster_version_supports_it() {
-    let [_, mut away] = Sites::new().after(1, Action::Unplanned).states;
-    away.level = feature::RUNS;
+fn failed_over_vm_status_suggests_site_failback_command() {
+    let [_, away] = Sites::new().after(1, Action::Unplanned).states;
     for (silent_since, expected) in [
         (Some(UnixMillis(9)), "once the VM's primary site is reachable, run `landfall site failback`"),
         (None, "run `landfall site failback` to protect the VM again"),

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use landfall_proto::id::DiskTarget;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::test_primary::{Primary, VM, check_points, epochs, listed, stage};
 use super::*;

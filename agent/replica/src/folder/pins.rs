@@ -78,6 +78,12 @@ pub trait Wants: std::fmt::Debug + Send + Sync {
         Level::OWN
     }
 
+    /// Returns true to build the long chains that versions before 0.4.0 have left, in which no point skips a file.
+    #[cfg(test)]
+    fn builds_long_chains(&self) -> bool {
+        false
+    }
+
     /// Returns the counter to which long operations report progress.
     fn pulse(&self) -> Pulse {
         Pulse::default()
@@ -107,7 +113,7 @@ impl Wants for Nothing {}
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) layout: Layout,
-    policy: Arc<dyn Wants>,
+    pub(super) policy: Arc<dyn Wants>,
     state: Mutex<PinState>,
     rename_lock: RwLock<()>,
     /// Held while a reader rebuilds leaf hashes.
@@ -243,34 +249,9 @@ impl Shared {
         if self.policy.level() >= feature::SAFE_DEFAULTS { POINTS_MAX } else { FORMER_POINTS_MAX }
     }
 
-    /// Returns true if every possible reader supports sparse leaf hash files and in-place rewrites of bases.
-    pub(super) fn supports_thin_replicas(&self) -> bool {
-        self.policy.level() >= feature::THIN_REPLICAS
-    }
-
-    /// Returns true if every possible reader can merge a chain in which a point skips the files of older points.
-    pub(super) fn may_skip_points(&self) -> bool {
-        self.policy.level() >= feature::SKIPPED_POINTS
-    }
-
-    /// Returns true if every copy of the replica supports transfers in parts (batches).
-    pub(super) fn supports_parts(&self) -> bool {
-        self.policy.level() >= feature::PARTS
-    }
-
     /// Returns true if every copy of the replica can replace a disk with a smaller one.
     pub(super) fn supports_smaller_disks(&self) -> bool {
         self.policy.level() >= feature::DESCENT
-    }
-
-    /// Returns true if every possible reader knows that a base can be ahead of its index.
-    pub(super) fn supports_direct_writes(&self) -> bool {
-        self.policy.level() >= feature::DIRECT_WRITES
-    }
-
-    /// Returns true if every possible reader supports hash logs.
-    pub(super) fn supports_hash_logs(&self) -> bool {
-        self.policy.level() >= feature::HASH_LOGS
     }
 
     /// Makes all copies in progress fail, because a file that they have listed is about to be replaced.

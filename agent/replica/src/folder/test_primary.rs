@@ -12,7 +12,7 @@ use landfall_proto::message::data::{ChangeSet, Extent, Tip};
 use landfall_proto::message::part::next_number;
 use landfall_proto::model::DiskSpec;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Begun, Epochs, ReplicaStore};
 use crate::image::align::{Alignment, Holder};
@@ -221,10 +221,6 @@ impl Holder for StoredDisk<'_> {
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
         let answer = |asked: &Question| self.store.hashes(self.target, asked.node_bytes, asked.first, asked.count);
         questions.iter().map(answer).collect()
-    }
-
-    fn grows_by_zeroes(&self) -> bool {
-        true
     }
 }
 

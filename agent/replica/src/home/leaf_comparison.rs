@@ -22,11 +22,6 @@ pub trait Holder {
     /// Sends `requests` and returns one response for each. Fails if any request is refused.
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal>;
 
-    /// Returns true if the replica host expects the size of an upload in advance.
-    fn sizes_uploads(&self) -> bool {
-        false
-    }
-
     /// Sends a single request and returns the response.
     fn ask_one(&mut self, request: RoundRequest) -> Result<RoundAnswer, Refusal> {
         self.ask(vec![request])?.pop().ok_or_else(protocol_error)

@@ -42,7 +42,7 @@ impl HomeDisks {
         let RoundAnswer::Branch(branch) = holder.ask_one(RoundRequest::OpenBranch { disks, are_recent })? else {
             return Err(protocol_error());
         };
-        if holder.sizes_uploads() && !branch.is_whole {
+        if !branch.is_whole {
             let bytes = to_save.iter().map(|disk| self.upload_bytes(&disk.image, holder)).sum::<Result<_, _>>()?;
             holder.ask_one(RoundRequest::Reserve(Form, bytes))?;
         }

@@ -11,7 +11,7 @@ use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rounds::{RoundAnswer, RoundRequest};
 use landfall_proto::model::{Compression, Launch, PointName, Round, VmSpec};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::restore::Recovering;
 use super::*;

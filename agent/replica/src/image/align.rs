@@ -28,9 +28,6 @@ const MISMATCH_HASH: Hash = [0xff; 32];
 pub trait Holder {
     /// Returns the hashes for each of `questions`. A response is short if it reaches the end of the replica's disk.
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal>;
-
-    /// Returns true if the replica reads as zeroes past the end of its disk. If not, that entire range must be sent.
-    fn grows_by_zeroes(&self) -> bool;
 }
 
 /// An incremental resync of one disk's hash index.
@@ -84,7 +81,7 @@ impl<'a> Alignment<'a> {
                 let zeroes = |node| zeroes::node(disk_bytes, node_bytes, node);
                 let hash = |node| match remote.get((node - range.start) as usize) {
                     Some(hash) if *hash != UNKNOWN => *hash,
-                    None if self.holder.grows_by_zeroes() => zeroes(node),
+                    None => zeroes(node),
                     _ => MISMATCH_HASH,
                 };
                 let remote: Vec<Hash> = range.clone().map(hash).collect();

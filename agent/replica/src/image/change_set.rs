@@ -27,10 +27,8 @@ use crate::pack::Carried;
 pub(super) use reader::Record;
 use reader::inspect_up_to;
 pub use reader::{ChangeSetReader, inspect};
-use space_reservation::SpaceGuard;
 
 mod reader;
-mod space_reservation;
 
 /// Offset of the first record. The file header is large enough to describe 256 disks.
 pub(crate) const HEADER_BYTES: u64 = 128 * 1024;
@@ -182,7 +180,6 @@ pub struct ChangeSetWriter {
     /// The file offset of the next record.
     end: u64,
     sealed: bool,
-    space: SpaceGuard,
     /// If false, the file is neither synced nor written back early, so that it may be deleted before it reaches the disk.
     is_durable: bool,
     write_back: WriteBack,
@@ -208,20 +205,9 @@ impl ChangeSetWriter {
             counts,
             end,
             sealed: false,
-            space: SpaceGuard::default(),
             is_durable: true,
             write_back: WriteBack::default(),
         })
-    }
-
-    /// Makes the writer reserve disk space as the file grows, leaving `bytes` free, or the space reserved for the
-    /// agent's state if that is larger.
-    ///
-    /// If space runs out, the file is truncated and further extents are only counted, so that sealing can fail with the
-    /// amount needed.
-    pub fn leaving(mut self, bytes: u64) -> Self {
-        self.space = SpaceGuard::new(bytes, self.end);
-        self
     }
 
     /// Omits the sync when the file is sealed. A power failure may then lose any of its pages, which [`inspect`] reports
@@ -229,19 +215,6 @@ impl ChangeSetWriter {
     #[must_use]
     pub fn unsynced(self) -> Self {
         Self { is_durable: false, ..self }
-    }
-
-    /// If space ran out, returns the free space that the file needs, excluding the margin to be left free.
-    pub fn lacks(&self) -> Option<u64> {
-        self.space.is_out_of_space().then_some(SpaceGuard::needed_bytes(self.end))
-    }
-
-    fn discard_contents(&mut self) -> Result<(), Refusal> {
-        let truncate_error = |error| fault("cut", &self.path, &error);
-        let file = self.file.get_ref().try_clone().map_err(truncate_error)?;
-        // `into_parts` discards the buffered data, whereas dropping the writer would flush it.
-        drop(std::mem::replace(&mut self.file, BufWriter::with_capacity(0, file)).into_parts());
-        self.file.get_ref().set_len(0).map_err(truncate_error)
     }
 
     /// Reopens `path` for appending. Keeps at most the first `keep` intact extents, truncates the rest and syncs the
@@ -319,17 +292,12 @@ impl ChangeSetWriter {
         let bytes = header.encode(self.counts.extents);
         let record_bytes = (RECORD_HEADER_BYTES + payload.len()) as u64;
 
-        if self.space.runs_out_of_space(&self.path, self.end)? {
-            self.discard_contents()?;
-        }
-        if !self.space.is_out_of_space() {
-            durable::step("append")
-                .and_then(|()| self.file.write_all(&bytes))
-                .and_then(|()| self.file.write_all(payload))
-                .map_err(|error| fault("write", &self.path, &error))?;
-            if self.is_durable {
-                self.write_back.record_write(self.file.get_ref(), self.end, record_bytes);
-            }
+        durable::step("append")
+            .and_then(|()| self.file.write_all(&bytes))
+            .and_then(|()| self.file.write_all(payload))
+            .map_err(|error| fault("write", &self.path, &error))?;
+        if self.is_durable {
+            self.write_back.record_write(self.file.get_ref(), self.end, record_bytes);
         }
         self.counts.extents += 1;
         self.counts.bytes += header.length;
@@ -349,14 +317,12 @@ impl ChangeSetWriter {
             durable::sync(self.file.get_ref(), &self.path)?;
             durable::sync_folder(durable::folder_of(&self.path))?;
         }
-        self.space.release();
         self.sealed = true;
         Ok(())
     }
 
     /// Makes the file complete for readers, without syncing it.
     fn write_trailer_and_header(&mut self, change_set: Option<&ChangeSet>) -> Result<(), Refusal> {
-        self.space.check_space(&self.path, self.end)?;
         if !self.sealed {
             let Counts { extents, bytes } = self.counts;
             let trailer = RecordHeader {

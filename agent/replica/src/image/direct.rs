@@ -141,7 +141,7 @@ mod tests {
     use landfall_kit::content::{StepClock, random_bytes};
     use landfall_proto::message::data::Extent;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::image::{Baseline, HashIndex, IndexWriter, extent, scan, search_range};

@@ -20,7 +20,7 @@ pub(crate) const LEAF_ENTRY_BYTES: u64 = HASH_BYTES + (LEAF_BLOCKS * FINGERPRINT
 /// The granularity of a sender's hash index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IndexForm {
-    /// One entry per block: 8 GiB per TiB of data. Hosts below feature level 7 can fetch only this form.
+    /// One entry per block: 8 GiB per TiB of data. Versions before 0.5.0 wrote this form.
     #[default]
     Blocks,
     /// One entry per leaf: 1.76 GiB per TiB of data. Changes are read in whole leaves.

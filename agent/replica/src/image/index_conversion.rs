@@ -1,5 +1,5 @@
 //! Converts a sender's hash index from an older format: one without a region table, which cannot be updated, or the
-//! block index that a site below feature level 7 uses.
+//! block index of versions before 0.5.0.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;

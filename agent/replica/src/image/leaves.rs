@@ -153,20 +153,19 @@ pub struct LeafWriter<O = LeafFile> {
     /// The path for error messages.
     path: PathBuf,
     disk_bytes: u64,
-    thin: bool,
     merger: Merger,
     /// The page and section hashes that the output has already, if any.
     old_hashes: Option<SummaryHashes>,
 }
 
 impl LeafWriter {
-    /// Creates the file at `path`, sparse if `thin` is set. Reuses the file `spare` if its format and disk size match.
-    pub fn create(path: &Path, disk_bytes: u64, thin: bool, spare: &Path) -> Result<Self, Refusal> {
+    /// Creates a sparse file at `path`. Reuses the file `spare` if its format and disk size match.
+    pub fn create(path: &Path, disk_bytes: u64, spare: &Path) -> Result<Self, Refusal> {
         let temporary = durable::temporary(path);
         // A copy of the replica may have a hard link to the spare file.
         let has_one_link = fs::metadata(spare).is_ok_and(|metadata| metadata.nlink() == 1);
         let is_reusable = |old: &HashIndex| {
-            has_one_link && (old.node_bytes(), old.disk_bytes(), old.is_thin()) == (LEAF_BYTES, disk_bytes, thin)
+            has_one_link && (old.node_bytes(), old.disk_bytes(), old.is_thin()) == (LEAF_BYTES, disk_bytes, true)
         };
         let old_hashes =
             HashIndex::open(spare).ok().flatten().filter(is_reusable).as_ref().and_then(SummaryHashes::open);
@@ -182,7 +181,7 @@ impl LeafWriter {
         };
         let output =
             LeafFile { file, path: path.to_owned(), is_reused: old_hashes.is_some(), buffers: Default::default() };
-        Ok(Self { output, path: temporary, disk_bytes, thin, merger: Merger::default(), old_hashes })
+        Ok(Self { output, path: temporary, disk_bytes, merger: Merger::default(), old_hashes })
     }
 
     /// Syncs the file and renames it into place. Returns the disk's root hash.
@@ -193,7 +192,7 @@ impl LeafWriter {
             .and_then(|()| file.set_len(file_bytes(self.disk_bytes)))
             .map_err(|error| fault("write", &self.path, &error))?;
         let root = Root(self.merger.finish(true).unwrap_or_default());
-        let version = if self.thin { V4_THIN } else { V1_PLAIN };
+        let version = V4_THIN;
         publish(&file, &path, &encode_header(version, LEAF_BYTES, self.disk_bytes, Some(root)))?;
         Ok(root)
     }
@@ -208,14 +207,7 @@ impl LeafWriter<LeafPatches> {
         }
         let output = LeafPatches { old: old.try_clone().ok()?, patches: Patches::default() };
         let old_hashes = SummaryHashes::open(old);
-        Some(Self {
-            output,
-            path: old.path().to_owned(),
-            disk_bytes,
-            thin: true,
-            merger: Merger::default(),
-            old_hashes,
-        })
+        Some(Self { output, path: old.path().to_owned(), disk_bytes, merger: Merger::default(), old_hashes })
     }
 
     /// Returns the disk's root hash and the differences.
@@ -248,7 +240,7 @@ impl<O: Output> LeafWriter<O> {
     /// Writes the next section as zeroes in one step. Returns false if the section must be written page by page.
     pub fn write_zero_section(&mut self) -> Result<bool, Refusal> {
         let first = self.merger.pushed();
-        if !self.thin || first / SECTION_LEAVES >= regions::sections(self.disk_bytes) {
+        if first / SECTION_LEAVES >= regions::sections(self.disk_bytes) {
             return Ok(false);
         }
         self.output
@@ -264,12 +256,12 @@ impl<O: Output> LeafWriter<O> {
         let (first, mut written) = (self.merger.pushed(), Ok(()));
         if first / PAGE_LEAVES < hashed_pages(self.disk_bytes) {
             let mut page = Merger::default();
-            merge_page(&mut page, self.disk_bytes, first, leaves, self.thin);
+            merge_page(&mut page, self.disk_bytes, first, leaves, true);
             let (at, hash) =
                 (page_hash_offset(self.disk_bytes, first / PAGE_LEAVES), page.finish(false).unwrap_or_default());
             written = self.output.write(Array::Pages, at, &[hash]).and_then(|()| self.advance(hash, PAGE_LEAVES));
         } else {
-            merge_page(&mut self.merger, self.disk_bytes, first, leaves, self.thin);
+            merge_page(&mut self.merger, self.disk_bytes, first, leaves, true);
         }
         let at = TABLE_OFFSET + first * HASH_BYTES;
         let written = written.and_then(|()| match all_unknown(leaves) {

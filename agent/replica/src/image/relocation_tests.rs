@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, symlink};
 use landfall_kit::content::random_bytes;
 use landfall_kit::{rounds, seed};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::durable::faults;
 use super::relocation::Relocation;

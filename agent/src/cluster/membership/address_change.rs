@@ -13,7 +13,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_proto::Refusal;
 use landfall_proto::endpoint::Target;
-use landfall_proto::feature;
 use landfall_proto::level::Since;
 use landfall_proto::model::{Command, External, Member, MemberList};
 use landfall_proto::redirects::NodeAddresses;
@@ -21,7 +20,6 @@ use landfall_store::State;
 use tokio::time::timeout;
 
 use crate::node::Node;
-use crate::node::members::levels::require_level;
 use crate::node::network::rpc;
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::workers::Wake;
@@ -91,7 +89,7 @@ async fn announce_if_due(node: &Node, advertised: NodeAddresses, worker_state: &
     let Some(list) = view.own.as_ref().map(|cluster| &cluster.list) else { return };
     // A node that has just joined, or was removed, is not in the list.
     let Some(member) = list.by_id(node.me) else { return };
-    let (committed, outside) = (listed_addresses(member), external_to_announce(node));
+    let (committed, outside) = (listed_addresses(member), node.external.clone());
     if committed == advertised {
         if let Some(old_addresses) = old_addresses.take() {
             record_move(node, old_addresses, advertised);
@@ -116,12 +114,6 @@ async fn announce_if_due(node: &Node, advertised: NodeAddresses, worker_state: &
     }
 }
 
-/// Returns the settings `outside` (this node's address as other sites reach it) and `tcp_listen`, or empty values if
-/// the cluster's compatibility level does not support them.
-fn external_to_announce(node: &Node) -> External {
-    if node.state().level >= feature::OUTSIDE_ADDRESSES { node.external.clone() } else { External::default() }
-}
-
 /// Waits until the member list has this node's `outside` and `tcp_listen`, which takes a moment in a new cluster.
 pub async fn wait_until_announced(node: &Node) -> Result<(), Refusal> {
     let is_listed = |state: &Arc<State>| state.members.get(&node.me).is_none_or(|own| own.outside.0 == node.external);
@@ -129,8 +121,7 @@ pub async fn wait_until_announced(node: &Node) -> Result<(), Refusal> {
     if node.external.is_empty() || timeout(ANNOUNCE_DEADLINE, states.wait_for(is_listed)).await.is_ok() {
         return Ok(());
     }
-    require_level(node, "`outside` or `tcp_listen` in this host's configuration file", feature::OUTSIDE_ADDRESSES)
-        .and(Err(no_quorum_error()))
+    Err(no_quorum_error())
 }
 
 fn record_move(node: &Node, before: NodeAddresses, now: NodeAddresses) {

@@ -229,25 +229,13 @@ async fn request_from_agent(
 ) -> Result<(JoinAnswer, Fingerprint), Refusal> {
     let link = dial(endpoint, agent, invitation, ask).await?;
     let proof = invitation::proof(link.connection(), invitation.ticket, &invitation.secret)?;
-    let ask = match ask.clone() {
-        Ask::Pair { peer } => Ask::Pair { peer: Box::new(peer.known_at(link.level())) },
-        member @ Ask::Member { .. } => member,
-    };
-    let request = JoinRequest { ticket: invitation.ticket, proof, ask };
+    let request = JoinRequest { ticket: invitation.ticket, proof, ask: ask.clone() };
     let link_error = |error: &dyn Display| unreachable_error(&agent.into(), error);
     let (mut send, mut receive) = link.connection().open_bi().await.map_err(|error| link_error(&error))?;
     let frame_max = Alpn::Join.frame_max();
     let answer = frame::exchange(&mut send, &mut receive, &request, frame_max, JOIN_DEADLINE).await;
     link.close(Close::Done, "done");
-    match answer.map_err(|error| link_error(&error))? {
-        // Older versions treat `BY_KEY` as an unknown ticket id.
-        JoinAnswer::Refused(refusal) if invitation.ticket == BY_KEY && refusal.code == codes::UNKNOWN_TOKEN => {
-            let message = format!("{agent} runs an older version of Landfall, which cannot admit a member by its key");
-            Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
-                .remedy("upgrade Landfall on that host first"))
-        }
-        answer => Ok((answer, link.caller().key())),
-    }
+    Ok((answer.map_err(|error| link_error(&error))?, link.caller().key()))
 }
 
 /// Connects to one agent of an invitation, using the first route that works.

@@ -1,4 +1,4 @@
-//! Raises the cluster's compatibility level once every member supports a higher level.
+//! Raises the cluster's compatibility level. [`levels::raised_level`] has the rule.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Starts the leader's worker that raises the level. A member's level is taken from its Raft connection; the level in
 /// gossip is only informational.
 pub fn start(node: &Node) {
-    let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| state.level < Level::OWN);
+    let wake = Wake::on_commit(CHECK_INTERVAL).while_owner().only_if(|state| state.level < Level::OWN);
     node.start_worker("levels", wake, node, |node, ()| Box::pin(raise_level(node)));
 }
 
@@ -31,7 +31,7 @@ async fn raise_level(node: &Node) -> Result<(), Refusal> {
     });
     let Some(level) = levels::raised_level(state.level, member_levels) else { return Ok(()) };
     node.proposer.commit(Command::Raise(Form, level)).await?;
-    let message = format!("every member supports level {level} now, so the site uses it");
+    let message = format!("the site uses compatibility level {level} from now on");
     node.events.record(Happening::info("level_raised", message).with("level", &level));
     Ok(())
 }

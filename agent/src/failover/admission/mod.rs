@@ -2,11 +2,10 @@
 //! would start (rule R19 in ARCHITECTURE.md).
 //!
 //! `Admissions` queries the hosts of this site, `host` runs the preflight check on each, and `peer` queries the other
-//! site. `decide::failover::admission` evaluates the results. `compat` handles sites below format level 7.
+//! site. `decide::failover::admission` evaluates the results.
 //! `obstacles` repeats the check periodically, and `remote_state` asks whether a VM runs at the other site.
 
-pub(crate) mod compat;
-pub(super) mod host;
+pub(crate) mod host;
 mod obstacles;
 pub mod peer;
 pub mod remote_state;
@@ -15,12 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use landfall_proto::feature;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::admission::{Admission, Demand, Freshness, Verdict};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_vm::admission::untried;
 use tokio::time::{Instant, timeout_at};
 
 use crate::decide::failover::admission::{GroupAdmission, adjust_for_host_move, unplanned_failover_warnings};
@@ -146,24 +143,11 @@ impl Admissions {
         if host == self.node.me {
             return Some(self.check_local_start(vm, freshness).await);
         }
-        if self.node.state().level >= feature::ADMISSION {
-            let request = rpc::member(MemberRequest::Verdict(Form, vm, freshness));
-            let MemberAnswer::Verdict(_, verdict) = request.try_ask_member(&self.node, host, PREFLIGHT_TIMEOUT).await?
-            else {
-                return None;
-            };
-            return Some(*verdict);
+        let request = rpc::member(MemberRequest::Verdict(Form, vm, freshness));
+        match request.try_ask_member(&self.node, host, PREFLIGHT_TIMEOUT).await? {
+            MemberAnswer::Verdict(_, verdict) => Some(*verdict),
+            _ => None,
         }
-        let status = rpc::run(vm).try_ask_member(&self.node, host, PREFLIGHT_TIMEOUT).await?;
-        let mut verdict = Verdict::default();
-        if self.node.state().replicas.contains(&vm) {
-            verdict.obstacle = status.and_then(|status| status.fault);
-            verdict.notes = notes::fetch_from_member(&self.node, host, Some(vm), CACHED_RESULT_TIMEOUT).await;
-        }
-        if freshness == Freshness::Now {
-            verdict.notes.push(untried(vm, "a host at that site runs an older version of Landfall"));
-        }
-        Some(self.with_known_memory(start, verdict))
     }
 
     /// Fills in the host's available memory and, if `verdict` lacks it, the VM's memory from the site's plan.

@@ -1,38 +1,23 @@
 //! Preflight checks between sites: asks the other site whether a VM would start there.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::admission::Admission;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Peer, Primary, Replica};
-use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 
-use super::compat::cached_checks::request_legacy_check;
 use super::{CACHED_RESULT_TIMEOUT, PREFLIGHT_TIMEOUT};
 use crate::decide::failover::admission::{earlier_departures, preflight_pending_error};
 use crate::node::network::answers::count_fitting;
 use crate::node::{Node, network::peers, network::rpc};
 
-/// Returns a warning if the site `peer` is too old to run preflight checks on request.
-pub fn old_version_warning(state: &State, peer: &Fqdn) -> Option<String> {
-    let is_older = state.peers.get(peer)?.list.level.0 < feature::ADMISSION;
-    is_older.then(|| {
-        format!(
-            "{peer} runs an older version of Landfall, which cannot check on request whether a VM would start at \
-         that site"
-        )
-    })
-}
-
 /// Asks the replica site whether the VM of `primary` would start there. The result is pending if the request fails.
 pub async fn request_admission(node: &Node, state: &State, primary: &Primary, overcommit: bool) -> Admission {
     let result = match state.peers.get(&primary.to) {
         None => Err("that site is not paired with this site".to_owned()),
-        Some(peer) => match old_version_warning(state, &primary.to) {
-            Some(warning) => request_legacy_check(node, peer, primary, warning).await,
-            None => request_fresh_check(node, peer, admission_request(state, primary, overcommit)).await,
-        },
+        Some(peer) => request_fresh_check(node, peer, admission_request(state, primary, overcommit)).await,
     };
     result.unwrap_or_else(|why| {
         let mut admission = Admission::default();
@@ -46,7 +31,7 @@ pub(super) const NO_RESPONSE_REASON: &str = "it does not answer";
 /// Names the VMs that are already on their way, because the other site learns of them only when they are handed over.
 fn admission_request(state: &State, primary: &Primary, overcommit: bool) -> SiteRequest {
     let mut earlier = earlier_departures(state, primary);
-    if overcommit || earlier.is_empty() || state.level_with(&primary.to) < feature::SUMMED_DEPARTURES {
+    if overcommit || earlier.is_empty() {
         return SiteRequest::Admit { form: Form, vm: primary.vm.id, overcommit };
     }
     earlier.truncate(count_fitting(&earlier));

@@ -15,7 +15,7 @@ pub enum RemoteState {
     Off,
     /// The given error keeps the VM from running.
     Kept(Refusal),
-    /// The site runs an older version that cannot report the state.
+    /// The site does not know the VM.
     Untold,
     /// The site is unreachable, or does not know the state.
     Silent,

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::leftover;
 use landfall_replica::image::durable;
 use landfall_store::state::selftest::selftests;
@@ -63,7 +63,7 @@ impl Cleanup {
     /// Starts the worker that deletes the remains of self-tests.
     pub(in crate::failover) fn start_selftest_cleanup(&self) {
         // A self-test that is cancelled at once has rows for less than the interval.
-        let wake = Wake::on_commit(CHECK_INTERVAL).only_if(|state| state.level >= feature::SELFTESTS);
+        let wake = Wake::on_commit(CHECK_INTERVAL);
         self.node
             .start_worker("selftest-cleanup", wake, self, |this, watched| Box::pin(this.clean_up_selftests(watched)));
     }

@@ -126,7 +126,7 @@ impl FailedOverVms {
     }
 
     /// Stops a VM whose failover was cancelled or moved, but that is not listed as ended here. This happens if the VM
-    /// was migrated here, or if the site has a host with an older version.
+    /// was migrated here.
     pub(in crate::failover) async fn stop_superseded_vm(&self, vm: VmId) -> Result<(), Refusal> {
         // Query the VM again: the report that triggered this task may predate a cancel that this host has carried out.
         let Some(report) = self.local.report_as(vm, VmRole::FailedOver).await? else { return Ok(()) };

@@ -66,7 +66,7 @@ impl FailedOverVms {
         let state = self.node.state();
         let copies = state.replicas.values().filter(|replica| replica.in_sync.contains(&self.node.me));
         met.retain(|vm, _| state.replicas.contains(vm));
-        for replica in copies.filter(|_| state.knows_own_points()) {
+        for replica in copies {
             let (vm, required) = (replica.vm.id, required_points(&state, replica.vm.id));
             let is_met = required == met.get(&vm).copied().unwrap_or(RequiredPoints { start: None, fork: None });
             if (is_met && !self.must_fork(&state, replica)) || !busy.insert(vm) {
@@ -124,8 +124,7 @@ impl FailedOverVms {
     /// full.
     pub(super) async fn start_change_tracking(&self, vm: VmId, run: &RunFolder) {
         let state = self.node.state();
-        if state.knows_own_points()
-            && !is_reversed_by_run(&state, vm)
+        if !is_reversed_by_run(&state, vm)
             && let Err(refusal) = marks::track_from_start(&self.node, vm, run).await
         {
             tracing::info!(%vm, %refusal, "could not start change tracking for a failed-over VM; its first recovery point will read the \

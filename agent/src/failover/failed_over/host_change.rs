@@ -8,7 +8,7 @@ use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, FailbackStep, PointName, PromotionId, Replica, StayChange, StayStep};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::state::PlannedRestart;
 use landfall_store::state::last_images::serves_disks;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
@@ -56,10 +56,7 @@ impl FailedOverVms {
         let vm = run.replica.vm.id;
         let why = match self.prepare_handover(run).await? {
             Ok(()) => {
-                let step = match self.node.state().level >= feature::ENDED_RUNS {
-                    true => StayStep::Change(Form, run.id, StayChange::HandOver(planned.id)),
-                    false => StayStep::Restart { epoch: run.replica.epoch, id: planned.id, to: planned.to },
-                };
+                let step = StayStep::Change(Form, run.id, StayChange::HandOver(planned.id));
                 let Err(why) = self.node.proposer.commit(stay_command(vm, step)).await else { return Ok(()) };
                 why
             }

@@ -1,11 +1,11 @@
 //! Detects a *takeover*: the home site has started a VM during its failback, because the recovery site was unreachable.
 //! See `store/src/state/takeover.rs`.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::SiteChange;
-use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::takeover::{may_be_taken_over, takeover_at_home, takeover_here};
 
@@ -14,7 +14,7 @@ use crate::node::{Node, network::peers, network::rpc, quorum::confirm};
 /// Asks the home site whether it took `vm` over, and commits any change. Does nothing if that site is unreachable.
 pub(in crate::failover) async fn query_home_site(node: &Node, vm: VmId) -> Result<(), Refusal> {
     let state = node.state();
-    let home = state.vm(vm).peer().filter(|home| state.level_with(home) >= feature::TAKEOVERS);
+    let home = state.vm(vm).peer();
     let Some(home) = home.and_then(|home| state.peers.get(home)).filter(|_| may_be_taken_over(&state, vm)) else {
         return Ok(());
     };

@@ -1,8 +1,8 @@
 //! Records whether a failed-over VM is off on purpose. All other failed-over VMs start when their host boots.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::StayChange;
-use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::run::RunFolder;
 use landfall_store::state::Start;
 use landfall_vm::service::VmState;
@@ -12,10 +12,10 @@ use crate::failover::hosts::LocalVms;
 use crate::failover::hosts::runs::DesiredRun;
 use crate::node::Node;
 
-/// Commits whether `vm` should stay off. Does nothing unless it is failed over and all hosts support this flag.
+/// Commits whether `vm` should stay off. Does nothing unless it is failed over.
 pub(crate) async fn set_stays_off(node: &Node, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
     let state = node.state();
-    let should_commit = state.level >= feature::FAILED_OVER_RECORDS && state.stays_off(vm) != stays_off;
+    let should_commit = state.stays_off(vm) != stays_off;
     let Some(run) = state.running(vm).filter(|_| should_commit) else { return Ok(()) };
     node.proposer.commit(change_command(vm, run.id, StayChange::StayOff(stays_off))).await.map(drop)
 }

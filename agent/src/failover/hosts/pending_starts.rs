@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, SiteChange};
-use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::Debt;
 use landfall_vm::instant::Note;
@@ -58,9 +58,7 @@ impl LocalVms {
     /// still waiting for the shutdown.
     pub(in crate::failover) async fn commit_pending_start(&self, vm: VmId) -> Result<bool, Refusal> {
         let state = self.node.state();
-        let Some(operation) = state.awaits_shutdown(vm).filter(|_| state.level >= feature::PENDING_STARTS) else {
-            return Ok(state.awaits_shutdown(vm).is_some());
-        };
+        let Some(operation) = state.awaits_shutdown(vm) else { return Ok(false) };
         let recorded = state.site.debts.get(&vm).map(|pending| pending.by);
         let running = self.node.vms.vm(vm).filter(|report| report.state == VmState::Running);
         if let Some(report) = &running {

@@ -1,10 +1,10 @@
 //! Builds the `Terms` under which this site starts another site's VM: whether that site is trusted, which networks it
 //! may use, and the VM's archived definition if this site is its home.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, HOME_DEFINITION_MAX, HomeDefinition, Replica};
-use landfall_proto::{Refusal, feature};
 use landfall_store::state::imports::{is_definition_trusted, untrusted_sender};
 use landfall_vm::launching::Starter;
 use landfall_vm::retired::retired_definition;
@@ -37,9 +37,7 @@ impl LocalVms {
         let is_new = |archived: &HomeDefinition| {
             state.home_definition(vm).is_none_or(|committed| committed.left_by != archived.left_by)
         };
-        let fits = |archived: &HomeDefinition| {
-            state.level >= feature::HOME_DEFINITIONS && archived.xml.len() <= HOME_DEFINITION_MAX
-        };
+        let fits = |archived: &HomeDefinition| archived.xml.len() <= HOME_DEFINITION_MAX;
         let Some(definition) = archived.filter(is_new).filter(fits).map(Box::new) else { return Ok(()) };
         self.node.proposer.commit(Command::RetainDefinition { form: Form, vm, definition }).await.map(drop)
     }

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
+use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::site::{Signs, SiteAnswer};
 use landfall_proto::model::{DiskSpec, PointName, PromotionId, Replica, RunStep, SiteChange};
-use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::image::unchanged::Volumes;
@@ -230,7 +230,7 @@ impl Failbacks {
             });
             self.admissions.retain_arrivals(|other| *other != vm);
         }
-        if !own_disks.excluded.is_empty() && self.node.state().level >= feature::REGAINED_DISKS {
+        if !own_disks.excluded.is_empty() {
             let change = SiteChange::ExcludedAgain(Form, vm, run.failover, own_disks.excluded.clone());
             self.node.proposer.commit_change(change).await?;
         }

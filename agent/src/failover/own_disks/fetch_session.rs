@@ -6,11 +6,11 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::Fqdn;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::data::Hello;
 use landfall_proto::message::rounds::{RoundAnswer, RoundRequest};
 use landfall_proto::model::Primary;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::home::Holder;
 use landfall_store::State;
 use landfall_vm::aside::wait;
@@ -42,14 +42,9 @@ struct Exchange {
 #[derive(Clone)]
 pub(super) struct ReplicaHostSession {
     exchanges: mpsc::Sender<Exchange>,
-    level: Level,
 }
 
 impl Holder for ReplicaHostSession {
-    fn sizes_uploads(&self) -> bool {
-        self.level >= feature::RECOVERY
-    }
-
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal> {
         let (answers, answered) = oneshot::channel();
         wait(self.exchanges.send(Exchange { requests, answers })).map_err(|_| run_ended_error())?;
@@ -99,7 +94,7 @@ impl OwnImages {
                 _ = states.wait_for(|state| !is_wanted(state)) => {}
             }
         });
-        Ok(ReplicaHostSession { exchanges: queue, level: self.node.state().level_with(&primary.to) })
+        Ok(ReplicaHostSession { exchanges: queue })
     }
 
     async fn send_requests(

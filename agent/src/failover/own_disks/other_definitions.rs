@@ -11,7 +11,7 @@ use landfall_api::events::Happening;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, LaunchImage, SiteChange};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::image::{Image, ImageFormat};
 use landfall_store::state::new_images::images_to_follow;
 use landfall_vm::service::{VmReport, VmRole, VmState};
@@ -31,9 +31,6 @@ impl OwnImages {
     /// Points this host's definition of `vm` to the new `image`, and has the other hosts do the same. Idempotent.
     pub(super) async fn attach_new_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
         self.node.vms.service()?.replace_image(vm, image).await?;
-        if self.node.state().level < feature::REPLACED_IMAGES {
-            return Ok(());
-        }
         let (path, raw) = (image.path.to_string_lossy().into_owned(), image.format == ImageFormat::Raw);
         let image = LaunchImage { target: image.target.clone(), path, raw };
         let change = SiteChange::ImageReplaced(Form, self.node.me, vm, image);
@@ -50,14 +47,7 @@ impl OwnImages {
         let others = defined_on.iter().chain(&survey.unreachable).filter(|host| **host != self.node.me);
         let names: Vec<String> = others.filter_map(|host| Some(state.members.get(host)?.node.to_string())).collect();
         let hosts = (!names.is_empty()).then(|| names.join(", "))?;
-        Some(if state.level >= feature::REPLACED_IMAGES {
-            format!("any definition of the VM on {hosts} is changed to use the new image too")
-        } else {
-            format!(
-                "any definition of the VM on {hosts} keeps the replaced image, because not every host runs Landfall \
-                 0.7.0; run `virsh edit {vm}` there before you start the VM on such a host"
-            )
-        })
+        Some(format!("any definition of the VM on {hosts} is changed to use the new image too"))
     }
 
     /// Starts the worker that updates this host's definitions after restores on other hosts.

@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SharedFile};
 use landfall_proto::model::{Consent, Member};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{FileUse, USE_UNKNOWN, User, Uses};
 use landfall_replica::image::file_system::may_be_shared;
 use landfall_replica::image::hung_mounts::hung_paths;
@@ -52,7 +51,7 @@ impl RemoteUses {
 
     /// Fails if it is unknown whether a host uses the images of `vm`, unless an operator has allowed overwriting them.
     pub(super) fn ensure_all_known(&self, state: &State, vm: VmId) -> Result<(), Refusal> {
-        let needs_consent = state.level >= feature::CONSENTS && !has_consent(state, vm, Consent::Overwrite);
+        let needs_consent = !has_consent(state, vm, Consent::Overwrite);
         let Some((host, path, reason)) = self.unknown.as_ref().filter(|_| needs_consent) else { return Ok(()) };
         let home = state.cap().map(ToString::to_string).unwrap_or_default();
         let (problem, fix) = match reason {
@@ -130,7 +129,6 @@ impl OwnImages {
             let Some(target) = target else { return Err(None) };
             match question.ask(&node.calls, &target, QUERY_TIMEOUT).await {
                 Ok(Ok(MemberAnswer::ImageUsers(_, users))) => Ok(users),
-                Err(CallError::TooOld { .. }) => Ok(Vec::new()),
                 Ok(Err(why)) if why.code == USE_UNKNOWN => Err(Some(why.message)),
                 _ => Err(None),
             }

@@ -10,6 +10,7 @@ use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::leftover::manifest_of;
+use landfall_replica::image::IndexForm;
 use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::{Image, ImageFormat, MAX_DISK_BYTES, room};
@@ -28,7 +29,6 @@ use crate::failover::own_disks::OwnImages;
 use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::replica_host::replicas::stored::size_of;
-use crate::send::spool::disk_space::index_form;
 
 /// The smallest spool with which a sender makes progress, if both sites support transfers in parts (batches).
 const MIN_SPOOL_BYTES: u64 = 16 << 20;
@@ -98,9 +98,8 @@ impl OwnImages {
         blocking(move || {
             let mut needs = Vec::new();
             if state.vm(vm).is_failed_over() {
-                let level = state.level_with(&to);
                 let unsent = sum_over_disks(&load, |disk| disk.written_bytes);
-                let passing_bytes = if level >= feature::PARTS { unsent.min(MIN_SPOOL_BYTES) } else { unsent };
+                let passing_bytes = unsent.min(MIN_SPOOL_BYTES);
                 needs.push(RoomNeed { passing_bytes, ..this.space_for_indexes(&load)? });
             } else if let Some(folder) = this.replica_folder_for(&state, vm, &to) {
                 // After the move, the VM's disks are imported into a replica on this host.
@@ -221,9 +220,8 @@ impl OwnImages {
     /// Returns the additional disk space for the hash indexes that this host needs to replicate the VM.
     fn space_for_indexes(&self, load: &VmLoad) -> Result<RoomNeed, Refusal> {
         let folder = self.senders.folder_path(load.vm);
-        let bytes = sum_over_disks(load, |disk| {
-            index_form(self.node.state().level).bytes(disk.disk.bytes.min(MAX_DISK_BYTES), disk.data_bytes)
-        });
+        let bytes =
+            sum_over_disks(load, |disk| IndexForm::Leaves.bytes(disk.disk.bytes.min(MAX_DISK_BYTES), disk.data_bytes));
         self.space_need(folder_of(&folder), bytes.saturating_sub(size_of(&folder)), |_| 0)
     }
 

@@ -11,7 +11,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{DiskSpec, LaunchImage, Member, PromotionId, SiteChange};
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
 use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
 use landfall_replica::image::indirect::is_indirect;
@@ -76,13 +76,10 @@ impl OwnImages {
         if self.node.vms.defines_vms().await? { filter_volumes(images.to_vec()).await } else { Ok(Vec::new()) }
     }
 
-    /// Returns the other hosts that run VMs. Empty below level 5, where hosts cannot block volumes for each other.
+    /// Returns the other hosts that run VMs.
     fn other_hosts<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a Member> {
         let me = self.node.me;
-        state
-            .members
-            .values()
-            .filter(move |member| state.level >= feature::VOLUME_BARS && !member.witness && member.id != me)
+        state.members.values().filter(move |member| !member.witness && member.id != me)
     }
 
     /// Returns an objection to each of `volumes` if another host is known to be down, and so cannot block them.

@@ -15,7 +15,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, DiskSpec, FailoverStep, HistoryStep, Replica, Return, TakenIn};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::folder::local::Local;
 use landfall_replica::image::indirect::{is_indirect, stored_in};
@@ -155,7 +155,7 @@ impl Reversals {
 
     /// Commits the allocated size of `images`. Until then thin disks count at full size, and the storage may seem full.
     async fn commit_allocated_size(&self, replica: &Replica, images: Vec<Image>) -> Result<(), Refusal> {
-        if self.node.state().level < feature::REPLICA_SIZES || replica.allocated.0.is_some() {
+        if replica.allocated.0.is_some() {
             return Ok(());
         }
         let (vm, epoch, disks) = (replica.vm.id, replica.epoch, old_disks(replica, &images));
@@ -214,9 +214,9 @@ impl Reversals {
     }
 }
 
-/// Describes the recovery point imported from the old disks, if the site's level records that. Performs blocking I/O.
+/// Describes the recovery point imported from the old disks. Performs blocking I/O.
 fn imported_point(state: &State, store: &ReplicaStore, reversal: Return) -> Result<Option<TakenIn>, Refusal> {
-    let Some(newest) = store.manifest().newest().filter(|_| state.level >= feature::STAYS) else { return Ok(None) };
+    let Some(newest) = store.manifest().newest() else { return Ok(None) };
     // If the VM made its own points here, its time at this site counts from the last point before the import.
     let before = store.manifest().points.iter().rev().nth(1).unwrap_or(newest).sequence;
     let first_point = |from: u64| if from > newest.sequence { before } else { from };

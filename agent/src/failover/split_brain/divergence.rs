@@ -15,9 +15,9 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::control::ControlAnswer;
-use landfall_proto::model::{Command, FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side, UnknownRight};
+use landfall_proto::model::{FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side, UnknownRight};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Code, Refusal, feature};
+use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::ONLY_FROM_AWAY;
 use parking_lot::Mutex;
@@ -166,7 +166,7 @@ impl SplitBrain {
         let state = self.node.state();
         let peer = state.peers.get(&rival.from).ok_or_else(|| Refusal::not_found("peer", rival.from.as_str()))?;
         let answer = peers::ask_peer(&self.node, peer, &rpc::abandon(vm, rival.id, query_only)).await?;
-        if answer.as_ref().is_err_and(|refusal| refusal.code == ONLY_FROM_AWAY) && state.level >= feature::HISTORY {
+        if answer.as_ref().is_err_and(|refusal| refusal.code == ONLY_FROM_AWAY) {
             // Reopen the decision. Otherwise it would remain forever and block a failback.
             self.node.proposer.commit(history_command(vm, HistoryStep::Reopen(rival.id))).await?;
         }
@@ -202,16 +202,7 @@ impl SplitBrain {
 /// Commits a step that the other site requested. Fails if that site is marked suspect and the step would end the VM
 /// here.
 pub(crate) async fn commit_peer_step(node: &Node, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
-    let command = match node.state().level >= feature::HISTORY {
-        true => history_command(vm, HistoryStep::Obey(Box::new(step))),
-        false => {
-            // Catch up and check locally, because older hosts cannot run this check when they apply the step.
-            node.proposer.commit(Command::Probe).await?;
-            node.state().check_obeyed(vm, &step)?;
-            Command::Failover { vm, step: Box::new(step) }
-        }
-    };
-    node.proposer.commit(command).await.map(drop)
+    node.proposer.commit(history_command(vm, HistoryStep::Obey(Box::new(step)))).await.map(drop)
 }
 
 /// Returns true if the failover `promotion` created a branch (it had no handover) and is not being ended.

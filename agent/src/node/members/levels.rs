@@ -1,38 +1,77 @@
-//! Compatibility level checks, which reject an operation up front if an older node or paired site cannot support it.
+//! Refuses hosts and sites that are older than version 0.7.0, and operations that need a higher level than the site's.
 
-use landfall_proto::id::Fqdn;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use landfall_proto::endpoint::Link;
+use landfall_proto::id::{Fqdn, MemberId};
 use landfall_proto::level::Level;
-use landfall_proto::model::Frequency;
+use landfall_proto::trust::Caller;
 use landfall_proto::{Class, Refusal};
+use landfall_store::State;
+use parking_lot::Mutex;
 
 use crate::codes;
-use crate::decide::cluster::levels::describe_outdated;
-use crate::gossip::member_versions;
+use crate::decide::cluster::levels::{MemberVersion, describe_outdated};
 use crate::latest::Latest;
 use crate::node::Node;
+use crate::node::network::{admission, peer_contact};
 
-/// Fails if the cluster's compatibility level is below `needed`. `what` names the feature in the error.
-pub(crate) fn require_level(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {
+/// The members whose latest connection was refused for its level. Their gossip does not arrive either.
+#[derive(Clone, Default)]
+pub struct OutdatedMembers(Arc<Mutex<BTreeMap<MemberId, Level>>>);
+
+/// Returns false and closes the inbound `link` if the caller is too old.
+pub(crate) fn admit_link(node: &Node, link: &Link) -> bool {
+    let (caller, is_outdated) = (link.caller(), link.close_if_outdated());
+    match caller.as_ref() {
+        Caller::Member { member } if is_outdated => _ = node.outdated_members.0.lock().insert(member.id, link.level()),
+        Caller::Member { member } => _ = node.outdated_members.0.lock().remove(&member.id),
+        // The site is alive, so its VMs may be running (R23).
+        Caller::PeerNode { cap, .. } if is_outdated => peer_contact::record(node, cap),
+        _ => {}
+    }
+    if is_outdated {
+        let name = admission::caller_name(&caller);
+        let why = Refusal::outdated(format!("{name} runs a version of Landfall that is older than 0.7.0"));
+        node.events.turn_away("connection_refused", &name, &why);
+    }
+    !is_outdated
+}
+
+/// Fails if this site or the paired `site` is held below [`Level::OLDEST_LIVE`] by an old host.
+///
+/// A site that has died keeps its last level in the committed state, so a failover must not call this.
+pub(crate) fn check_sites(state: &State, site: &Fqdn) -> Result<(), Refusal> {
+    let lists = state.peers.get(site).map(|peer| (site, peer.list.level.0));
+    match state.cap().map(|here| (here, state.level)).into_iter().chain(lists).find(|site| site.1 < Level::OLDEST_LIVE)
+    {
+        Some((site, _)) => Err(Refusal::outdated(format!("a host of {site} runs a version that is older than 0.7.0"))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the version of each member that has published its status or was refused.
+pub(crate) fn member_versions(node: &Node) -> Vec<MemberVersion> {
     let state = node.state();
-    if state.level >= needed {
+    let mut versions = crate::gossip::member_versions(&state, &node.view.latest());
+    for (id, level) in node.outdated_members.0.lock().iter() {
+        let Some(member) = state.members.get(id) else { continue };
+        versions.retain(|published| published.node != member.node);
+        versions.push(MemberVersion { node: member.node.clone(), version: "<0.7.0".to_owned(), level: *level });
+    }
+    versions
+}
+
+/// Fails if the site's compatibility level is below `needed`. `what` names the feature in the error.
+pub(crate) fn require_level(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {
+    let level = node.state().level;
+    if level.max(Level::OLDEST_LIVE) >= needed {
         return Ok(());
     }
-    let reason = describe_outdated(&member_versions(&state, &node.view.latest()), needed);
-    let reason = if reason.is_empty() { format!("the site uses compatibility level {}", state.level) } else { reason };
+    let reason = describe_outdated(&member_versions(node), needed);
+    let reason = if reason.is_empty() { format!("the site uses compatibility level {level}") } else { reason };
     let message = format!("{reason}, but {what} needs level {needed} on every host");
     Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
         .remedy("run `landfall cluster status` to find the hosts with an older version of Landfall, and upgrade them"))
-}
-
-/// Fails if this cluster or the paired site `to` is too old to support `frequency`.
-pub(crate) fn check_frequency(node: &Node, to: &Fqdn, frequency: Frequency) -> Result<(), Refusal> {
-    let (what, needed) = (format!("a frequency of {}s", u32::from(frequency)), frequency.level());
-    require_level(node, &what, needed).map_err(|refusal| refusal.field("frequency"))?;
-    let peer_level = node.state().peers.get(to).map(|peer| peer.list.level.0);
-    let Some(level) = peer_level.filter(|level| *level < needed) else { return Ok(()) };
-    let message = format!("{to} uses compatibility level {level}, but {what} needs level {needed} at both sites");
-    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).field("frequency").remedy(format!(
-        "use --frequency 30, or upgrade Landfall at {to} (run `landfall cluster status` at that site to find the \
-         older hosts)"
-    )))
 }

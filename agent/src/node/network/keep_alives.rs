@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::{Direction, Link};
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
@@ -24,7 +23,7 @@ const REPORT_TIMEOUT: Duration = WATCH_TIME.saturating_add(Duration::from_millis
 pub(super) async fn watch_in_cluster(node: &Node, peer: &Fqdn) -> Vec<KeepAlives> {
     let question = &rpc::member(MemberRequest::Listen(Form, peer.clone()));
     let mut others = member_view::liveness(node);
-    others.retain(|member, live| *live && *member != node.me && node.state().level >= feature::KEEP_ALIVES);
+    others.retain(|member, live| *live && *member != node.me);
     let queries = others.into_keys().map(|member| async move {
         match question.try_ask_member(node, member, REPORT_TIMEOUT).await? {
             MemberAnswer::Listened(_, is_heard, watched_hosts) => Some(KeepAlives { is_heard, watched_hosts }),

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all, try_join};
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, MemberId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlAnswer;
@@ -55,10 +54,9 @@ fn elapsed_on_node(node: &Node, peer: &Fqdn) -> Option<Duration> {
 /// Returns the time since any member last heard from `peer`. All live members are asked, because a paired site talks to
 /// whichever responds first.
 pub async fn elapsed_in_cluster(node: &Node, peer: &Fqdn) -> Option<Duration> {
-    let (state, question) = (&node.state(), &rpc::heard(peer.clone()));
+    let question = &rpc::heard(peer.clone());
     let live = member_view::liveness(node);
-    let others =
-        live.iter().filter(|(member, live)| **live && **member != node.me && state.level >= feature::LAST_HEARD);
+    let others = live.iter().filter(|(member, live)| **live && **member != node.me);
     let queries = others.map(|(member, _)| *member).map(|member| async move {
         let ago = question.try_ask_member(node, member, QUERY_TIMEOUT).await??;
         Some((node.outside.clock.now(), Duration::from_millis(ago)))

@@ -22,6 +22,7 @@ use crate::codes;
 use crate::decide::cluster::peer_list;
 use crate::decide::failover::peer_vm::PeerVmState;
 use crate::node::Node;
+use crate::node::members::levels;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::network::connectivity;
 use crate::node::network::rpc;
@@ -159,14 +160,15 @@ async fn sync_peers(node: &Node, sync_state: &mut SyncState) {
     sent.retain(|cap, _| state.peers.contains(cap));
     for (cap, peer) in state.peers.iter() {
         let now = node.outside.clock.now();
-        // The list is downgraded to the peer's compatibility level, so resend it when that level changes.
-        let version = (state.members_changed, state.ca.line.changed, peer.list.level.0);
+        // Each site commits the other's level only up to its own, so both lists change with this site's level.
+        let version = (state.members_changed, state.ca.line.changed, state.level);
         let is_up_to_date = sent
             .get(cap)
             .is_some_and(|(sent_version, at)| *sent_version == version && now.since(*at) < REFRESH_INTERVAL);
         let awaits_ca_ack = state.waits_for_peer(cap);
-        // If the peer's list has expired, keep requesting it regardless of earlier exchanges.
-        let is_list_valid = !peer_list::is_expired(peer, node.outside.clock.wall());
+        // If the peer's list has expired or awaits an upgrade, keep requesting it regardless of earlier exchanges.
+        let is_list_valid =
+            !peer_list::is_expired(peer, node.outside.clock.wall()) && peer.list.level.0 >= Level::OLDEST_LIVE;
         if is_up_to_date && is_list_valid && !awaits_ca_ack {
             continue;
         }
@@ -207,8 +209,7 @@ impl UnreachablePeers {
 
 /// Exchanges members and CAs with one peer, through the first of its nodes that answers.
 pub async fn sync_with_peer(node: &Node, peer: &Peer) -> Result<(), Refusal> {
-    let mut our_update = local_update(&node.state(), &peer.list.cap)?;
-    our_update.list = our_update.list.known_at(peer.list.level.0);
+    let our_update = local_update(&node.state(), &peer.list.cap)?;
     let peer_update = ask_peer(node, peer, &rpc::members(our_update)).await??;
     if peer_update.list.cap != peer.list.cap {
         return Err(unexpected_response_error("the other site"));
@@ -289,14 +290,15 @@ pub async fn query_vm_state(node: &Node, site: &Fqdn, vm: VmId) -> PeerVmState {
     }
 }
 
-/// Checks whether `peer` is up and accepts this node. A refused request counts as a rejection.
+/// Checks whether `peer` is up and works with this node. A refused request counts as a rejection.
 pub async fn probe(node: &Node, peer: &Peer) -> Result<(), NoAnswer> {
-    try_ask_peer(&node.calls, peer, &rpc::clock(), PEER_DEADLINE).await?.map(drop).map_err(NoAnswer::Rejected)
+    let answer = try_ask_peer(&node.calls, peer, &rpc::clock(), PEER_DEADLINE).await?;
+    answer.and_then(|_| levels::check_sites(&node.state(), &peer.list.cap)).map_err(NoAnswer::Rejected)
 }
 
 fn is_rejection(error: &CallError) -> bool {
     match error {
-        CallError::Dial(DialError::Unwanted { .. }) => true,
+        CallError::Dial(DialError::Unwanted { .. } | DialError::Outdated(_)) => true,
         CallError::Dial(DialError::Refused { close, .. }) | CallError::Closed { close, .. } => !close.is_passing(),
         _ => false,
     }
@@ -320,7 +322,10 @@ pub(crate) async fn try_ask_peer<A>(
     let requests = targets.into_iter().chain(cap_targets).map(|target| async move {
         let answer = question.ask(calls, &target, connectivity::deadline_with_rtt(calls, &target, deadline)).await;
         answer.map_err(|error| {
-            let why = unreachable(format!("{}: {error}", target.address));
+            let why = match &error {
+                CallError::Dial(DialError::Outdated(_)) => error.clone().into(),
+                _ => unreachable(format!("{}: {error}", target.address)),
+            };
             if is_rejection(&error) {
                 rejection.get_or_init(|| why.clone());
             }

@@ -10,8 +10,7 @@ use std::time::Duration;
 use landfall_proto::calls::{CallError, Calls};
 use landfall_proto::endpoint::DialError;
 use landfall_proto::id::{MemberId, Position, RequestId, Term};
-use landfall_proto::level::Form;
-use landfall_proto::level::Since;
+use landfall_proto::level::{Form, Level, Since};
 use landfall_proto::model::{Answer, Command, Outcome, Proposal, SiteChange, TicketKind};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::{Clock, Outside, Random};
@@ -56,6 +55,14 @@ pub struct Proposer {
     down: watch::Receiver<DownSince>,
     view: watch::Receiver<Arc<View>>,
     voter_lock: Arc<Mutex<()>>,
+}
+
+/// Returns true for the commands that keep a site's hosts together, which must work at every level.
+fn concerns_membership(command: &Command) -> bool {
+    use Command::*;
+    matches!(command, Claim(_) | Probe | Raise(..) | Mark(..) | Yield(_))
+        || matches!(command, AddTicket(_) | RevokeTicket(_) | Join { .. } | Readdress { .. } | Remove(_))
+        || matches!(command, RotateCa(_) | Renewed { .. } | Followed { .. } | RetireCa { .. })
 }
 
 impl Proposer {
@@ -136,11 +143,15 @@ impl Proposer {
         command: Command,
         submitted: &mut bool,
     ) -> Result<(Answer, Position), Refusal> {
+        let state = self.consensus.state();
+        if state.found.is_some() && state.level < Level::OLDEST_LIVE && !concerns_membership(&command) {
+            let message = "this site cannot act on VMs until its hosts are upgraded, because some are older than 0.7.0";
+            return Err(Refusal::outdated(message));
+        }
         if let Some(term) = self.owner.active_term() {
             *submitted = true;
             return self.commit_as_leader(Some(request), term, command).await;
         }
-        let state = self.consensus.state();
         let mut status = self.consensus.watch_status();
         let leader =
             status.latest_and_update().leader.filter(|leader| *leader != self.me).ok_or_else(no_quorum_error)?;

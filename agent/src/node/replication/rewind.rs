@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::Root;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RestoreRequest, RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{DiskSpec, Primary};
-use landfall_proto::{Class, Refusal};
 use tokio::time::sleep;
 
-use crate::codes;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::{Node, network::peers, network::rpc};
 
@@ -26,16 +25,6 @@ pub type BuiltPoint = (Point, Vec<(DiskSpec, Root)>);
 pub async fn ask_replica_site(node: &Node, primary: &Primary, request: RewindRequest) -> Result<RewindAnswer, Refusal> {
     let (state, to) = (node.state(), &primary.to);
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
-    let needs_level_6 =
-        matches!(request, RewindRequest::Disks(..) | RewindRequest::SameDisks(..) | RewindRequest::Holds(_));
-    if peer.list.level.0 < Level(if needs_level_6 { 6 } else { 5 }) {
-        return Err(Refusal::new(
-            Class::Refused,
-            codes::OLDER_VERSION,
-            format!("some hosts of {to} run a version of Landfall that is too old for this operation"),
-        )
-        .remedy("run `landfall cluster status` at that site to find the older hosts, and upgrade them"));
-    }
     let question = rpc::site(SiteRequest::Rewind(Form, primary.vm.id, request));
     let unreachable_error = |why: Refusal| {
         let message = format!("{to}, which stores the VM's recovery points, does not answer: {}", why.message);

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use landfall_proto::feature;
 use landfall_proto::id::{DiskFormat, DiskTarget, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::model::Command;
@@ -85,8 +84,7 @@ fn plan_updates(node: &Node, retained: &mut Inner, status: &mut VmServiceStatus)
         if !is_trusted && has_format_mismatch(report, &committed) {
             report.fault.get_or_insert_with(unchecked_images_error);
         }
-        let local_primary = primary
-            .filter(|primary| is_trusted && primary.sender == Some(node.me) && state.level >= feature::IMAGE_FORMATS);
+        let local_primary = primary.filter(|primary| is_trusted && primary.sender == Some(node.me));
         let formats =
             local_primary.map(|primary| uncommitted_formats(primary, report)).filter(|formats| !formats.is_empty());
         updates.to_commit.extend(formats.map(|formats| (id, formats)));

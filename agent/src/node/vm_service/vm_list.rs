@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::LocalVm;
 
@@ -27,12 +26,7 @@ pub async fn fetch_from_member(node: &Node, member: MemberId, deadline: Duration
     let target = control_target(&node.state(), member)?;
     let (mut vms, mut after) = (Vec::new(), None);
     loop {
-        let (page, more) = match rpc::vms_after(after).ask(&node.calls, &target, deadline).await {
-            Ok(reply) => reply.ok()?,
-            // An older member can only send its whole list in one response.
-            Err(CallError::TooOld { .. }) => return rpc::vms().try_ask_member(node, member, deadline).await,
-            Err(_) => return None,
-        };
+        let (page, more) = rpc::vms_after(after).ask(&node.calls, &target, deadline).await.ok()?.ok()?;
         let last = page.last().map(|local| local.vm.id);
         vms.extend(page);
         // Also stop if the member repeats a page.

@@ -8,7 +8,7 @@ use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::replica_record::{FoundFolder, ImportRequest, ImportStep};
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::imports::{UNKNOWN_HOME, imported, is_live};
 use uuid::Uuid;
@@ -17,7 +17,6 @@ use crate::codes;
 use crate::decide::replica_host::folder_origin::{newest_copy, stale_reason};
 use crate::decide::vms::health_rules::known_age_ms;
 use crate::node::{Node, quorum::confirm};
-use crate::operations::pairing::await_level;
 use crate::replica_host::imports::{FolderSurvey, amend, import_on, survey};
 use crate::vms::status::census::member_name;
 
@@ -27,7 +26,6 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Imports the requested VMs, or all that are not stale. A folder that fails does not stop the others.
 pub(crate) async fn import(node: &Node, request: StorageImport) -> Result<StorageImported, Refusal> {
     confirm::catch_up(node).await?;
-    await_level(node, "`storage import`", feature::STORAGE_IMPORTS).await?;
     let state = node.state();
     let hosts = state.members.values().filter(|member| !member.witness);
     let mut found = survey(node, hosts, VmId(Uuid::nil())..=VmId(Uuid::max()), LIST_TIMEOUT).await;

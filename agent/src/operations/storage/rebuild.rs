@@ -11,14 +11,13 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::model::{Command, Replica, SiteChange};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::timeout;
 
 use crate::codes;
 use crate::decide::replica_host::rebuild::{CopyState, RebuildStep, choose_step};
 use crate::decide::vms::next_step::lost_images_remedy;
-use crate::node::members::levels::require_level;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::{Node, members::member_view, network::peers, quorum::confirm};
@@ -39,7 +38,6 @@ const UNMOUNTED_WARNING: &str = "a disk that is not mounted looks the same as a 
 /// Rebuilds the lost replicas among those that `request` selects.
 pub(crate) async fn rebuild(context: &AgentContext, request: StorageRebuild) -> Result<StorageRebuilt, Refusal> {
     let node = &context.node;
-    require_level(node, "rebuilding lost replicas", feature::REBUILDS)?;
     if !confirm::is_current(node).await {
         return Err(no_quorum_error());
     }

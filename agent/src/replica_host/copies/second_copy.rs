@@ -125,7 +125,7 @@ impl CopySession<'_> {
         };
         let has_newest =
             guard.has_fork(newest.sequence) || guard.state().staged.is_some_and(|local| local.tip == newest);
-        if !has_newest && state.knows_own_points() {
+        if !has_newest {
             // The replica host may have committed a fork (an older point becomes the newest) that is not applied here.
             let mut states = self.node.consensus.watch_state();
             let is_newest = |fork: Fork| fork.number == newest.sequence;

@@ -3,7 +3,6 @@
 //! A replication session is admitted only if the replica is assigned to this node at the session's epoch and the
 //! primary is authorized. Both conditions are checked again before each change set is acknowledged.
 
-mod compat;
 mod keepalive;
 pub mod live;
 mod local_session;
@@ -23,15 +22,14 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 use landfall_proto::frame::receive_reusing;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, SenderEpoch, VmId};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::limits::DATA_STREAMS;
 use landfall_proto::message::control::{Point, Traffic};
 use landfall_proto::message::data::{DataAnswer, DataRequest, Hello, POINTS_TOLD, Welcome};
-use landfall_proto::message::rewind::FetchUse;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::Verb;
-use landfall_proto::{Refusal, feature, frame};
+use landfall_proto::{Refusal, frame};
 use landfall_replica::folder::{Epochs, ReplicaState, ReplicaStore};
 use landfall_vm::aside::aside;
 use parking_lot::Mutex;
@@ -40,9 +38,9 @@ use tokio::sync::{OwnedMutexGuard, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use self::compat::restore_fetch::FetchRequest;
 use self::keepalive::Keepalive;
 use self::rejections::{failed_over_error, stopped_error};
+use crate::node::members::levels::check_sites;
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::admission, network::peers, quorum::confirm, replication::assignment};
 use crate::replica_host::copies::forwarding::Forwarder;
@@ -81,8 +79,6 @@ struct SessionRequest<'a> {
     vm: VmId,
     epoch: Epoch,
     sender: SenderEpoch,
-    /// The compatibility level negotiated for the connection.
-    level: Level,
 }
 
 /// The context of an admitted replication session.
@@ -152,32 +148,29 @@ impl Receiver {
         let caller = link.caller();
         let verb = Verb::of_session(&hello);
         let is_allowed = verb.is_allowed(&admission::caller_roles(&self.node.state(), &caller, None));
+        if let Caller::PeerNode { cap, .. } = caller.as_ref()
+            && let Err(refusal) = check_sites(&self.node.state(), cap)
+        {
+            return frame::send(&mut send, &Welcome::Refused(refusal), frame_max).await;
+        }
         match (hello, caller.as_ref()) {
             (Hello::Send { vm, epoch, sender_epoch, disks, known }, Caller::PeerNode { cap, member }) if is_allowed => {
-                let (source, level) = (&Source::Primary(cap.clone()), link.level());
-                let request = SessionRequest { source, key: member.key, vm, epoch, sender: sender_epoch, level };
-                self.serve_sender(link, (vm, cap), self.admit(request, disks, known), send, receive).await
+                let source = &Source::Primary(cap.clone());
+                let request = SessionRequest { source, key: member.key, vm, epoch, sender: sender_epoch };
+                self.serve_sender((vm, cap), self.admit(request, disks, known), send, receive).await
             }
             (Hello::Forward { vm, epoch, sender_epoch, disks, failover, .. }, Caller::PeerNode { cap, member })
                 if is_allowed =>
             {
-                let (source, level) = (&Source::Forwarder(cap.clone(), failover), link.level());
-                let request = SessionRequest { source, key: member.key, vm, epoch, sender: sender_epoch, level };
-                self.serve_sender(link, (vm, cap), self.admit(request, disks, Vec::new()), send, receive).await
+                let source = &Source::Forwarder(cap.clone(), failover);
+                let request = SessionRequest { source, key: member.key, vm, epoch, sender: sender_epoch };
+                self.serve_sender((vm, cap), self.admit(request, disks, Vec::new()), send, receive).await
             }
             (Hello::SendOwn { vm, epoch, disks, .. }, Caller::Member { member }) if member.id == self.node.me => {
                 let admitting =
                     async { self.admit_local(member.key, vm, epoch, disks).await.map_err(Welcome::Refused) };
                 let Some(site) = self.node.state().cap().cloned() else { return Ok(()) };
-                self.serve_sender(link, (vm, &site), admitting, send, receive).await
-            }
-            (Hello::Fetch(_, hello), Caller::PeerNode { cap, member }) if is_allowed => {
-                let params = FetchRequest { hello: *hello, resume_position: None, used_for: FetchUse::Log };
-                Box::pin(self.serve_fetch((cap, member.key), params, send)).await
-            }
-            (Hello::FetchFrom(_, hello, place, used_for), Caller::PeerNode { cap, member }) if is_allowed => {
-                let params = FetchRequest { hello: *hello, resume_position: Some(place), used_for };
-                Box::pin(self.serve_fetch((cap, member.key), params, send)).await
+                self.serve_sender((vm, &site), admitting, send, receive).await
             }
             (Hello::Rounds(_, vm), Caller::PeerNode { cap, member }) if is_allowed => {
                 Box::pin(self.serve_rounds(rounds::HomeCaller { site: cap, key: member.key, vm }, send, receive)).await
@@ -206,13 +199,12 @@ impl Receiver {
     /// Admits or rejects the sender of `vm` at `site`, sending keepalives meanwhile, and then receives its data.
     async fn serve_sender(
         &self,
-        link: &Link,
         (vm, site): (VmId, &Fqdn),
         admitting: impl Future<Output = Result<(AdmittedSession, Welcome), Welcome>>,
         mut send: SendStream,
         receive: RecvStream,
     ) -> Result<(), frame::FrameError> {
-        let (frame_max, keepalive) = (Alpn::Data.frame_max(), Keepalive::new(&self.replicas, vm, link));
+        let (frame_max, keepalive) = (Alpn::Data.frame_max(), Keepalive::new(&self.replicas, vm));
         let mut admitting = Box::pin(admitting);
         let admitted = loop {
             tokio::select! {
@@ -243,7 +235,7 @@ impl Receiver {
         disks: Vec<DiskSpec>,
         sender_points: Vec<Point>,
     ) -> Result<(AdmittedSession, Welcome), Welcome> {
-        let SessionRequest { source, key, vm, epoch, sender, level } = request;
+        let SessionRequest { source, key, vm, epoch, sender } = request;
         if let Some(refusal) = peers::expired_list_error(&self.node, source.site()) {
             return Err(Welcome::Refused(refusal));
         }
@@ -275,11 +267,6 @@ impl Receiver {
         let (this, replica) = (self.clone(), replica.clone());
         let prepared = blocking(move || {
             this.replicas.apply_fork(&replica, &mut guard)?;
-            if level < feature::PARTS {
-                // The VM has migrated to a host with an older version, which cannot resume a transfer in batches.
-                guard.take_up(&epochs)?;
-                guard.drop_parts()?;
-            }
             let state = this.prepare_store((vm, epochs), &mut guard, (points, &disks, &sender_points));
             // Check disk space last, because lowering the number of recovery points may free some.
             let state = state.and_then(|state| this.replicas.space.check_shortage(vm).map(|()| state));

@@ -14,7 +14,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::data::{DataRequest, Hello};
 use landfall_proto::message::rounds::{NO_BRANCH, RoundAnswer, RoundRequest};
 use landfall_proto::model::{DiskSpec, FailbackStep, PromotionId, Replica};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::branch::described_in;
 use landfall_replica::folder::{Offer, Upload};
 use landfall_replica::image::{LEAF_BYTES, extent};
@@ -84,7 +84,7 @@ impl BranchForwarder {
             let copy_host =
                 replica.in_sync.iter().find(|host| **host != node.me).and_then(|host| data_target(&state, *host));
             match copy_host {
-                _ if branch.is_whole || branch.was_sent || state.level < feature::RECOVERY => {}
+                _ if branch.is_whole || branch.was_sent => {}
                 Some(copy_host) => {
                     let session = self.0.insert(node.calls.open(&copy_host, Alpn::Data, COPY_DEADLINE).await?);
                     frame::send(&mut session.send, &Hello::Branch(Form, replica.vm.id), frame_max)

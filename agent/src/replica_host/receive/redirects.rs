@@ -31,7 +31,7 @@ impl Receiver {
         let largest = stored_disks.map(|disk| disk.bytes).max().unwrap_or(0);
         let larger: Vec<DiskSpec> = disks.iter().filter(|disk| disk.bytes > largest).cloned().collect();
         let state = self.node.state();
-        state.cap().map_or(Ok(()), |site| check_limits(&larger, site, state.level))?;
+        check_limits(&larger)?;
         check_selftest_size(&state, store.manifest().vm, disks)?;
         larger.iter().try_for_each(|disk| zeroes::check_local(&self.node, disk))?;
         // Other hosts precompute the hashes of empty space only for disks in the cluster's record of the replica.

@@ -1,12 +1,11 @@
 //! Executes the requests of an admitted replication session on the replica's store.
 
 use landfall_api::events::Happening;
+use landfall_proto::Refusal;
 use landfall_proto::message::control::Traffic;
-use landfall_proto::message::data::{COMPARE_MAX, ChangeSet, DataAnswer, DataRequest};
-use landfall_proto::{Refusal, feature};
+use landfall_proto::message::data::{ChangeSet, DataAnswer, DataRequest};
 use landfall_replica::folder::{Begun, ReplicaStore};
 use landfall_replica::image::extent;
-use landfall_replica::image::index::UNKNOWN;
 use landfall_replica::pack::Unpacker;
 use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
@@ -30,7 +29,7 @@ impl Receiver {
         let mut meter = SpaceMeter::new(self.replicas.space.clone(), admitted.vm);
         while let Some(request) = wait(requests.recv()) {
             let request = unpacker.whole(request);
-            let has_data = matches!(request, Ok(DataRequest::Fill(_) | DataRequest::Extent(_)));
+            let has_data = matches!(request, Ok(DataRequest::Extent(_)));
             let answer = match request
                 .and_then(|request| self.process_request(admitted, (&mut forwarder, &mut meter), request))
             {
@@ -92,9 +91,6 @@ impl Receiver {
         set: ChangeSet,
     ) -> Result<ChangeSet, Refusal> {
         self.check_session(admitted, true)?;
-        if set.tip.is_part() && self.node.state().level < feature::PARTS {
-            return Err(Refusal::invalid("change_set", "a part", "upgrade every host of the replica's site"));
-        }
         let stays = !set.tip.is_part() && self.decide_retention(admitted, store, &set)?;
         let set = ChangeSet { stays, ..set };
         // A resumed change set keeps its original arrival time.
@@ -118,23 +114,8 @@ impl Receiver {
         let AdmittedSession { vm, epochs, store, .. } = admitted;
         let mut store = self.lock_when_thawed(*vm, store);
         match request {
-            // Second copies on older versions treat a renamed disk as new, so make the sender send every block.
-            DataRequest::Compare { disk, count, .. }
-                if store.is_renamed(&disk) && self.node.state().level < feature::RENAMED_DISKS =>
-            {
-                Ok(Some(DataAnswer::Hashes(vec![UNKNOWN; count.min(COMPARE_MAX) as usize])))
-            }
             DataRequest::Compare { disk, node_bytes, first, count } => {
                 store.hashes(&disk, node_bytes, first, count).map(|hashes| Some(DataAnswer::Hashes(hashes)))
-            }
-            DataRequest::Fill(extent) => {
-                // Do this before reserving space: the log of an abandoned change set may occupy the last free space.
-                store.resume_filling(epochs)?;
-                meter.reserve_direct(extent::data_length(&extent))?;
-                store.fill(epochs, &extent)?;
-                let traffic = Traffic { sent_bytes: extent::length(&extent), wire_bytes: 0 };
-                self.replicas.statistics.record_traffic(*vm, traffic);
-                Ok(None)
             }
             DataRequest::Begin(set) => {
                 let set = self.begin_change_set(admitted, &mut store, forwarder, set)?;
@@ -175,7 +156,10 @@ impl Receiver {
                 let confirmed = wait(self.confirmed.ensure_fresh(&self.node));
                 Ok(Some(DataAnswer::Acknowledged { point, confirmed }))
             }
-            DataRequest::FillPacked(_) | DataRequest::ExtentPacked(_) | DataRequest::Bye => Ok(None),
+            DataRequest::ExtentPacked(_) | DataRequest::Bye => Ok(None),
+            DataRequest::Fill(_) | DataRequest::FillPacked(_) => {
+                Err(Refusal::outdated("the sender is older than 0.7.0"))
+            }
         }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
+use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Session;
 use landfall_proto::frame::{self, FrameError};
@@ -18,7 +19,6 @@ use landfall_proto::message::data::{
 };
 use landfall_proto::model::Replica;
 use landfall_proto::refusal::Class;
-use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::{Import, Manifest, Similar};
 use landfall_replica::image::Ranges;
@@ -288,11 +288,8 @@ impl CopyClient {
         self.skip_holes(import).await
     }
 
-    /// Asks the source for the holes in large files, so that they are not transferred. Does nothing for older versions.
+    /// Asks the source for the holes in large files, so that they are not transferred.
     pub(super) async fn skip_holes(&mut self, mut import: Import) -> Result<Import, Refusal> {
-        if self.session.link.level() < feature::THIN_REPLICAS {
-            return Ok(import);
-        }
         for (file, bytes) in import.large_files() {
             let (mut data, mut next) = (Ranges::new(bytes), Some(0));
             while let Some(offset) = next {

@@ -6,7 +6,7 @@
 use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{PointName, Replica};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::{Import, Manifest};
 
@@ -48,9 +48,7 @@ pub(crate) async fn fetch_kept_points(replicas: &Replicas, replica: &Replica) ->
         };
         match copy_from(replicas, replica, host.id, is_better).await {
             Ok(Some(copied)) if missing.iter().all(|point| has_point(&copied, point)) => return Ok(()),
-            Err(why) if why.code != codes::NO_POINT && state.level >= feature::FORMER_POINTS => {
-                failure = Some((&host.node, why))
-            }
+            Err(why) if why.code != codes::NO_POINT => failure = Some((&host.node, why)),
             _ => {}
         }
         super::discard_import(replicas, replica).await;

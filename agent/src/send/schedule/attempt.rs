@@ -15,9 +15,8 @@ use crate::send::transport::transfer_slots::TransferSlot;
 
 /// The result of sending a change set.
 struct SendOutcome {
-    /// The acknowledged point, and whether the host confirmed that it is still the replica host. Older hosts do not
-    /// acknowledge parts (batches).
-    acknowledgement: Option<(Point, bool)>,
+    /// The acknowledged point, and whether the host confirmed that it is still the replica host.
+    acknowledgement: (Point, bool),
     /// The next part (batch), if one was read during the transfer.
     next_part: Option<Part>,
 }
@@ -55,20 +54,17 @@ impl Sender {
         if let Err(error) = &sent {
             self.recover_from_send_error(error).await?;
         }
-        let SendOutcome { acknowledgement: sent, next_part } = sent?;
-        session.newest = sent.as_ref().map(|(point, _)| Tip { sequence: point.sequence, root: point.root });
-        match sent {
-            Some((point, confirmed)) if !is_part => {
-                session.points = vec![point.clone()];
-                self.record_point_acknowledged(point, confirmed).await?;
+        let SendOutcome { acknowledgement: (point, confirmed), next_part } = sent?;
+        session.newest = Some(Tip { sequence: point.sequence, root: point.root });
+        if is_part {
+            self.transport.is_holder_unconfirmed = !confirmed;
+            match next_part {
+                Some(next_part) => self.source.promote_read_ahead(&mut self.spool, next_part).await?,
+                None => self.source.record_part_acknowledged(&mut self.spool, session.newest).await?,
             }
-            answer => {
-                self.transport.is_holder_unconfirmed = answer.is_some_and(|(_, confirmed)| !confirmed);
-                match next_part {
-                    Some(next_part) => self.source.promote_read_ahead(&mut self.spool, next_part).await?,
-                    None => self.source.record_part_acknowledged(&mut self.spool, session.newest).await?,
-                }
-            }
+        } else {
+            session.points = vec![point.clone()];
+            self.record_point_acknowledged(point, confirmed).await?;
         }
         self.transport.keep_session(session);
         Ok(if is_part { Delivered::Part } else { Delivered::Point })

@@ -2,7 +2,6 @@
 
 use landfall_api::shapes::words::Activity;
 use landfall_proto::extension::{ChainState, ExtensionStep};
-use landfall_replica::image::IndexForm;
 use landfall_store::state::extension::extension;
 use tokio::time::sleep;
 
@@ -11,7 +10,6 @@ use super::Sender;
 impl Sender {
     /// Sends the replica's newest point to the third site once per interval, until the task is aborted.
     pub(crate) async fn run_forwarding(mut self) {
-        *self.spool.sender_folder.index_form.lock() = IndexForm::Leaves;
         self.spool.load().await;
         self.reporter.load_counters().await;
         self.spool.publish_points();

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use landfall_replica::image::IndexForm;
-
 use super::Sender;
 use crate::send::spool::folder::SenderFolder;
 
@@ -14,7 +12,6 @@ impl Sender {
     /// Repeatedly sends the newest recovery point until a cycle is short or no faster than the previous one. Then
     /// records the result in `main_folder`, the folder of the VM's regular sender.
     pub(crate) async fn run_precopy(mut self, main_folder: SenderFolder) {
-        *self.spool.sender_folder.index_form.lock() = IndexForm::Leaves;
         let clear_folder =
             self.spool.sender_folder.run_locked(|folder| folder.remove().and_then(|()| folder.indexes().map(drop)));
         if let Err(refusal) = clear_folder.await {

@@ -7,7 +7,7 @@
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, Fqdn, VmId};
+use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Command, DiskSpec, Primary, VmSpec};
 use landfall_replica::image::MIN_DISK_BYTES;
 use landfall_store::State;
@@ -64,9 +64,7 @@ impl Senders {
         let primary = state.sending(vm)?;
         let has_new = report.vm.disks.iter().any(|disk| unsupported_disks::is_new(&primary, &disk.target));
         let too_large = match Destination::from_primary(&state, &primary) {
-            Destination::LocalReplica => {
-                failed_over::oversized_new_disks(&state, &primary, &report).into_values().next()
-            }
+            Destination::LocalReplica => failed_over::oversized_new_disks(&primary, &report).into_values().next(),
             Destination::Peer(_) | Destination::ThirdSite(..) => {
                 self.layout_errors.disk_size_error(vm).filter(|_| has_new)
             }
@@ -93,7 +91,7 @@ impl Senders {
     }
 
     async fn commit_layout(&self, primary: &Primary, current: &VmSpec) -> Result<(), Refusal> {
-        check_limits(&self.node().state(), current, &primary.to)?;
+        disk_size::check_limits(&current.disks)?;
         self.place(&primary.to, current, primary.frequency, primary.recovery_points).await?;
         self.node().proposer.commit(Command::Reshape(Box::new(current.clone()))).await?;
         if let Some(phrases) = describe_changes(&primary.vm, current) {
@@ -112,12 +110,6 @@ pub(super) fn can_change_layout(state: &State, primary: &Primary) -> bool {
         && primary.stopped.is_none()
         && !state.vm(vm).is_released()
         && !state.site.inbound.contains(&vm)
-}
-
-/// Fails if the size of a disk of `vm` is not supported by this site or by the site `to`.
-pub(crate) fn check_limits(state: &State, vm: &VmSpec, to: &Fqdn) -> Result<(), Refusal> {
-    state.cap().map_or(Ok(()), |local_site| disk_size::check_limits(&vm.disks, local_site, state.level))?;
-    state.peers.get(to).map_or(Ok(()), |peer| disk_size::check_limits(&vm.disks, to, peer.list.level.0))
 }
 
 fn disk_bytes(vm: &VmSpec, target: &DiskTarget) -> Option<u64> {

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{DiskSpec, Primary, SiteChange};
 use landfall_proto::seam::Time;
-use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::exclusions::exclusions;
 use landfall_vm::disk_origin::DiskOrigin;
@@ -36,11 +36,7 @@ impl Senders {
         let has_exclusions = |primary: &&Primary| {
             !primary.excluded.is_empty() || exclusions(state, primary.vm.id).is_some_and(|all| !all.reused.is_empty())
         };
-        let is_due = |primary: &&Primary| {
-            state.level >= feature::EXCLUDED_IMAGES
-                && primary.sender == Some(node.me)
-                && can_change_layout(state, primary)
-        };
+        let is_due = |primary: &&Primary| primary.sender == Some(node.me) && can_change_layout(state, primary);
         for primary in state.primaries.values().filter(has_exclusions).filter(is_due) {
             let vm = primary.vm.id;
             let Some(report) = node.vms.vm(vm) else { continue };

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
 use landfall_proto::model::{Primary, StayChange};
-use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_vm::instant::Note;
 use landfall_vm::service::{VmReport, VmRole};
@@ -40,23 +40,19 @@ pub(super) fn sender_config(node: &Node, state: &State, vm: VmId) -> Option<Prim
         return Some(primary);
     }
     let mut unsent = unsupported_disks::unsent_disks(&primary, &report);
-    unsent.extend(oversized_new_disks(state, &primary, &report).into_keys());
+    unsent.extend(oversized_new_disks(&primary, &report).into_keys());
     Some(Primary { vm: report.vm.without(&unsent), ..primary })
 }
 
 /// Returns the newly added disks that exceed a size limit, each with its error.
-pub(super) fn oversized_new_disks(
-    state: &State,
-    primary: &Primary,
-    report: &VmReport,
-) -> BTreeMap<DiskTarget, Refusal> {
+pub(super) fn oversized_new_disks(primary: &Primary, report: &VmReport) -> BTreeMap<DiskTarget, Refusal> {
     // Check only large disks, because a faulty disk has no known size.
     let large_new_disks = report
         .vm
         .disks
         .iter()
         .filter(|disk| unsupported_disks::is_new(primary, &disk.target) && disk.bytes > ORDINARY_DISK_BYTES_MAX);
-    let refusal = |disk| check_limits(std::slice::from_ref(disk), &primary.to, state.level).err();
+    let refusal = |disk| check_limits(std::slice::from_ref(disk)).err();
     large_new_disks.filter_map(|disk| Some((disk.target.clone(), refusal(disk)?))).collect()
 }
 
@@ -64,7 +60,7 @@ impl Senders {
     /// Commits layout changes of the failed-over VMs on this host.
     pub(super) fn commit_failed_over_layouts(&self, state: &State) {
         let node = self.node();
-        let failovers = state.failovers().filter(|_| state.level >= feature::FAILED_OVER_RECORDS);
+        let failovers = state.failovers();
         for current in failovers.filter_map(|vm| sender_config(node, state, vm.id)) {
             let vm = current.vm.id;
             let Some(run) = state.running(vm).filter(|_| state.sending(vm).as_ref() != Some(&current)) else {

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use landfall_proto::id::{Root, VmId};
 use landfall_proto::message::rounds::OfferedPoint;
 use landfall_proto::model::{PointName, RecoveryStep, VmSpec};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::leftover;
 use landfall_replica::folder::run::images_of;
 use landfall_replica::home::sources::RoundSource;
@@ -145,8 +145,7 @@ impl Senders {
 impl LiveRounds for Senders {
     async fn serve_disks_if_full(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node().state();
-        let is_supported = state.vm(vm).peer().is_some_and(|home| state.level_with(home) >= feature::RECOVERY);
-        if !is_supported || serves_disks(&state, vm) || !self.lacks_space(vm) {
+        if serves_disks(&state, vm) || !self.lacks_space(vm) {
             return Ok(());
         }
         self.checked_live_report(vm)?;

@@ -10,8 +10,8 @@ use landfall_proto::model::Primary;
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 
+use super::Senders;
 use super::startup::Purpose;
-use super::{Senders, disk_layout};
 use crate::decide::failover::own_points::next_destination;
 use crate::latest::Latest;
 
@@ -32,7 +32,7 @@ impl Senders {
         };
         // The destination only knows the disk layout from before the failover.
         if primary.vm.disks != replica.vm.disks {
-            disk_layout::check_limits(&state, &primary.vm, &primary.to)?;
+            crate::decide::send::disk_size::check_limits(&primary.vm.disks)?;
             self.place(&primary.to, &primary.vm, primary.frequency, primary.recovery_points).await?;
         }
         *self.sender_folder(vm).precopied_root.lock() = None;

@@ -7,7 +7,7 @@ use landfall_proto::client::{BrokerClient, ReplicaRequest};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::broker::Location;
 use landfall_proto::model::{Frequency, Primary, VmSpec};
-use landfall_proto::{Class, Code, Refusal, feature};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 
 use super::Senders;
@@ -54,9 +54,7 @@ impl Senders {
         frequency: Frequency,
         recovery_points: u8,
     ) -> Result<Location, Refusal> {
-        // Older sites treat every placement as a takeover.
-        let peer_level = self.node().state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
-        self.request_placement(to, vm, (frequency, recovery_points), peer_level >= feature::FIXED_PRIMARY).await
+        self.request_placement(to, vm, (frequency, recovery_points), true).await
     }
 
     async fn request_placement(

@@ -34,8 +34,8 @@ use crate::decide::send::resync::IndexState;
 use crate::latest::Latest;
 use crate::node::replication::half_written::{half_written_error, is_half_written};
 use crate::node::replication::zeroes;
+use crate::send::spool::Spool;
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
-use crate::send::spool::{Spool, disk_space};
 use crate::send::transport::session::{Session, SessionError};
 
 /// For each known disk, whether it replaces the same-named disk in the replica. The flag survives a resize.
@@ -64,7 +64,6 @@ impl SourceReader {
     ) -> Result<Backlog, SessionError> {
         self.ensure_sendable()?;
         self.inherit_precopy_statistics(session)?;
-        *self.sender_folder.index_form.lock() = disk_space::index_form(self.node.state().level);
         let mut saved = spool.saved_backlog().await?;
         let can_resume =
             saved.as_ref().is_some_and(|saved| session.is_prepared || is_same_content(saved.base, session.newest));
@@ -275,8 +274,7 @@ pub(super) async fn is_new_to_replica(session: &mut Session, disk: &DiskSpec) ->
         return Ok(true);
     }
     let first_block = Question { node_bytes: BLOCK_BYTES as u32, first: 0, count: 1 };
-    Ok(session.treats_missing_as_zero()
-        && session.fetch_hashes(&disk.target, &[first_block]).await?.iter().all(Vec::is_empty))
+    Ok(session.fetch_hashes(&disk.target, &[first_block]).await?.iter().all(Vec::is_empty))
 }
 
 /// Returns an error if an image that was raw is now reported in another format at the same path.

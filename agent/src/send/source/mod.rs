@@ -41,7 +41,6 @@ use crate::send::context::SenderContext;
 use crate::send::destination::Destination;
 use crate::send::spool::folder::SenderFolder;
 use crate::send::statistics::Reporter;
-use crate::send::transport::frames::ExtentEncoding;
 use crate::send::transport::session::SessionError;
 use crate::send::transport::transfer_slots::TransferSlots;
 
@@ -94,8 +93,6 @@ pub(crate) struct SourceReader {
     hold_timeout: ViewTimeout,
     /// Decides when a backlog is small enough for one last change set.
     rounds: RoundHistory,
-    /// How extents are hashed and compressed for the current replica host.
-    encoding: ExtentEncoding,
     /// This VM's slot among the host's initial replications.
     initial_slot: Option<OwnedSemaphorePermit>,
     /// The state of the VM when this sender started the backlog's dirty bitmap.
@@ -135,7 +132,6 @@ impl SourceReader {
             freeze_history: FreezeHistory::default(),
             hold_timeout: ViewTimeout::default(),
             rounds: RoundHistory::default(),
-            encoding: ExtentEncoding::default(),
             initial_slot: None,
             state_at_mark: None,
             direct_disks: None,

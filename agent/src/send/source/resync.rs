@@ -107,7 +107,7 @@ impl SourceReader {
         let target = backlog.disks[position].spec.target.clone();
         let (queries, mut incoming) = mpsc::channel(1);
         let (answer, answers) = mpsc::channel(1);
-        let mut remote_hashes = RemoteHashes { queries, answers, grows_by_zeroes: session.treats_missing_as_zero() };
+        let mut remote_hashes = RemoteHashes { queries, answers };
         let distrusts_prints = spool.root_mismatches > 1;
         let aligning = self.sender_folder.run_locked(move |folder| {
             let mut alignment = Alignment::new(&mut remote_hashes);
@@ -201,17 +201,12 @@ impl DiskScanner<'_> {
 struct RemoteHashes {
     queries: mpsc::Sender<Vec<Question>>,
     answers: mpsc::Receiver<Vec<Vec<Hash>>>,
-    grows_by_zeroes: bool,
 }
 
 impl Holder for RemoteHashes {
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
         wait(self.queries.send(questions.to_vec())).map_err(|_| session_ended_error())?;
         wait(self.answers.recv()).ok_or_else(session_ended_error)
-    }
-
-    fn grows_by_zeroes(&self) -> bool {
-        self.grows_by_zeroes
     }
 }
 

@@ -14,23 +14,24 @@ use landfall_proto::message::control::Consistency;
 use landfall_proto::message::data::{ChangeSet, Extent, Tip};
 use landfall_proto::message::part;
 use landfall_proto::seam::{Clock, Time};
+use landfall_replica::image::extent::Proof;
 use landfall_replica::image::room::available;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{Budget, Proven, durable, extent, scan_part};
 use landfall_replica::pack::Packer;
+use landfall_store::settings::Compression;
 use landfall_vm::service::Image;
 
 use super::disk::direct_reads::DirectReadPass;
 use super::disk::selection::DiskSource;
 use super::{SourceKind, SourceReader};
-use crate::decide::send::rounds::{CYCLE_BYTES_MAX, SpoolLimit, can_read_ahead};
+use crate::decide::send::rounds::{CYCLE_BYTES_MAX, can_read_ahead};
 use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::send::spool::backlog::{Backlog, DiskBacklog, PartCoverage};
 use crate::send::spool::folder::SenderFolder;
 use crate::send::spool::{Spool, disk_space};
 use crate::send::statistics::progress::Progress;
-use crate::send::transport::frames::ExtentEncoding;
 use crate::send::transport::session::{Session, SessionError};
 
 impl SourceReader {
@@ -40,14 +41,6 @@ impl SourceReader {
         spool: &mut Spool,
         session: &mut Session,
     ) -> Result<(), SessionError> {
-        self.encoding = session.extent_encoding(&self.node.state(), &self.destination);
-        // Even an older replica host accepts an initial replication in batches.
-        let has_rounds = session.supports_parts(&self.node.state(), &self.destination) || !session.has_points();
-        if !has_rounds {
-            let now = self.node.outside.clock.now();
-            let checked = self.sender_folder.run_locked(move |folder| folder.shortage.check(&folder.path, now)).await;
-            checked.map_err(|refusal| disk_space::with_upgrade_hint(refusal, &self.primary.to))?;
-        }
         self.ensure_not_known_outdated()?;
         if !session.has_points() && self.initial_slot.is_none() {
             // Queue initial replications, so that new ones do not take bandwidth from those that are nearly done.
@@ -66,7 +59,7 @@ impl SourceReader {
         }
         while spool.in_flight.is_none() {
             backlog = Box::pin(self.resync_backlog(spool, session, backlog)).await?;
-            if has_rounds && backlog.in_round && backlog.pending_bytes() > 0 {
+            if backlog.in_round && backlog.pending_bytes() > 0 {
                 self.reporter.set_activity(if session.has_points() { Activity::Capturing } else { Activity::Copying });
                 backlog = Box::pin(self.spool_next_part(spool, backlog)).await?;
                 continue;
@@ -77,7 +70,7 @@ impl SourceReader {
             backlog.in_round = false;
             backlog.sent_bytes = 0;
             let available = spool.available_bytes().await?;
-            let spool_limit = if has_rounds { self.rounds.next_spool_limit(available) } else { SpoolLimit::Only };
+            let spool_limit = self.rounds.next_spool_limit(available);
             backlog = Box::pin(self.capture_changes(spool, backlog, spool_limit, available)).await?;
         }
         Ok(())
@@ -108,11 +101,11 @@ impl SourceReader {
         }
         let clock = Arc::clone(&self.node.outside.clock);
         let number = part::next_number(spool.next_sequence(backlog.base), backlog.base);
-        let encoding = self.encoding;
+        let compression = self.destination.compression(&self.node.state());
         let new_bytes = self.new_bytes(spool, &backlog);
         self.sender_folder
             .run_locked(move |folder| {
-                let reader = PartReader { folder, path: &path, encoding, sources, clock, number, new_bytes };
+                let reader = PartReader { folder, path: &path, compression, sources, clock, number, new_bytes };
                 let part = reader.write_spool(&mut backlog).inspect_err(|_| drop(durable::remove(&path)))?;
                 Ok((backlog, part))
             })
@@ -129,7 +122,7 @@ impl SourceReader {
 
     /// Returns true if the next part may be read while another is sent through `session`.
     pub(crate) fn may_read_ahead(&self, session: &Session) -> bool {
-        session.is_prepared && session.supports_parts(&self.node.state(), &self.destination) && !self.is_pin_outdated()
+        session.is_prepared && !self.is_pin_outdated()
     }
 
     /// Spools the part that follows the one in flight, if there is disk space for both.
@@ -225,7 +218,7 @@ pub(crate) struct Part {
 struct PartReader<'a> {
     folder: &'a SenderFolder,
     path: &'a Path,
-    encoding: ExtentEncoding,
+    compression: Compression,
     sources: Vec<DiskSource>,
     clock: Arc<dyn Clock>,
     number: u64,
@@ -236,7 +229,7 @@ struct PartReader<'a> {
 impl PartReader<'_> {
     fn write_spool(&self, backlog: &mut Backlog) -> Result<Option<Part>, Refusal> {
         let mut reservation = disk_space::reserve_part(&self.folder.path, backlog.vm_bytes(), self.new_bytes)?;
-        let mut packer = Packer::new(self.encoding.compression);
+        let mut packer = Packer::new(self.compression);
         let mut budget = Budget::new(reservation.bytes(), CYCLE_BYTES_MAX);
         let indexes = self.folder.indexes()?;
         // A part needs no sync. It ends no dirty bitmap, and if it is lost, its blocks either are still in the
@@ -262,7 +255,7 @@ impl PartReader<'_> {
                 coverage.bytes += bytes;
                 writer.append_carried(&packer.pack(extent)).map(|()| reservation.written(bytes))
             };
-            let mut spool = Proven { proof: self.encoding.proof, take: on_extent };
+            let mut spool = Proven { proof: Proof::Blocks, take: on_extent };
             let end = scan_part(&content, position as u16, &disk.left, &mut update, &mut budget, &mut spool)?;
             content.close();
             coverage.ends[position] = end;

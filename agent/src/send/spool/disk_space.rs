@@ -1,27 +1,18 @@
 //! Keeps senders from filling the data folder, which also holds the agent's own state.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
 
-use landfall_proto::id::{DiskTarget, Fqdn};
-use landfall_proto::level::Level;
+use landfall_proto::Refusal;
+use landfall_proto::id::DiskTarget;
 use landfall_proto::model::DiskSpec;
-use landfall_proto::seam::Time;
-use landfall_proto::{Code, Refusal, feature};
 use landfall_replica::image::room::Reservation;
 use landfall_replica::image::{ChangeSetReader, HashIndex, IndexForm, Readable, data_bytes, durable, room};
-use parking_lot::Mutex;
 
 use super::folder::SenderFolder;
 use crate::decide::send::rounds::part_bytes;
 
 /// A worst-case estimate is good enough if the available disk space is at least this many times larger.
 const AMPLE_SPACE_FACTOR: u64 = 8;
-
-/// How long a space shortage is remembered. A new scan may pause the VM, but may also find that the changes have
-/// shrunk.
-const SHORTAGE_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// The name of the spool file in a sender's folder.
 pub const SPOOL_FILE: &str = "spool";
@@ -30,57 +21,10 @@ pub(super) const NEXT_SPOOL_FILE: &str = "spool.next";
 /// The bytes of disk data described by one byte of a block index.
 pub(crate) const DATA_PER_INDEX_BYTE: u64 = 128;
 
-#[derive(Clone, Copy, Debug)]
-struct Shortage {
-    needed: u64,
-    since: Time,
-}
-
-/// Remembers the size of a VM's last change set that did not fit on disk. Used if the replica host cannot accept parts
-/// (batches). Clones share their state.
-#[derive(Clone, Debug, Default)]
-pub struct ShortageCache {
-    shortage: Arc<Mutex<Option<Shortage>>>,
-}
-
-impl ShortageCache {
-    /// Records that a change set of `needed` bytes did not fit.
-    pub fn record(&self, needed: u64, since: Time) {
-        *self.shortage.lock() = Some(Shortage { needed, since });
-    }
-
-    /// Fails if `folder` still lacks the disk space that a recent change set needed.
-    pub fn check(&self, folder: &Path, now: Time) -> Result<(), Refusal> {
-        let mut shortage = self.shortage.lock();
-        let Some(Shortage { needed, .. }) = shortage.filter(|shortage| now.since(shortage.since) < SHORTAGE_TTL) else {
-            return Ok(());
-        };
-        drop(room::reserve(folder, "a change set", needed)?);
-        *shortage = None;
-        Ok(())
-    }
-}
-
-/// Gives a disk-full error a remedy that suggests upgrading the site `replica_site`. Passes other errors through.
-pub(crate) fn with_upgrade_hint(refusal: Refusal, replica_site: &Fqdn) -> Refusal {
-    if Code::of(&refusal) != Some(Code::DiskFull) {
-        return refusal;
-    }
-    refusal.remedy(format!(
-        "free up disk space on this file system, or upgrade every host of {replica_site} to Landfall 0.5.0, which \
-         accepts large changes in batches. Replication then resumes automatically"
-    ))
-}
-
 /// Reserves disk space for one part (batch) of a VM whose disks total `vm_bytes`. For `new_bytes`, see
 /// [`part_bytes`]. Performs blocking I/O.
 pub(crate) fn reserve_part(folder: &Path, vm_bytes: u64, new_bytes: u64) -> Result<Reservation, Refusal> {
     room::reserve(folder, "a change set", part_bytes(room::available(folder)?, vm_bytes, new_bytes))
-}
-
-/// Returns the index format for a site at protocol `level`.
-pub(crate) fn index_form(level: Level) -> IndexForm {
-    if level >= feature::LEAF_INDEXES { IndexForm::Leaves } else { IndexForm::Blocks }
 }
 
 impl SenderFolder {
@@ -93,11 +37,11 @@ impl SenderFolder {
     ) -> Result<Reservation, Refusal> {
         let bytes = content.bytes();
         let has_ample_space =
-            self.index_form().bytes(bytes, bytes) <= room::available(&self.path)? / AMPLE_SPACE_FACTOR;
+            IndexForm::Leaves.bytes(bytes, bytes) <= room::available(&self.path)? / AMPLE_SPACE_FACTOR;
         reserve(
             &self.path,
             target,
-            self.index_form().bytes(bytes, if has_ample_space { bytes } else { data_bytes(content)? }),
+            IndexForm::Leaves.bytes(bytes, if has_ample_space { bytes } else { data_bytes(content)? }),
         )
     }
 
@@ -127,12 +71,12 @@ impl SenderFolder {
 
     /// Reserves disk space for an all-zero index of `disk`.
     pub(crate) fn reserve_empty_index(&self, disk: &DiskSpec) -> Result<Reservation, Refusal> {
-        reserve(&self.path, &disk.target, self.index_form().bytes(disk.bytes, 0))
+        reserve(&self.path, &disk.target, IndexForm::Leaves.bytes(disk.bytes, 0))
     }
 
     /// Reserves disk space for the hashes of `bytes` bytes of the disk `target`.
     pub(crate) fn reserve_index(&self, target: &DiskTarget, bytes: u64) -> Result<Reservation, Refusal> {
-        reserve(&self.path, target, self.index_form().bytes(bytes, bytes))
+        reserve(&self.path, target, IndexForm::Leaves.bytes(bytes, bytes))
     }
 }
 
@@ -210,17 +154,8 @@ mod tests {
     }
 
     #[test]
-    fn disk_full_error_is_cached_until_space_is_available_or_the_entry_expires() {
-        let (folder, room) = (tempfile::tempdir().unwrap(), ShortageCache::default());
-        let at = |seconds| Time(Duration::from_secs(seconds));
-        room.check(folder.path(), at(0)).unwrap();
-        room.record(u64::MAX, at(0));
-        let refusal = room.check(folder.path(), at(60)).unwrap_err();
-        assert_eq!(refusal.code, "disk_full");
-        assert!(refusal.message.contains(&*folder.path().to_string_lossy()), "{refusal}");
-        room.check(folder.path(), at(SHORTAGE_TTL.as_secs())).unwrap();
-        room.record(1, at(0));
-        room.check(folder.path(), at(1)).unwrap();
+    fn index_that_does_not_fit_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
         assert!(SenderFolder::new(folder.path().into()).reserve_index(&"vda".parse().unwrap(), u64::MAX / 2).is_err());
         drop(SenderFolder::new(folder.path().into()).reserve_index(&"vda".parse().unwrap(), 1 << 20).unwrap());
     }

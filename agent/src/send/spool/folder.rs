@@ -18,7 +18,7 @@ use landfall_vm::aside::wait;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::backlog::{Backlog, DiskBacklog};
-use super::disk_space::{DATA_PER_INDEX_BYTE, NEXT_SPOOL_FILE, SPOOL_FILE, ShortageCache};
+use super::disk_space::{DATA_PER_INDEX_BYTE, NEXT_SPOOL_FILE, SPOOL_FILE};
 use super::record::{PointContent, SenderRecord};
 use crate::codes;
 use crate::node::workers::blocking::blocking;
@@ -28,8 +28,6 @@ use crate::node::workers::blocking::blocking;
 pub struct SenderFolder {
     /// The folder's path.
     pub path: PathBuf,
-    /// The most recent shortage of disk space in the folder.
-    pub shortage: ShortageCache,
     lock: Arc<Mutex<()>>,
     /// The VM's run number, and the disks whose writes cannot be tracked during that run.
     untracked: Arc<parking_lot::Mutex<(u64, BTreeSet<DiskTarget>)>>,
@@ -39,8 +37,6 @@ pub struct SenderFolder {
     pub(crate) is_behind: Arc<AtomicBool>,
     /// The smaller disks that have replaced replicated ones of the same name.
     pub(crate) smaller_replacements: Arc<parking_lot::Mutex<Vec<DiskSpec>>>,
-    /// The format of new indexes.
-    pub(crate) index_form: Arc<parking_lot::Mutex<IndexForm>>,
     /// The lock of the pre-copy sender's subfolder.
     precopy_lock: Arc<Mutex<()>>,
     /// The root hash of the last pre-copied point, set when the pre-copy has finished.
@@ -96,21 +92,15 @@ impl SenderFolder {
 
     /// Opens the folder of hash indexes.
     pub fn indexes(&self) -> Result<IndexFolder, Refusal> {
-        Ok(IndexFolder::open(&self.path.join("index"))?.with_form(self.index_form()))
+        Ok(IndexFolder::open(&self.path.join("index"))?.with_form(IndexForm::Leaves))
     }
 
-    pub(super) fn index_form(&self) -> IndexForm {
-        *self.index_form.lock()
-    }
-
-    /// Returns the index of `disk`, if any. A block index is converted to the leaf format if the site and disk space
-    /// allow.
+    /// Returns the index of `disk`, if any. A block index is converted to the leaf format if disk space allows.
     pub(crate) fn find_and_convert_index(&self, disk: &DiskBacklog) -> Result<Option<HashIndex>, Refusal> {
         let indexes = self.indexes()?;
         let target = &disk.spec.target;
         let Some(index) = indexes.find(target, &disk.root)? else { return Ok(None) };
         if index.form() == IndexForm::Blocks
-            && self.index_form() == IndexForm::Leaves
             && let Ok(_reservation) = self.reserve_index(target, index.stored_bytes()? * DATA_PER_INDEX_BYTE)
         {
             tracing::info!(index = %index.path().display(), "converting an index to the compact format");

@@ -81,30 +81,24 @@ impl Transport {
 
     /// Has a replica site below level 10 retain the `newer` point for a week, before the VM's older disks displace it.
     async fn retain_replaced(&self, newer: PointName, listed: &[Point]) -> Result<(), Refusal> {
-        let level = self.destination.level(&self.node.state());
-        if level >= feature::DESCENT {
+        if self.destination.level(&self.node.state()) >= feature::DESCENT {
             return Ok(());
         }
         // Only the newest point can be labelled. An unfinished restore may have added a point after its target.
-        let request = if is_newest(newer, listed) && level >= feature::HISTORY {
+        let request = if is_newest(newer, listed) {
             let until = UnixMillis(Label::DAYS * self.node.config.testing.day_ms());
             RewindRequest::Label(Label { point: newer, text: REPLACED_LABEL.to_owned(), until, undoes: true })
-        } else if level >= feature::RECOVERY {
+        } else {
             if listed.iter().any(|point| point_name(point) == newer) {
                 rewind::notify_restore_step(&self.node, &self.primary, RestoreRequest::Pin(newer)).await?;
             }
             RewindRequest::Restore(Form, RestoreRequest::Postpone(newer))
-        } else {
-            return Ok(());
         };
         rewind::ask_replica_site(&self.node, &self.primary, request).await.map(drop)
     }
 
     /// Tells the replica site, so that it alerts too and knows which point has the newest data.
     async fn report_behind(&self, report: Option<BehindReport>) -> Result<(), Refusal> {
-        if self.destination.level(&self.node.state()) < feature::BEHIND_REPORTS {
-            return Ok(());
-        }
         rewind::ask_replica_site(&self.node, &self.primary, RewindRequest::Behind(Form, report)).await.map(drop)
     }
 }

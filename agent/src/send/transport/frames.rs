@@ -4,7 +4,6 @@ use bytes::Bytes;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::{Class, Refusal, frame};
-use landfall_replica::image::extent::Proof;
 use landfall_replica::image::{ChangeSetReader, extent};
 use landfall_replica::pack::{Carried, Packer};
 use landfall_store::settings::Compression;
@@ -13,28 +12,6 @@ use crate::codes;
 
 /// The maximum size of a frame, excluding its extent's data.
 const FRAME_OVERHEAD_BYTES: usize = 128;
-
-/// The kind of request in which an extent is sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExtentPurpose {
-    /// Fills a replica that has no recovery point yet, on a host too old to accept parts.
-    Fill,
-    /// Belongs to a change set.
-    ChangeSet,
-}
-
-/// How extents are hashed and compressed for a replica host.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ExtentEncoding {
-    pub proof: Proof,
-    pub compression: Compression,
-}
-
-impl Default for ExtentEncoding {
-    fn default() -> Self {
-        Self { proof: Proof::Bytes, compression: Compression::Off }
-    }
-}
 
 /// An extent encoded as a frame.
 #[derive(Clone, Debug)]
@@ -48,13 +25,12 @@ pub struct EncodedExtent {
 /// Encodes spooled extents as frames.
 pub struct ExtentEncoder {
     packer: Packer,
-    purpose: ExtentPurpose,
 }
 
 impl ExtentEncoder {
     /// Creates an encoder for one pass over a spool.
-    pub fn new(purpose: ExtentPurpose, compression: Compression) -> Self {
-        Self { packer: Packer::new(compression), purpose }
+    pub fn new(compression: Compression) -> Self {
+        Self { packer: Packer::new(compression) }
     }
 
     /// Reads and encodes the next extent of `spool`, or returns `None` at the end. Performs blocking I/O.
@@ -66,11 +42,9 @@ impl ExtentEncoder {
         };
         let expected = FRAME_OVERHEAD_BYTES
             + if let Carried::Packed(packed) = &carried { packed.frame.len() } else { data_bytes as usize };
-        let request = match (self.purpose, carried) {
-            (ExtentPurpose::Fill, Carried::Plain(extent)) => DataRequest::Fill(extent),
-            (ExtentPurpose::Fill, Carried::Packed(packed)) => DataRequest::FillPacked(packed),
-            (ExtentPurpose::ChangeSet, Carried::Plain(extent)) => DataRequest::Extent(extent),
-            (ExtentPurpose::ChangeSet, Carried::Packed(packed)) => DataRequest::ExtentPacked(packed),
+        let request = match carried {
+            Carried::Plain(extent) => DataRequest::Extent(extent),
+            Carried::Packed(packed) => DataRequest::ExtentPacked(packed),
         };
         let frame = frame::encode_about(expected, &request, Alpn::Data.frame_max()).map_err(|error| {
             Refusal::new(Class::Failed, codes::BAD_EXTENT, format!("cannot encode disk data for sending: {error}"))

@@ -2,7 +2,6 @@
 
 pub(crate) mod bandwidth;
 pub(crate) mod behind;
-mod capabilities;
 mod clock_skew;
 pub(super) mod frames;
 pub(super) mod location;
@@ -32,6 +31,7 @@ use self::session_slots::SessionSlots;
 use self::transfer_slots::{TransferSlot, TransferSlots};
 use crate::codes;
 use crate::node::Node;
+use crate::node::members::levels::check_sites;
 use crate::send::context::SenderContext;
 use crate::send::destination::Destination;
 use crate::send::spool::Spool;
@@ -107,6 +107,7 @@ impl Transport {
     /// Returns the replica's location and a session with its host, reusing the idle session if there is one.
     pub(super) async fn connect(&mut self, spool: &mut Spool) -> Result<(Location, Session), SessionError> {
         let had_failed = std::mem::replace(&mut self.connect_failed, true);
+        check_sites(&self.node.state(), &self.primary.to)?;
         self.apply_move_notice();
         if had_failed || !self.has_placed {
             self.mark_third_site().await?;

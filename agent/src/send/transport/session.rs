@@ -14,7 +14,7 @@ use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::{ChangeSet, DataAnswer, DataRequest, Hello, POINTS_TOLD, Staged, Tip, Welcome};
 use landfall_proto::seam::Clock;
-use landfall_proto::{Class, Refusal, feature, frame};
+use landfall_proto::{Class, Refusal, frame};
 use landfall_replica::image::Question;
 use landfall_replica::image::tree::Hash;
 use quinn::{RecvStream, SendStream};
@@ -213,11 +213,6 @@ impl Session {
             is_prepared: false,
             meter,
         })
-    }
-
-    /// Returns true if the replica host treats ranges without hashes as zeroes, such as the new end of a grown disk.
-    pub fn treats_missing_as_zero(&self) -> bool {
-        self.link.level() >= feature::THIN_REPLICAS
     }
 
     /// Waits until another VM needs a session slot at the replica host.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use landfall_proto::Refusal;
+use landfall_proto::feature;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::data::Descent;
 use landfall_proto::model::Compression;
@@ -11,7 +12,7 @@ use landfall_vm::aside::{aside, wait};
 use tokio::sync::mpsc;
 
 use super::Transport;
-use super::frames::{EncodedExtent, ExtentEncoder, ExtentPurpose};
+use super::frames::{EncodedExtent, ExtentEncoder};
 use super::session::{Session, SessionError};
 use super::transfer_slots::TransferSlot;
 use crate::latest::Latest;
@@ -27,45 +28,30 @@ const EVICT_AFTER_EXTENTS: u64 = 256;
 impl Transport {
     /// Sends the spooled change set, resuming after the extents that the replica host already has.
     ///
-    /// Returns the acknowledgement, or `None` for a part of an initial replication that is sent to an older host.
+    /// Returns the acknowledged point, and whether the host has confirmed that it is still the replica host.
     pub(crate) async fn upload_spool(
         &self,
         spool: &Spool,
         session: &mut Session,
         slot: &mut TransferSlot,
-    ) -> Result<Option<(Point, bool)>, SessionError> {
+    ) -> Result<(Point, bool), SessionError> {
         let Some(mut change_set) = spool.in_flight.clone() else {
             return Err(SessionError::Lost("there is nothing to send".to_owned()));
         };
         let staged = session.staged.filter(|staged| staged.tip == change_set.tip);
         change_set.resume_at = staged.map_or(0, |staged| staged.extents);
         let first = change_set.resume_at;
-        if !session.supports_descent(&self.node.state(), &self.destination) {
+        // The level of the site covers the second copy.
+        if session.level().min(self.destination.level(&self.node.state())) < feature::DESCENT {
             change_set.descent.0 = Descent::Tracked;
         } else if spool.continuity.newer.is_some() {
             // These are the older disks of a restored host, which a confirmed restore is about to overwrite.
             change_set.descent.0 = Descent::Unknown;
         }
-        let is_legacy_fill = change_set.tip.is_part()
-            && change_set.base.is_none()
-            && staged.is_none()
-            && !session.supports_parts(&self.node.state(), &self.destination);
-        let compression = if spool.is_compressed {
-            Compression::Off
-        } else {
-            session.extent_encoding(&self.node.state(), &self.destination).compression
-        };
-        let mut frames = read_spool(
-            spool.sender_folder.spool_path(),
-            first,
-            ExtentEncoder::new(
-                if is_legacy_fill { ExtentPurpose::Fill } else { ExtentPurpose::ChangeSet },
-                compression,
-            ),
-        );
-        if !is_legacy_fill {
-            session.begin_change_set(change_set).await?;
-        }
+        let compression =
+            if spool.is_compressed { Compression::Off } else { self.destination.compression(&self.node.state()) };
+        let mut frames = read_spool(spool.sender_folder.spool_path(), first, ExtentEncoder::new(compression));
+        session.begin_change_set(change_set).await?;
         let mut extents = first;
         // Show progress for the first change set after a reversal, which holds all differences from the old disks.
         let total = self.reporter.status.latest().in_flight.map_or(0, |flight| flight.bytes);
@@ -79,7 +65,7 @@ impl Transport {
             session.send_extent(encoded, Some(&mut *slot)).await?;
             extents += 1;
         }
-        let acknowledged = if is_legacy_fill { None } else { Some(session.finish_change_set(extents).await?) };
+        let acknowledged = session.finish_change_set(extents).await?;
         session.staged = None;
         Ok(acknowledged)
     }

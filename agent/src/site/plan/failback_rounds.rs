@@ -8,7 +8,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{DiskSpec, Goal, RunStep, RunVm, SiteRun};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::run_options::choices_of;
 use landfall_store::state::takeover::takeover_here;
@@ -26,7 +26,7 @@ use crate::vms::status::census::member_name;
 
 /// Marks the VMs that could fail back in rounds, by setting `progress.point` in their rows.
 pub(in crate::site) async fn propose_rounds(context: &AgentContext, state: &State, run: &mut SiteRun) {
-    if run.goal != Goal::Failback || state.level_with(&run.peer) < feature::ROUNDS {
+    if run.goal != Goal::Failback || !state.peers.contains(&run.peer) {
         return;
     }
     let hosts = vm_locations::recent_survey(&context.node, Duration::ZERO).await;

@@ -258,7 +258,7 @@ pub(in crate::site) fn planned_starts(state: &State, run: &SiteRun) -> Vec<Start
 
 /// Truncates `rows` to the size limit of a run and returns a warning. In a disaster, a partial failover beats an error.
 fn truncate_to_limit(state: &State, rows: &mut Vec<RunVm>) -> Option<String> {
-    let limit = SiteRun::vms_max(state.level);
+    let limit = SiteRun::VMS_MAX;
     if rows.len() > limit {
         rows.retain(|row| row.progress.step != RunStep::LeftOut && !state.vm(row.vm).is_failed_over());
     }

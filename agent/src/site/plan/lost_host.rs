@@ -19,7 +19,7 @@ use landfall_proto::model::{
     Goal, PromotionId, Replica, RunChoices, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
 };
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::selftest::active_real_runs;
 
@@ -30,7 +30,6 @@ use crate::decide::replica_host::arrival_times;
 use crate::decide::vms::next_step::force_cancel_remedy;
 use crate::decide::vms::verb::{no_replica_error, stay_command};
 use crate::failover::set_stays_off;
-use crate::node::members::levels::require_level;
 use crate::node::{Node, members::member_view, vm_service::vm_locations};
 use crate::site::ask_node;
 use crate::site::commands::{commit_plan, plan_status, resolve_all, status};
@@ -67,11 +66,7 @@ async fn ask_to_release(context: &AgentContext, host: MemberId, vm: VmId, to: Op
     let state = context.node.state();
     let host_name = member_name(&state, host);
     let deadline = if to.is_some() { STOP_DEADLINE } else { CHECK_DEADLINE };
-    let release = async {
-        require_level(&context.node, "--lost-host for a reachable host", feature::ENDED_RUNS)?;
-        ask_node(context, host, MemberRequest::GiveUpRun(Form, vm, to), deadline).await
-    };
-    match release.await {
+    match ask_node(context, host, MemberRequest::GiveUpRun(Form, vm, to), deadline).await {
         Err(why) if why.code != codes::NODE_ANSWERS => {
             let message = format!("{host_name} is reachable and may still be running its VMs: {}", why.message);
             Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, message).field("host").remedy(format!(
@@ -227,7 +222,6 @@ async fn skip_unreleased_vms(context: &AgentContext, host: MemberId, rows: &mut 
 /// Plans the restart of the lost host's VMs and, unless this is a dry run, starts it.
 pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) -> Result<RunStatus, Refusal> {
     let (node, state, host) = (&context.node, context.node.state(), &request.host);
-    require_level(node, "--lost-host", feature::OWN_POINTS)?;
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
     let member = state.member_named(host).map(|member| member.id);

@@ -16,7 +16,7 @@ use crate::vms::context::AgentContext;
 pub(in crate::site) const DISCARD_WARNING: &str = "The VMs' original disks at the home site will be overwritten without being saved. Any data on them that was \
      never replicated will be lost.";
 
-/// Returns the command-line flags set in `choices` that older hosts may not support.
+/// Returns the command-line flags set in `choices` that discard or redirect data.
 fn recovery_flags(choices: &RunChoices) -> Vec<&'static str> {
     let flags = [
         ("--no-undo", choices.no_undo),
@@ -30,16 +30,13 @@ fn recovery_flags(choices: &RunChoices) -> Vec<&'static str> {
 
 /// Fails if `choices` has an option that a host of this site or of `peer` is too old to support.
 pub(in crate::site) fn ensure_supported(state: &State, peer: &Fqdn, choices: &RunChoices) -> Result<(), Refusal> {
-    let Some(flag) = recovery_flags(choices).pop() else { return Ok(()) };
-    let (level, version) =
-        if choices.overwrite.0.is_empty() { (feature::RECOVERY, "0.6.0") } else { (feature::DESCENT, "0.8.0") };
-    if state.level_with(peer) >= level {
+    if choices.overwrite.0.is_empty() || state.level_with(peer) >= feature::DESCENT {
         return Ok(());
     }
-    let message = format!("{flag} needs Landfall {version} on every host of this site and of {peer}");
-    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(format!(
-        "upgrade the older hosts, or omit {flag}; run `landfall node list` at each site to see the versions"
-    )))
+    let message = format!("--overwrite needs Landfall 0.8.0 on every host of this site and of {peer}");
+    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(
+        "upgrade the older hosts, or omit --overwrite; run `landfall node list` at each site to see the versions",
+    ))
 }
 
 /// Fails if `choices` has an option that the active run `number` was started without.
@@ -69,7 +66,7 @@ pub(crate) async fn begin_failback(
         commands::start_run(context, start, RunChoices { in_place, discard_old_copy, ..RunChoices::default() }, by)
             .await?;
     let state = context.node.state();
-    // Enable `--in-place` separately if the run was started below compatibility level 8, or was already in progress.
+    // Enable `--in-place` separately if the run was already in progress.
     match status.id.and_then(|number| state.site.runs.get(&number)) {
         Some(run) if in_place && !choices_of(&state, run).in_place => {
             commands::allow_in_place(context, RunSelector(status.id)).await
@@ -83,17 +80,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_discarding_flags_are_refused_on_older_cluster_naming_the_required_version() {
+    fn overwrite_is_refused_on_older_cluster_naming_the_required_version() {
         let state = State::default();
         let peer: Fqdn = "away.example.com".parse().unwrap();
-        for (flag, choices) in [
-            ("--no-undo", RunChoices { no_undo: true, ..RunChoices::default() }),
-            ("--discard-old-copy", RunChoices { discard_old_copy: true, ..RunChoices::default() }),
-        ] {
-            let why = ensure_supported(&state, &peer, &choices).unwrap_err();
-            assert_eq!(why.code, codes::OLDER_VERSION);
-            assert!(why.message.starts_with(&format!("{flag} needs Landfall 0.6.0")), "{why}");
-        }
+        let mut choices = RunChoices::default();
+        choices.overwrite.0.push("vda".parse().unwrap());
+        let why = ensure_supported(&state, &peer, &choices).unwrap_err();
+        assert!(
+            why.code == codes::OLDER_VERSION && why.message.starts_with("--overwrite needs Landfall 0.8.0"),
+            "{why}"
+        );
         ensure_supported(&state, &peer, &RunChoices { in_place: true, ..RunChoices::default() }).unwrap();
     }
 }

@@ -11,7 +11,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Goal, HistoryStep, Primary, RunChoices, RunStep, RunVm, SiteRun};
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_store::state::extension::live_chain;
@@ -25,14 +25,12 @@ use super::second_versions::OldCopies;
 use super::{failback, failover, storage_faults};
 use crate::codes;
 use crate::decide::failover::shutdown_blockers;
-use crate::decide::site;
-use crate::node::members::levels::require_level;
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::{network::rpc, vm_service::vm_locations};
+use crate::site::ask_peer;
 use crate::site::protection::{destination, rule};
 use crate::site::run::batching;
 use crate::site::run::batching::{compact_run, scale_duration};
-use crate::site::{ask_peer, peer_supports_runs};
 use crate::vms::actions::destination::{Move, check_destination};
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::actions::old_copy::ReplicaSiteCheck;
@@ -59,15 +57,6 @@ pub(in crate::site) async fn ask_for_plan(
     peer: &Fqdn,
     request: SiteRequest,
 ) -> Result<RunPlan, Refusal> {
-    if !peer_supports_runs(&context.node, peer) {
-        let remedy = "upgrade that site, or move the VMs one at a time by following the steps in `landfall status`";
-        return Err(Refusal::new(
-            Class::Refused,
-            codes::OLDER_VERSION,
-            format!("{peer} runs an older version of Landfall that cannot move a whole site"),
-        )
-        .remedy(remedy));
-    }
     let state = context.node.state();
     let deadline = scale_duration(PLAN_TIMEOUT, TIMEOUT_PER_VM, state.primaries.len() + state.replicas.len());
     match ask_peer(&context.node, peer, &rpc::site(request), deadline).await? {
@@ -128,7 +117,7 @@ pub(in crate::site) async fn plan_departure(
     }
     check_selftest_run(&state, &run)?;
     state.refuse_run(&peer, run.goal)?;
-    enforce_vm_limit(&state, &mut run)?;
+    enforce_vm_limit(&mut run)?;
     // Detect an unreachable site once, instead of timing out for each VM.
     ask_peer(&context.node, &peer, &rpc::clock(), PLAN_TIMEOUT / 4).await?;
     let old_copies = OldCopies::compare(context, &run).await;
@@ -194,8 +183,8 @@ async fn pacemaker_notes(context: &AgentContext, state: &State, run: &SiteRun) -
     join_bounded(transient.filter_map(|row| state.primaries.get(&row.vm)).map(vm_notes).collect()).await.concat()
 }
 
-fn enforce_vm_limit(state: &State, run: &mut SiteRun) -> Result<(), Refusal> {
-    let limit = site::run_limit(state, &run.peer);
+fn enforce_vm_limit(run: &mut SiteRun) -> Result<(), Refusal> {
+    let limit = SiteRun::VMS_MAX;
     if run.vms.len() > limit {
         run.vms.retain(|row| row.progress.step != RunStep::LeftOut);
     }
@@ -235,20 +224,15 @@ async fn fetch_remote_plan(
     let mut accepted = BTreeSet::new();
     let mut plan = RunPlan { run: run.clone(), notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
     if known_run.taking_part().next().is_some() {
-        let request = if state.peers.get(&run.peer).is_none_or(|peer| peer.list.level.0 < feature::ORIGINS) {
-            SiteRequest::Arrive { run: known_run, check: true }
-        } else {
-            let local = collect_inventory(&context.node).await.vms;
-            for row in &mut known_run.vms {
-                row.progress.stays_off = local.get(&row.vm).is_some_and(|(_, local_vm)| !local_vm.running);
-            }
-            let unsent =
-                local.into_iter().filter(|(vm, _)| state.vm(*vm).is_failed_over() && known_run.row(*vm).is_some());
-            let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
-            // In a large run, the rows leave no space in the message for disk lists.
-            disks.truncate(if known_run.vms.len() > SiteRun::VMS_MAX_SINCE_5 / 2 { 0 } else { count_fitting(&disks) });
-            SiteRequest::Rehearse(Form, known_run, disks)
-        };
+        let local = collect_inventory(&context.node).await.vms;
+        for row in &mut known_run.vms {
+            row.progress.stays_off = local.get(&row.vm).is_some_and(|(_, local_vm)| !local_vm.running);
+        }
+        let unsent = local.into_iter().filter(|(vm, _)| state.vm(*vm).is_failed_over() && known_run.row(*vm).is_some());
+        let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
+        // In a large run, the rows leave no space in the message for disk lists.
+        disks.truncate(if known_run.vms.len() > SiteRun::VMS_MAX / 2 { 0 } else { count_fitting(&disks) });
+        let request = SiteRequest::Rehearse(Form, known_run, disks);
         let remote = ask_for_plan(context, &run.peer, request).await?;
         accepted.extend(remote.run.vms.iter().filter(|row| remote.run.plans_rounds(row)).map(|row| row.vm));
         plan = RunPlan { run: run.clone(), ..remote };
@@ -300,9 +284,6 @@ pub(in crate::site) async fn check_vm(
         _ => probe_with_retries(context, state, row.vm, to).await.unwrap_or_else(|error| with_old_copy(vec![error])),
     };
     if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {
-        check
-            .blockers
-            .extend(require_level(&context.node, "changing the destination site for a VM", feature::ORIGINS).err());
         check.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
     // An unreachable host is not a blocker, because the run waits for the host.
@@ -330,11 +311,7 @@ pub(in crate::site) fn failback_request(
     let home_vms = vms_shared_with(state, &run.peer).into_iter().filter(|vm| vm.is_home && selection.considers(vm.id));
     let vms = home_vms.filter_map(|vm| Some(selection.row(state, vm.spec()?))).collect();
     let run = compact_run(&SiteRun { vms, ..run.clone() });
-    if state.level_with(&run.peer) >= feature::RECOVERY {
-        SiteRequest::FailbackWith(Form, run, dry_run, choices)
-    } else {
-        SiteRequest::Failback { run, check: dry_run }
-    }
+    SiteRequest::FailbackWith(Form, run, dry_run, choices)
 }
 
 /// Handles a failback request from the VMs' home site.

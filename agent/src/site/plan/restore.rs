@@ -17,7 +17,7 @@ use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{
     Command, Goal, HistoryStep, PointName, Progress, PromotionId, RunChoices, RunOptions, SiteRun,
 };
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::restore::check_restore;
 
@@ -29,7 +29,6 @@ use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::site::restore_source::{self, Arrival};
 use crate::decide::vms::verb::no_replica_error;
-use crate::node::members::levels::require_level;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::{Node, replication::rewind};
 use crate::site::commands::{commit_plan, plan_status, status};
@@ -56,7 +55,6 @@ pub async fn begin(
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let node = &context.node;
-    require_level(node, "`vm restore`", feature::HISTORY)?;
     let before = request.before.map(|time| time.0);
     let which =
         PointChoice { before: request.before.filter(|_| request.point.is_none()), point: request.point }.which()?;
@@ -83,13 +81,6 @@ pub async fn begin(
         None => Box::pin(plan_remote_restore(context, &state, vm, which, &choices)).await?,
     };
     let in_place = choices.in_place && method.goal == Goal::Restore;
-    if in_place && state.level_with(peer) < feature::ROUNDS {
-        let message = format!("--in-place needs Landfall 0.5.0 on every host of this site and of {peer}");
-        return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(
-            "upgrade the older hosts, or omit --in-place; run `landfall node list` at each site to see the \
-                 versions",
-        ));
-    }
     let mut row = Selection::default().row(&state, spec);
     row.progress = method.progress;
     let run = SiteRun {
@@ -127,7 +118,7 @@ fn dry_run_status(context: &AgentContext, state: &State, plan: RunPlan) -> RunSt
 async fn pin_and_commit(context: &AgentContext, plan: RunPlan, choices: &RunChoices) -> Result<RunStatus, Refusal> {
     let node = &context.node;
     let state = node.state();
-    let should_pin = plan.run.goal == Goal::Restore && state.level_with(&plan.run.peer) >= feature::RECOVERY;
+    let should_pin = plan.run.goal == Goal::Restore;
     let target = plan.run.vms.first().and_then(|row| state.primaries.get(&row.vm).zip(row.progress.point));
     let Some((primary, point)) = target.filter(|_| should_pin) else {
         return commit_plan(context, plan, choices).await;
@@ -184,10 +175,7 @@ async fn plan_remote_restore(
         )
         .remedy(format!("choose another recovery point from `landfall point list {vm}`")));
     }
-    let request = match state.level_with(&primary.to) >= feature::RECOVERY {
-        true => RewindRequest::Restore(Form, RestoreRequest::Plan(disks, choices.clone())),
-        false => RewindRequest::Plan(disks),
-    };
+    let request = RewindRequest::Restore(Form, RestoreRequest::Plan(disks, choices.clone()));
     let RewindAnswer::Notes(notes) = rewind_points::send_to_member(context, sender, vm, request).await? else {
         return Err(unexpected_response_error("the VM's host"));
     };
@@ -221,7 +209,6 @@ async fn plan_local_restore(
         }
         result => result?,
     };
-    require_level(&context.node, "`vm restore` to a recovery point stored at this site", feature::RESTORE_ANYWHERE)?;
     state.refuse_rewind(vm)?;
     let rewind = history::prepare_rewind(context, vm, point.sequence, false).await?;
     let node = Some(member_name(state, rewind.node));

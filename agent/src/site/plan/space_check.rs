@@ -1,12 +1,12 @@
 //! Estimates the disk space that this site needs for arriving VMs: on request of the other site, and for `doctor`.
 
 use landfall_api::shapes::doctor::Finding;
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::Primary;
-use landfall_proto::{Refusal, feature};
 
 use super::arrival::target_host;
 use super::planned_move::PLAN_TIMEOUT;
@@ -23,13 +23,9 @@ pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
     let ask = async |primary: &Primary| {
         let vm = primary.vm.id;
-        let host = primary.sender.filter(|host| *host == context.node.me || state.level >= feature::ROOM_CHECKS)?;
-        let why = if state.level_with(&primary.to) >= feature::ROUNDS {
-            let request = ask_node(context, host, MemberRequest::TakesRounds(Form, vm, Vec::new()), PLAN_TIMEOUT / 10);
-            request.await.err().filter(|why| !why.is_retryable())?.message
-        } else {
-            "a host at one of the sites runs a Landfall version older than 0.5.0".to_owned()
-        };
+        let host = primary.sender?;
+        let request = ask_node(context, host, MemberRequest::TakesRounds(Form, vm, Vec::new()), PLAN_TIMEOUT / 10);
+        let why = request.await.err().filter(|why| !why.is_retryable())?.message;
         let (_, needs) = measure_departure(context, host, vm, &primary.to, PLAN_TIMEOUT / 10).await?;
         Some(space_check::ReplicaFailback { name: primary.vm.name.clone(), why, needs })
     };

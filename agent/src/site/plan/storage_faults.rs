@@ -3,7 +3,7 @@
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{RunChoices, RunStep, RunVm, SiteRun};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::failover::{Selection, leave_out};
@@ -32,9 +32,6 @@ pub(in crate::site) async fn leave_out_damaged(context: &AgentContext, run: &mut
 /// Adds notes to a failback `plan` about discarded old copies and full storage. If there is no space for a VM's
 /// recovery point, sets `reads_live_disks` in `choices`.
 pub(in crate::site) async fn adjust_failback(context: &AgentContext, plan: &mut RunPlan, choices: &mut RunChoices) {
-    if context.node.state().level_with(&plan.run.peer) < feature::RECOVERY {
-        return;
-    }
     let (in_rounds, others): (Vec<&RunVm>, Vec<&RunVm>) =
         plan.run.taking_part().partition(|row| plan.run.plans_rounds(row));
     if choices.discard_old_copy {

@@ -13,7 +13,7 @@ use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{PointName, SiteChange};
 use landfall_proto::unusual_change::ChangeStep;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::unusual_change::change_holds;
 
@@ -21,7 +21,6 @@ use crate::codes;
 use crate::decide::replica_host::arrival_times::{had_arrived_by, point_name};
 use crate::decide::replica_host::holds::points_in_use;
 use crate::decide::vms::verb::no_replica_error;
-use crate::node::members::levels::require_level;
 use crate::node::network::answers::unexpected_response_error;
 use crate::site::ask_node;
 use crate::vms::actions::points::resolve_including_former;
@@ -79,7 +78,6 @@ pub async fn remove(
     selector: &VmSelector,
     request: PointRemove,
 ) -> Result<PointsRemoved, Refusal> {
-    require_level(&context.node, "`point remove`", feature::HISTORY)?;
     if request.points.is_empty() == request.older_than_seconds.is_none() {
         return Err(Refusal::invalid("points", "", "specify either points or older_than_seconds"));
     }

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use landfall_proto::Refusal;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
-use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_store::limits::CLOCK_STEP_MAX;
 use landfall_store::state::imports::imported_until;
@@ -33,8 +33,7 @@ pub(in crate::site) fn start_arrival_worker(context: &AgentContext) {
 async fn record_arrivals(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let (state, now) = (node.state(), node.outside.clock.wall());
-    let hosted_replicas =
-        state.replicas.values().filter(|replica| replica.holder == node.me && state.level >= feature::HISTORY);
+    let hosted_replicas = state.replicas.values().filter(|replica| replica.holder == node.me);
     let due_dates = |replica: &Replica| {
         let seen = context.replicas.retention.arrival_times.get(replica.vm.id);
         arrival_times::dates_to_commit(&state, replica, &seen, now, node.config.testing.minute_ms())

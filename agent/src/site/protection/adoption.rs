@@ -7,13 +7,12 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::adoption::{AdoptedVm, SiteAdopt, SiteAdopted};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::HistoryStep;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
 use crate::decide::failover::peer_vm::{PeerVmState, excerpt};
 use crate::decide::vms::verb::history_command;
-use crate::node::members::levels::require_level;
 use crate::node::{Node, network::peers, network::rpc};
 use crate::site::ask_peer;
 use crate::site::commands::resolve_all;
@@ -28,7 +27,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Makes this site the home of the VMs that came from another site.
 pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    require_level(node, "`site adopt`", feature::HISTORY)?;
     let from = pick_home_site(&state, request.site.as_deref())?;
     let except = resolve_all(node, &request.except).await?;
     let vms: Vec<VmId> =

@@ -8,14 +8,13 @@ use landfall_api::shapes::vm::VmEnable;
 use landfall_proto::extension::ExtensionStep;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{HistoryStep, OldCopy};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::extension::{check_extension_step, live_chain};
 
 use crate::codes;
 use crate::decide::vms::claims::check_new_destination;
 use crate::decide::vms::verb::history_command;
-use crate::node::members::levels::require_level;
 use crate::node::network::rpc;
 use crate::site::ask_peer;
 use crate::vms::actions::lost_runs::ensure_run_intact;
@@ -157,7 +156,6 @@ pub(in crate::site) async fn reroute(
     is_home: bool,
 ) -> Result<(), Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    require_level(node, "changing the destination site for a VM", feature::HISTORY)?;
     let step = if is_home { HistoryStep::Rehome(to.clone()) } else { HistoryStep::Redirect(to.clone()) };
     state.check_history(vm, &step)?;
     ensure_run_intact(context, &state, vm).await?;

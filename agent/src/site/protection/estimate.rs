@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, UnixMillis, VmId};
 use landfall_proto::level::{Form, Since};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::message::room::{HostRoom, SiteRoom, VmUsage, Writes};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 
 use super::rule;
@@ -75,8 +75,7 @@ async fn estimate_vms(
     local_vms.sort_by(|(_, a), (_, b)| a.vm.name.cmp(&b.vm.name));
     let fetch_usage = async |host: NodeName, local: LocalVm| {
         let id = local.vm.id;
-        let host =
-            Some(state.member_named(&host)?.id).filter(|host| *host == node.me || state.level >= feature::ESTIMATES)?;
+        let host = state.member_named(&host)?.id;
         let MemberAnswer::Usage(_, usage) =
             ask_node(context, host, MemberRequest::Usage(Form, id), REQUEST_TIMEOUT).await.ok()?
         else {
@@ -101,7 +100,7 @@ async fn estimate_vms(
     result
         .notes
         .extend(peer_space.err().map(|why| format!("the free disk space at the other site is not known: {why}")));
-    let why = "their hosts are unreachable, or a host of this site runs an older version of Landfall";
+    let why = "their hosts are unreachable";
     result
         .notes
         .extend((omitted_count > 0).then(|| format!("the estimate omits {omitted_count} of the VMs because {why}")));
@@ -123,9 +122,6 @@ pub(super) fn average_limit(state: &State) -> Option<u64> {
 
 async fn fetch_peer_space(node: &Node, site: Option<&Fqdn>) -> Result<Option<SiteRoom>, String> {
     let Some(site) = site else { return Ok(None) };
-    if node.state().peers.get(site).is_some_and(|peer| peer.list.level.0 < feature::ESTIMATES) {
-        return Err("that site runs an older version of Landfall".to_owned());
-    }
     match ask_peer(node, site, &rpc::site(SiteRequest::Room(Form)), REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
         SiteAnswer::Room(_, room) => Ok(Some(room)),
         _ => Err("that site sent an unexpected response".to_owned()),

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Primary, SiteChange};
@@ -28,7 +27,7 @@ struct GuestPoll {
 
 /// Starts the worker that queries the guests of the VMs replicated by this host.
 pub(in crate::site) fn start(node: &Node) {
-    let wake = Wake::every(CHECK_INTERVAL).only_if(|state| state.level >= feature::HISTORY);
+    let wake = Wake::every(CHECK_INTERVAL);
     node.start_worker("guest-networks", wake, node, |node, polls| Box::pin(poll_guests(node, polls)));
 }
 

@@ -11,12 +11,11 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::MemberRequest;
 use landfall_proto::model::{Command, SiteChange};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_vm::standstill::Standstill;
 use tokio::time::{sleep, timeout};
 
 use crate::codes;
-use crate::node::members::levels::require_level;
 use crate::node::members::member_view;
 use crate::node::workers::Wake;
 use crate::site::ask_node;
@@ -35,9 +34,6 @@ const REMOVAL_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Pauses the replication of a VM at this site.
 pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) -> Result<VmDetail, Refusal> {
-    if request != VmPause::default() {
-        require_level(&context.node, "this option of `vm pause`", feature::TIMED_PAUSES)?;
-    }
     // Only the sending site can tell when the VM's disks are released.
     let id = match request.wait() {
         Some(_) => replication_control::sending_record(context, vm).await?.vm.id,
@@ -45,7 +41,6 @@ pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) ->
     };
     let timed =
         |time: WaitSeconds| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, u64::from(time) * 1000)));
-    replication_control::check_failed_over_support(context, id)?;
     context.node.proposer.commit(request.for_seconds.map_or(Command::Pause(id), timed)).await?;
     record_event(context, id, "replication_paused", "had its replication paused at this site");
     if let Some(wait) = request.wait() {
@@ -119,10 +114,7 @@ pub async fn disable(
     let state = node.state();
     let disabled = relationships::disable(context, vm).await?;
     let sender = state.primaries.get(&disabled.uuid).and_then(|primary| primary.sender);
-    let can_ask = |host: &MemberId| {
-        *host == node.me
-            || (state.level >= feature::BITMAP_REMOVAL && member_view::liveness(node).get(host) == Some(&true))
-    };
+    let can_ask = |host: &MemberId| *host == node.me || member_view::liveness(node).get(host) == Some(&true);
     if let Some((host, wait)) = sender.filter(can_ask).zip(wait) {
         let deadline = wait.duration().min(REMOVAL_DEADLINE);
         let request = MemberRequest::DropBitmaps(Form, disabled.uuid);

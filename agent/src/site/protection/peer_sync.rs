@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, Position, VmId, VmName};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
@@ -19,7 +18,7 @@ use super::rule;
 use crate::node::network::answers::count_fitting;
 use crate::node::workers::Wake;
 use crate::node::{Node, network::rpc};
-use crate::site::{ask_peer, minutes, peer_supports_runs};
+use crate::site::{ask_peer, minutes};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::missing_vms;
 
@@ -42,7 +41,7 @@ struct Unprotected {
 async fn count_unprotected(node: &Node) -> Unprotected {
     let unprotected = rule::list_unprotected(node).await;
     let mut names: Vec<VmName> =
-        unprotected.iter().filter_map(|vm| vm.name.parse().ok()).take(SiteRun::VMS_MAX).collect();
+        unprotected.iter().filter_map(|vm| vm.name.parse().ok()).take(SiteRun::VMS_PER_MESSAGE).collect();
     names.truncate(count_fitting(&names));
     Unprotected { names, non_exempt_count: unprotected.iter().filter(|vm| !vm.is_exempt).count() as u32 }
 }
@@ -51,7 +50,7 @@ async fn count_unprotected(node: &Node) -> Unprotected {
 async fn record_deleted_vms(node: &Node, state: &State) {
     let candidates: Vec<VmId> = state.primaries.keys().copied().filter(|vm| state.may_be_gone(*vm)).collect();
     let is_unrecorded = |vm: &VmId| state.gone_since(*vm).is_none() && !state.vm(*vm).is_in_failover();
-    if let Some(site) = state.cap().filter(|_| state.level >= feature::HISTORY && candidates.iter().any(is_unrecorded))
+    if let Some(site) = state.cap().filter(|_| candidates.iter().any(is_unrecorded))
         && let Some(mut gone) = missing_vms(node, &candidates).await.filter(|gone| gone.iter().any(is_unrecorded))
     {
         gone.truncate(count_fitting(&gone));
@@ -88,7 +87,7 @@ fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<S
     let proofs: Vec<_> = received.filter_map(|vm| Some((vm, *state.site.proven.get(&vm)?))).collect();
     let needs_names = sent_vms().next().is_some() || has_forgotten_replicas(state, peer);
     let mut updates = Vec::from_iter(needs_names.then(|| SiteRequest::Unprotected(unprotected.names.clone())));
-    if sent_vms().next().is_some() && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::HISTORY) {
+    if sent_vms().next().is_some() {
         let sent_matching = |predicate: &dyn Fn(VmId) -> bool| {
             let mut vms: Vec<VmId> = sent_vms().filter(|vm| predicate(*vm)).collect();
             vms.truncate(count_fitting(&vms));
@@ -103,7 +102,7 @@ fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<S
         updates.extend(split_requests(guests, |batch| SiteRequest::GuestNetworks(Form, batch)));
     }
     let receives = state.replicas.values().any(|replica| replica.primary == *peer);
-    if receives && state.peers.get(peer).is_some_and(|peer| peer.list.level.0 >= feature::SHARED_RULES) {
+    if receives {
         updates.push(SiteRequest::HasRules(Form, !state.rules_for(peer).is_empty()));
     }
     updates.extend(split_requests(plans, SiteRequest::Plans).chain(split_requests(proofs, SiteRequest::Proofs)));
@@ -162,7 +161,7 @@ async fn sync_peers(context: &AgentContext, sync: &mut SyncState) {
     let is_resend_due = resent_at.take_if(|resent_at| resent_at.elapsed() >= RESEND_INTERVAL).is_some();
     resent_at.get_or_insert_with(Instant::now);
     sent.retain(|peer, sent| sent.is_sending || (state.peers.contains(peer) && !is_resend_due));
-    for peer in state.peers.keys().filter(|peer| peer_supports_runs(node, peer)) {
+    for peer in state.peers.keys() {
         let sent = sent.entry(peer.clone()).or_default();
         if sent.is_sending || sent.synced_to == Some(state.applied) {
             continue;

@@ -6,14 +6,13 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::model::SiteChange;
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::extension::{live_chain, rule_extension};
 
 use super::rule::{self, ENABLE_CONCURRENCY};
 use super::third_site;
 use crate::codes;
-use crate::node::members::levels::require_level;
 use crate::site::commands::resolve_all;
 use crate::vms::context::AgentContext;
 
@@ -26,7 +25,6 @@ pub async fn protect(context: &AgentContext, request: ReplicaSites) -> Result<Re
         result.third_site = rule_extension(&state).filter(|far| **far != result.protected.protection.to).cloned();
         return Ok(result);
     }
-    require_level(node, if moves { "`site protect --move`" } else { "a third site" }, feature::EXTENSIONS)?;
     if moves && protect.to.is_none() {
         return Err(Refusal::invalid("to", "", "with --move, specify the new replica site with --to"));
     }

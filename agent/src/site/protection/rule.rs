@@ -13,7 +13,7 @@ use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::{Frequency, Primary, Protection, SiteChange, VmSpec};
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Class, Code, Refusal, feature};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_vm::launching::is_disk_of_guest;
@@ -24,7 +24,6 @@ use crate::codes;
 use crate::decide::site;
 use crate::decide::site::replacement::{self, ElsewhereVm};
 use crate::node::Node;
-use crate::node::members::levels::{check_frequency, require_level};
 use crate::node::workers::Wake;
 use crate::site::commands::resolve_all;
 use crate::site::minutes;
@@ -95,12 +94,10 @@ pub(super) async fn protect(
     moves: bool,
 ) -> Result<SiteProtected, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    require_level(node, "`site protect`", feature::RUNS)?;
     let to = replica_site(&state, &request)?;
     let mut rule = effective_rule(&state, &to);
     rule.frequency = request.frequency_seconds.unwrap_or(rule.frequency);
     rule.recovery_points = request.recovery_points.map_or(rule.recovery_points, |points| points.get());
-    check_frequency(node, &rule.to, rule.frequency)?;
     let inventory = collect_full_inventory(node).await;
     let unlisted_warning = unlisted_hosts_warning(&inventory);
     let except = resolve_all(node, &request.except).await?;
@@ -138,13 +135,9 @@ pub(super) async fn protect(
         state.permit(&to).err().map(|why| format!("the VMs would be unable to fail back after a failover: {why}"));
     let is_failed_over = enabled.iter().any(|vm| state.vm(vm.uuid).is_failed_over());
     let final_warning = is_failed_over.then(|| {
-        let points = match state.level_with(&to) >= feature::SENDING_AHEAD {
-            true => format!("The VMs keep their recovery points here until {to} has one"),
-            false => format!("The VMs get no new recovery points until the initial replication to {to} is complete"),
-        };
         format!(
-            "the failovers become final and can no longer be cancelled. {points}. Their home site does not \
-             change; run `landfall site failback` later to move them back"
+            "the failovers become final and can no longer be cancelled. The VMs keep their recovery points here until \
+             {to} has one. Their home site does not change; run `landfall site failback` later to move them back"
         )
     });
     warnings.extend(failback_warning.into_iter().chain(final_warning).chain(unlisted_warning));
@@ -194,14 +187,14 @@ fn guest_bytes(vm: &VmSpec) -> u64 {
 
 /// Sets an error on the `vms` that would exceed the number of VMs that one site failover can start.
 fn reject_over_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
-    let limit = site::run_limit(state, to);
+    let limit = landfall_proto::model::SiteRun::VMS_MAX;
     let replicated_count = state.primaries.values().filter(|primary| primary.to == *to).count();
     let refusal = Refusal::new(
         Class::Refused,
         codes::RUN_TOO_LARGE,
         format!("a site failover to {to} is limited to {limit} VMs"),
     );
-    let refusal = refusal.remedy(site::run_limit_remedy(limit));
+    let refusal = refusal.remedy(site::RUN_LIMIT_REMEDY);
     for vm in vms.iter_mut().filter(|vm| is_eligible(vm)).skip(limit.saturating_sub(replicated_count)) {
         vm.fault = Some(refusal.clone().into());
     }

@@ -8,14 +8,13 @@ use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest, ExtensionStep};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::extension::home::check_chain_levels;
 use landfall_store::state::extension::{check_extension_step, extension, live_chain, rule_extension};
 
 use super::destination;
 use crate::codes;
-use crate::node::members::levels::require_level;
 use crate::site::names::{find_site, join_caps};
 use crate::vms::context::AgentContext;
 use crate::vms::extension::ask_site;
@@ -114,7 +113,6 @@ pub(super) async fn set(context: &AgentContext, vm: VmId, far: Option<&Fqdn>) ->
 
 /// Implements `vm set --extend-to`.
 pub async fn set_for_vm(context: &AgentContext, selector: &VmSelector, extend_to: &str) -> Result<VmExtended, Refusal> {
-    require_level(&context.node, "a third site", feature::EXTENSIONS)?;
     let (vm, state) = (resolve(&context.node, selector).await?, context.node.state());
     let primary = state.primaries.get(&vm).ok_or_else(|| {
         let remedy = match state.vm(vm).peer() {

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use landfall_api::shapes::site::{BootSet, VmBoot};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{Attachment, Boot, Profile, SiteChange};
-use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_vm::service::{PACEMAKER, VmReport, VmRole, VmState};
 use landfall_vm::site::{GuestQuestion, VmResources};
@@ -20,11 +20,10 @@ use crate::codes;
 use crate::decide::send::disk_size::needs_operator;
 use crate::decide::site::capacity::NodeCapacity;
 use crate::failover::last_written;
-use crate::node::members::levels::require_level;
 use crate::node::workers::Wake;
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::rpc};
-use crate::site::{ask_peer, minutes, peer_supports_runs};
+use crate::site::{ask_peer, minutes};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{not_replicated_error, resolve};
 
@@ -36,7 +35,6 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Sets a VM's boot order and probe port (`vm set --order --port`). Updates the other site first, so that both agree.
 pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    require_level(node, "a boot order", feature::RUNS)?;
     let record = state.vm(resolve(node, vm).await?);
     let (spec, peer) = record.spec().zip(record.peer()).ok_or_else(|| not_replicated_error(vm))?;
     let before = state.site.boot(spec.id);
@@ -44,7 +42,7 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     let boot = Boot { order: request.order.unwrap_or(before.order), port };
     boot.check()?;
     // Skip an unreachable peer, so that the boot order can be changed during a disaster.
-    if peer_supports_runs(node, peer) && !context.monitor.is_cut_off(peer) {
+    if state.peers.contains(peer) && !context.monitor.is_cut_off(peer) {
         ask_peer(node, peer, &rpc::site_done(SiteRequest::Boot(spec.id, boot)), PEER_TIMEOUT).await?;
     }
     node.proposer.commit_change(SiteChange::Boot(spec.id, boot)).await?;
@@ -116,14 +114,12 @@ async fn update_profiles(context: &AgentContext, worker: &mut WorkerState) {
             drop(node.proposer.commit_change(SiteChange::Profile(vm, profile)).await);
         }
     }
-    if state.level >= feature::HISTORY {
-        let notes = service.notes().await;
-        for ObservedVm { vm, is_stuck, .. } in current.iter().filter(|observed| observed.is_sent) {
-            let is_transient = notes.as_ref().ok().map(|notes| {
-                notes.iter().any(|entry| entry.vm == *vm && [codes::VM_TRANSIENT, PACEMAKER].contains(&&*entry.code))
-            });
-            record_flags(node, &state, *vm, *is_stuck, is_transient).await;
-        }
+    let notes = service.notes().await;
+    for ObservedVm { vm, is_stuck, .. } in current.iter().filter(|observed| observed.is_sent) {
+        let is_transient = notes.as_ref().ok().map(|notes| {
+            notes.iter().any(|entry| entry.vm == *vm && [codes::VM_TRANSIENT, PACEMAKER].contains(&&*entry.code))
+        });
+        record_flags(node, &state, *vm, *is_stuck, is_transient).await;
     }
     *previous = current;
     *refresh_at = Some(Instant::now() + minutes(node, 1));

@@ -5,7 +5,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::storage::StorageSpace;
-use landfall_proto::feature;
 use landfall_proto::id::MemberId;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, StorageRoom};
@@ -39,8 +38,6 @@ pub async fn list(context: &AgentContext) -> Vec<StorageSpace> {
 
 /// Asks each live host for which `is_wanted` holds about its storage locations.
 async fn measure(context: &AgentContext, is_wanted: impl Fn(MemberId) -> bool) -> Vec<(MemberId, StorageRoom)> {
-    let level = context.node.state().level;
-    let should_query = |member: MemberId| (member == context.node.me || level >= feature::HISTORY) && is_wanted(member);
     let query_host = async |member: MemberId| match timeout(
         REQUEST_TIMEOUT,
         ask_node(context, member, MemberRequest::Room(Form), REQUEST_TIMEOUT),
@@ -51,7 +48,7 @@ async fn measure(context: &AgentContext, is_wanted: impl Fn(MemberId) -> bool) -
         _ => Vec::new(),
     };
     let live =
-        member_view::liveness(&context.node).into_iter().filter(|(member, is_live)| *is_live && should_query(*member));
+        member_view::liveness(&context.node).into_iter().filter(|(member, is_live)| *is_live && is_wanted(*member));
     let requests: Vec<_> = live.map(|(member, _)| query_host(member)).collect();
     join_all(requests).await.concat()
 }

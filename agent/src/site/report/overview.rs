@@ -6,7 +6,6 @@ use futures_util::future::join_all;
 use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::run::NodeMemory;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
-use landfall_proto::feature;
 use landfall_proto::id::{ClusterName, Fqdn};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
@@ -58,10 +57,7 @@ pub(in crate::site) async fn takeover_obstacles(context: &AgentContext, primary:
 /// Asks each reachable replica site why it could not take over from this site.
 pub async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     let state = context.node.state();
-    let reports_readiness = |peer: &&Peer| {
-        peer.list.level.0 >= feature::SHARED_READINESS
-            && state.primaries.values().any(|primary| primary.to == peer.list.cap)
-    };
+    let reports_readiness = |peer: &&Peer| state.primaries.values().any(|primary| primary.to == peer.list.cap);
     let question = rpc::site(SiteRequest::Readiness(Form));
     let ask = async |site: Fqdn| {
         if context.monitor.is_cut_off(&site) {

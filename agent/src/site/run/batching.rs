@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmName;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Progress, RunChoices, RunVm, SiteChange, SiteRun};
-use landfall_proto::{Refusal, feature};
 use landfall_store::state::run_options::with_force;
 
 use crate::node::Node;
 use crate::node::network::answers::count_fitting;
 
-/// Returns `base` plus `per_vm` for each row beyond `SiteRun::VMS_MAX`.
+/// Returns `base` plus `per_vm` for each row beyond `SiteRun::VMS_PER_MESSAGE`.
 pub(in crate::site) fn scale_duration(base: Duration, per_vm: Duration, rows: usize) -> Duration {
-    base + per_vm * rows.saturating_sub(SiteRun::VMS_MAX) as u32
+    base + per_vm * rows.saturating_sub(SiteRun::VMS_PER_MESSAGE) as u32
 }
 
 /// Copies `run` for a request. A large run loses its VM names and most progress fields, which the other site ignores.
 pub(in crate::site) fn compact_run(run: &SiteRun) -> Box<SiteRun> {
     let mut run = Box::new(run.clone());
-    if let Some(name) = "-".parse::<VmName>().ok().filter(|_| run.vms.len() > SiteRun::VMS_MAX) {
+    if let Some(name) = "-".parse::<VmName>().ok().filter(|_| run.vms.len() > SiteRun::VMS_PER_MESSAGE) {
         for RunVm { name: vm_name, progress, .. } in &mut run.vms {
             *vm_name = name.clone();
             *progress = Progress { step: progress.step, point: progress.point, ..Progress::default() };
@@ -30,14 +30,11 @@ pub(in crate::site) fn compact_run(run: &SiteRun) -> Box<SiteRun> {
 
 /// Commits a new run, splitting a large run across several log entries.
 pub(in crate::site) async fn commit_run(node: &Node, run: SiteRun, choices: &RunChoices) -> Result<(), Refusal> {
-    let choices = (node.state().level_with(&run.peer) >= feature::RECOVERY).then(|| with_force(&run, choices.clone()));
-    let total = run.vms.len();
-    let change = |part: SiteRun, offset: usize| match choices.clone() {
-        Some(choices) => SiteChange::BeginWith(Form, Box::new(part), offset as u32, total as u32, choices),
-        None if total <= SiteRun::VMS_MAX => SiteChange::Begin(Box::new(part)),
-        None => SiteChange::BeginPart(Form, Box::new(part), offset as u32, total as u32),
+    let (choices, total) = (with_force(&run, choices.clone()), run.vms.len());
+    let change = |part: SiteRun, offset: usize| {
+        SiteChange::BeginWith(Form, Box::new(part), offset as u32, total as u32, choices.clone())
     };
-    if total <= SiteRun::VMS_MAX {
+    if total <= SiteRun::VMS_PER_MESSAGE {
         return node.proposer.commit_change(change(run, 0)).await;
     }
     let mut run = run.bounded();

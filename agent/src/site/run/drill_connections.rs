@@ -9,11 +9,10 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{ConnectionNews, ConnectionVerb, MemberAnswer, MemberRequest};
 use landfall_proto::model::{Goal, PromotionId};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
-use crate::node::members::levels::require_level;
 use crate::node::network::answers::unexpected_response_error;
 use crate::site::ask_node;
 use crate::vms::context::AgentContext;
@@ -46,7 +45,6 @@ pub async fn forward_request(
     vm: &VmSelector,
     request: ConnectionRequest,
 ) -> Result<ConnectionStatus, Refusal> {
-    require_level(&context.node, "`site connect`", feature::HISTORY)?;
     let verb = match request {
         ConnectionRequest::Try { port } => ConnectionVerb::Try(port),
         ConnectionRequest::Open { port } => ConnectionVerb::Open(port),

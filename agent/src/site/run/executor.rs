@@ -16,7 +16,7 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest, Signs, SiteAnsw
 use landfall_proto::model::{
     Command, FailoverStep, Goal, HistoryStep, Moment, Progress, RunStep, RunVm, SiteChange, SiteRun,
 };
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::run_options::choices_of;
 use parking_lot::Mutex;
@@ -153,7 +153,7 @@ impl<'p> RunExecutor<'p> {
         let (mut busy_vms, mut in_flight) = (BTreeSet::new(), FuturesUnordered::new());
         let mut pause = Duration::ZERO;
         let node = &self.context.node;
-        let has_hooks = node.state().level >= feature::HISTORY && !hook_scripts::list(node).await.is_empty();
+        let has_hooks = !hook_scripts::list(node).await.is_empty();
         loop {
             let mut poll = Box::pin(async move {
                 sleep(pause).await;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::doctor::Finding;
+use landfall_proto::Refusal;
 use landfall_proto::id::MemberId;
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Moment, SiteChange, StepFile, StepOutcome};
-use landfall_proto::{Refusal, feature};
 use landfall_vm::steps::StepCall;
 use tokio::time::{Instant, sleep};
 
@@ -81,10 +81,7 @@ async fn run_script(node: &Node, call: StepCall) -> StepOutcome {
 /// Returns `doctor` findings about the hook scripts of the hosts that could become the leader.
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
-    let should_query = |member: MemberId| {
-        (member == context.node.me || state.level >= feature::HISTORY)
-            && state.members.get(&member).is_some_and(|member| !member.witness)
-    };
+    let should_query = |member: MemberId| state.members.get(&member).is_some_and(|member| !member.witness);
     let query_host =
         async |member: MemberId| match ask_node(context, member, MemberRequest::Steps(Form), LIST_TIMEOUT).await {
             Ok(MemberAnswer::Steps(_, steps)) => Some((member_name(&state, member), steps)),
@@ -93,5 +90,5 @@ pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let live =
         member_view::liveness(&context.node).into_iter().filter(|(member, is_live)| *is_live && should_query(*member));
     let requests: Vec<_> = live.map(|(member, _)| query_host(member)).collect();
-    hook_scripts::findings(&state, &Vec::from_iter(join_all(requests).await.into_iter().flatten()))
+    hook_scripts::findings(&Vec::from_iter(join_all(requests).await.into_iter().flatten()))
 }

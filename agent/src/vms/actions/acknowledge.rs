@@ -3,21 +3,19 @@
 use landfall_api::events::Happening;
 use landfall_api::shapes::unusual_change::VmAcknowledged;
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::Refusal;
 use landfall_proto::level::Form;
 use landfall_proto::model::SiteChange;
 use landfall_proto::unusual_change::ChangeStep;
-use landfall_proto::{Refusal, feature};
 use landfall_store::state::unusual_change::change_holds;
 
 use crate::decide::replica_host::unusual_change::finding;
-use crate::node::members::levels::require_level;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
 
 /// Ends the warning about a VM. Its held points stay.
 pub async fn acknowledge(context: &AgentContext, selector: &VmSelector) -> Result<VmAcknowledged, Refusal> {
     let node = &context.node;
-    require_level(node, "`vm acknowledge`", feature::UNUSUAL_CHANGE)?;
     let vm = resolve(node, selector).await?;
     let (state, now) = (node.state(), node.retention_clock.now());
     let Some(warning) = finding(&state, vm, now) else {

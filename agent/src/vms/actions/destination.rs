@@ -3,23 +3,22 @@
 use std::path::Path;
 use std::time::Duration;
 
+use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Goal, Primary, RunVm, SiteRun};
-use landfall_proto::{Refusal, feature};
+use landfall_proto::model::{Goal, Primary, SiteRun};
 use landfall_replica::image::indirect::{network_name, stored_in};
 use landfall_store::State;
 use landfall_store::state::extension::live_chain;
 use landfall_store::state::run_options::choices_of;
 
 use super::storage_checks::local_disk_damage;
-use crate::codes;
 use crate::decide::failover::admission;
 use crate::decide::site::space_check;
-use crate::failover::admission::peer::{old_version_warning, request_admission};
+use crate::failover::admission::peer::request_admission;
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::network::{peers, rpc};
 use crate::vms::context::AgentContext;
@@ -96,31 +95,12 @@ async fn check_hosts(context: &AgentContext, state: &State, to: &Fqdn, vms: &[Vm
                 Box::pin(check_space(context, state, to, vms, moving, &mut findings)).await;
             }
         }
-        Move::Site(run) => {
-            // A current site has run the preflight checks for its own plan, because it chooses the hosts.
-            if let Some(warning) = old_version_warning(state, to) {
-                findings.warnings.push(warning);
-                let checks = run.taking_part().map(|row| older_site_obstacles(context, state, to, row));
-                findings.blockers = join_bounded(checks.collect()).await.concat();
-            }
-            Box::pin(check_space(context, state, to, vms, moving, &mut findings)).await;
-        }
+        // That site has run the preflight checks for its own plan, because it chooses the hosts.
+        Move::Site(_) => Box::pin(check_space(context, state, to, vms, moving, &mut findings)).await,
     }
     let snapshot_note = async |vm: VmId| Some((vm, snapshot_loss_warning(node, vm).await?));
     findings.notes.extend(join_bounded(vms.iter().map(|vm| snapshot_note(*vm)).collect()).await.into_iter().flatten());
     findings
-}
-
-async fn older_site_obstacles(context: &AgentContext, state: &State, to: &Fqdn, row: &RunVm) -> Vec<Refusal> {
-    let vm = state.vm(row.vm);
-    let is_sent =
-        |primary: &&Primary| primary.to == *to && vm.promotion.is_none_or(|promotion| !promotion.state.is_over());
-    let Some(primary) = vm.primary.filter(is_sent) else { return Vec::new() };
-    let mut obstacles = Box::pin(request_admission(&context.node, state, primary, true)).await.obstacles;
-    // A running old copy is not a blocker, because the run stops it.
-    obstacles.retain(|why| why.code != codes::PRIMARY_RUNS);
-    obstacles.iter_mut().for_each(|why| why.message = format!("{}: {}", row.name, why.message));
-    obstacles
 }
 
 async fn check_space(
@@ -156,18 +136,17 @@ async fn check_space(
         loads.push(load);
     }
     if let unchecked @ 1.. = vms.len() - loads.len() {
-        let why = "their hosts are unreachable, or a host of this site runs an older version of Landfall";
+        let why = "their hosts are unreachable";
         findings.warnings.push(format!("could not check the disk space for {unchecked} of the VMs because {why}"));
     }
     let mut shortages = space_check::shortages(state.cap().unwrap_or(to), needs);
-    let can_skip_replicas =
-        matches!(moving, Move::Site(run) if run.goal == Goal::Move) && state.level_with(to) >= feature::ROUNDS;
+    let can_skip_replicas = matches!(moving, Move::Site(run) if run.goal == Goal::Move);
     if let Some(warning) = space_check::no_reverse_replicas_note(to, &shortages).filter(|_| can_skip_replicas) {
         findings.warnings.push(warning);
         findings.skips_replicas = true;
         shortages.clear();
     }
-    match fetch_peer_needs(context, state, to, loads).await {
+    match fetch_peer_needs(context, to, loads).await {
         Ok(needs) => {
             findings.warnings.extend(space_check::log_space_warning(to, &needs));
             shortages.extend(space_check::shortages(to, needs));
@@ -199,9 +178,6 @@ pub(crate) async fn measure_departure(
     if host == context.node.me {
         return context.failover.disks.space_for_departure(vm, to.clone()).await.ok();
     }
-    if context.node.state().level < feature::ROOM_CHECKS {
-        return None;
-    }
     let request = rpc::member(MemberRequest::Departure(Form, vm, to.clone()));
     let MemberAnswer::Departure(_, load, needs) = request.try_ask_member(&context.node, host, deadline).await? else {
         return None;
@@ -227,13 +203,9 @@ fn volume_write_note(state: &State, load: &VmLoad) -> Option<String> {
 
 async fn fetch_peer_needs(
     context: &AgentContext,
-    state: &State,
     peer: &Fqdn,
     mut loads: Vec<VmLoad>,
 ) -> Result<Vec<RoomNeed>, String> {
-    if state.peers.get(peer).is_none_or(|peer| peer.list.level.0 < feature::ROOM_CHECKS) {
-        return Err("that site runs an older version of Landfall".to_owned());
-    }
     let mut needs = Vec::new();
     while !loads.is_empty() {
         let count = count_fitting(&loads).max(1);

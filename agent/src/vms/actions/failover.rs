@@ -8,7 +8,7 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::model::{Command, FailoverStep, HistoryStep, PromotionId, Replica};
 use landfall_proto::refusal::quoted;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::FILLED_BY;
 use landfall_store::state::imports::awaits_start;
@@ -247,7 +247,6 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
                 let check = third_site.remove(&vm).unwrap_or_default();
                 prepared.plan.warnings.extend(check.warnings);
                 prepared.blockers.extend(check.blocker);
-                prepared.choice.if_died.take_if(|_| state.level < feature::LOSS_IF_DIED);
             }
         }
         FailoverAction::Planned => {
@@ -331,7 +330,7 @@ async fn prepare_replica(
                     if point.state == PointState::Damaged {
                         intact_point::plan_repair(context, state, replica, &holder, point, request, prepared).await;
                     } else {
-                        plan_verification(state, replica, point, request, prepared);
+                        plan_verification(replica, point, request, prepared);
                     }
                 }
                 None => prepared.blockers.push(point_not_found_error(&holder.points, request.point)),

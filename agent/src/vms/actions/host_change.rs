@@ -10,7 +10,7 @@ use landfall_api::shapes::words::Step;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::model::{HistoryStep, PromotionId, Replica, StayStep};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{sleep, timeout};
 
@@ -20,7 +20,6 @@ use crate::decide::failover::{admission, paused_error};
 use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::admission::Start;
-use crate::node::members::levels::require_level;
 use crate::node::{members::member_view, vm_service::vm_locations};
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::context::AgentContext;
@@ -160,7 +159,6 @@ async fn check_target_hosts(
 
 /// Restarts failed-over VMs on other hosts. Checks all VMs first, so that none is stopped if any cannot move.
 pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<RestartedVm>, Refusal> {
-    require_level(&context.node, "--restart", feature::OWN_POINTS)?;
     let state = context.node.state();
     let to = request.to.as_ref().map(|to| find_member(&state, to, "to")).transpose()?;
     let replicas = selected_replicas(context, &state, &request).await?;
@@ -190,7 +188,6 @@ pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<Res
 async fn cancel_move(context: &AgentContext, state: &State, replica: &Replica) -> Result<(), Refusal> {
     let vm = replica.vm.id;
     let Some(planned) = state.planned_restart(vm) else { return Ok(()) };
-    require_level(&context.node, "cancelling a move", feature::ENDED_RUNS)?;
     context.node.proposer.commit(stay_command(vm, StayStep::RecallRestart(planned.id))).await?;
     if context.node.state().running(vm).is_none_or(|running| running.id != planned.id) {
         return Ok(());

@@ -8,20 +8,20 @@ use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
 use landfall_proto::extension::Chain;
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, VmId};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Form;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalImage;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{HeldPoint, HoldReason, VmSpec};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::manifest::RECOVERY_POINTS_MAX;
 use landfall_store::state::extension::extension;
 use tokio::time::Instant;
 
 use crate::codes;
+use crate::decide::send::disk_size::check_limits;
 use crate::node::network::{peers, rpc};
-use crate::send::senders::disk_layout::check_limits;
 use crate::vms::context::AgentContext;
 
 /// How long the replica site may take to place a replica.
@@ -33,11 +33,10 @@ const LOCATE_DEADLINE: Duration = Duration::from_secs(2);
 /// The maximum time that `--wait` keeps retrying a site that is slow to confirm the replica.
 const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(100);
 
-/// Returns the image format of each replicated disk. Empty if the cluster's `level` is too low to store formats.
-pub(crate) fn image_formats(level: Level, vm: &VmSpec, images: &[LocalImage]) -> BTreeMap<DiskTarget, DiskFormat> {
+/// Returns the image format of each replicated disk.
+pub(crate) fn image_formats(vm: &VmSpec, images: &[LocalImage]) -> BTreeMap<DiskTarget, DiskFormat> {
     let replicated = images.iter().filter(|image| vm.disks.iter().any(|disk| disk.target == image.target));
-    let formats = replicated.map(|image| (image.target.clone(), image.format.clone()));
-    if level >= feature::IMAGE_FORMATS { formats.collect() } else { BTreeMap::new() }
+    replicated.map(|image| (image.target.clone(), image.format.clone())).collect()
 }
 
 /// Returns the total allocated size of the VM's images. `None` if any size is unknown, or all are fully allocated.
@@ -69,7 +68,7 @@ pub(crate) async fn existing_retention(
 async fn count_existing_points(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<RecoveryPoints, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     // This site may have been recreated while the other site still has the replica.
-    let Some(peer) = state.peers.get(to).filter(|peer| peer.list.level.0 >= feature::STAYS) else {
+    let Some(peer) = state.peers.get(to) else {
         return Ok(RecoveryPoints::default());
     };
     let query = rpc::site(SiteRequest::Rewind(Form, vm, RewindRequest::Holds(Form)));
@@ -109,7 +108,7 @@ pub(crate) async fn place_replica(
     vm: &VmSpec,
     images: &[LocalImage],
 ) -> Result<Location, Refusal> {
-    check_limits(&context.node.state(), vm, &request.to)?;
+    check_limits(&vm.disks)?;
     let max_wait = request.wait_seconds.map_or(Duration::ZERO, WaitSeconds::duration).min(CONFIRM_WAIT_MAX);
     let deadline = Instant::now() + max_wait;
     loop {
@@ -150,7 +149,7 @@ async fn request_placement(
     if *take_over || extension(&state, vm.id).is_some_and(|row| is_in_chain(&row.chain)) {
         return context.senders.take_over(to, vm, *frequency, recovery_points).await;
     }
-    let peer = state.peers.get(to).filter(|peer| peer.list.level.0 >= feature::IMAGE_FORMATS);
+    let peer = state.peers.get(to);
     let (Some(peer), Some(allocated)) = (peer, allocated_bytes(vm, images)) else {
         return context.senders.place(to, vm, *frequency, recovery_points).await;
     };
@@ -191,8 +190,7 @@ mod tests {
         assert_eq!(allocated_bytes(&vm, &[image("vda", Some(1))]), None);
 
         let images = [image("vda", None), image("vdc", None)];
-        let recorded = image_formats(feature::IMAGE_FORMATS, &vm, &images);
+        let recorded = image_formats(&vm, &images);
         assert_eq!(recorded.keys().map(DiskTarget::as_str).collect::<Vec<_>>(), ["vda"], "replicated disks alone");
-        assert!(image_formats(Level::FIRST, &vm, &images).is_empty());
     }
 }

@@ -1,6 +1,5 @@
 //! The `network` commands: per-adapter failover addresses, subnet mapping rules, and a preview of their effect.
 
-use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Addresses, Command, Family, NetworkChange, NetworkRule, Replica, RuleServers, SiteChange};
@@ -13,7 +12,6 @@ use crate::decide::failover::network::{
     FamilyPlan, Origin, emulated_adapter_warnings, plan_adapters, plan_for_replica, readdress_problem,
 };
 use crate::node::Node;
-use crate::node::members::levels::require_level;
 use crate::vms::status::census::resolve;
 use landfall_api::events::Happening;
 use landfall_api::shapes::network::{
@@ -251,7 +249,6 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
     let command = if servers == RuleServers::default() {
         Command::Network(Box::new(NetworkChange::AddRule(rule.clone())))
     } else {
-        require_level(node, "a rule with --gateway or --dns", feature::HISTORY)?;
         Command::Site(Form, Box::new(SiteChange::AddRule(Form, rule.clone(), servers)))
     };
     node.proposer.commit(command).await?;

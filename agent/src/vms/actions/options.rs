@@ -8,12 +8,11 @@ use landfall_api::shapes::vm_set::VmSet;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, SiteChange};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_vm::launching::is_disk_of_guest;
 
 use super::replication_control::{record_event, sending_record};
 use crate::codes;
-use crate::node::members::levels::{check_frequency, require_level};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::collect_inventory;
 use crate::vms::status::show;
@@ -33,8 +32,7 @@ pub async fn set_options(context: &AgentContext, vm: &VmSelector, request: VmSet
     let id = primary.vm.id;
     let state = context.node.state();
     let frequency = frequency_seconds.unwrap_or(primary.frequency);
-    // A failed-over VM keeps its frequency after failback, so its home site must support the value.
-    check_frequency(&context.node, state.vm(id).peer().unwrap_or(&primary.to), frequency)?;
+
     let points = recovery_points.map_or(primary.recovery_points, |points| points.get());
     if (frequency_seconds.is_some() || recovery_points.is_some()) && !state.vm(id).is_failed_over() {
         // Send the options even if they are unchanged: a replica made from the VM's old disks has its old options.
@@ -56,7 +54,6 @@ pub async fn select_disks(
     vm: &VmSelector,
     request: DiskSelection,
 ) -> Result<VmDetail, Refusal> {
-    require_level(&context.node, "changing the excluded disks", feature::DISK_EXCLUSION)?;
     let primary = sending_record(context, vm).await?;
     let id = primary.vm.id;
     // Use the host's own report, since only that includes a new disk that cannot be replicated.

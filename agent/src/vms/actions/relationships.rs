@@ -13,7 +13,7 @@ use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::{Command, Frequency, Outcome, Replica, SiteChange, VmSpec};
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Class, Code, Refusal, feature};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::{FormerOptions, check_start};
 use landfall_vm::faults::{fault_beside_encrypted, fault_beside_untracked, fault_without};
@@ -26,7 +26,6 @@ use crate::decide::cluster::disable_notice::PeerNotice;
 use crate::decide::replica_host::placement;
 use crate::decide::replica_host::reported_restores::refuse_removal;
 use crate::decide::send::disk_size::needs_operator;
-use crate::node::members::levels::check_frequency;
 use crate::node::{Node, members::member_view, network::peers, quorum::confirm, replication::assignment};
 use crate::vms::context::AgentContext;
 use crate::vms::extension::claims;
@@ -100,8 +99,6 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
             if peer_names.is_empty() { "none".to_owned() } else { peer_names.join(", ") }
         )));
     }
-    crate::decide::site::selftest::check_levels(&state, id, &request.to)?;
-    check_frequency(node, &request.to, request.frequency_seconds)?;
     // `Command::Enable` checks this too, but by then the other site would have placed a replica.
     check_start(node.outside.clock.wall(), request.start_at.map(|start| start.0))?;
     let started_at = Instant::now();
@@ -129,7 +126,7 @@ pub(crate) async fn start_replication(
     local: &LocalVm,
     request: &VmEnable,
 ) -> Result<Location, Refusal> {
-    let (node, state) = (&context.node, context.node.state());
+    let node = &context.node;
     let id = local.vm.id;
     claims::refuse_claimed(context, &local.vm).await?;
     let replicated = exclude_disks(&local.vm, &request.exclude)?;
@@ -140,7 +137,7 @@ pub(crate) async fn start_replication(
         }
         location => location?,
     };
-    let formats = Since(initial_placement::image_formats(state.level, &replicated, &images));
+    let formats = Since(initial_placement::image_formats(&replicated, &images));
     let command = Command::Enable {
         vm: Box::new(replicated),
         to: request.to.clone(),
@@ -272,7 +269,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
-    if is_selftest(id) && state.level >= feature::SELFTESTS {
+    if is_selftest(id) {
         return super::selftest::disable(node, id).await;
     }
     let mut vm_name = committed_names(&state).get(&id).cloned().unwrap_or_default();
@@ -309,7 +306,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
 
 /// Returns true if this site protects or reports a VM without a replica, unless that VM is exempt.
 fn is_replica_expected(state: &State) -> bool {
-    let has_verdict = !state.primaries.is_empty() && state.level >= feature::RUNS;
+    let has_verdict = !state.primaries.is_empty();
     has_verdict || state.site.protection.is_some() || state.guests().next().is_some()
 }
 

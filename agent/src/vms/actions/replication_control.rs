@@ -14,7 +14,6 @@ use landfall_store::state::extension::forwarding::forwarding_target;
 
 use super::rewind_points::send_to_member;
 use crate::codes;
-use crate::node::members::levels::require_level;
 use crate::node::network::peers;
 use crate::node::network::rpc;
 use crate::node::network::targets::control_target;
@@ -102,7 +101,6 @@ pub(crate) async fn resolve_replicated(context: &AgentContext, vm: &VmSelector) 
 pub(crate) async fn sending_record(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
     let id = resolve_replicated(context, vm).await?;
     let state = context.node.state();
-    check_failed_over_support(context, id)?;
     state.sending(id).ok_or_else(|| replica_only_error(&state, id))
 }
 
@@ -153,12 +151,4 @@ async fn active_sending_record(context: &AgentContext, vm: &VmSelector) -> Resul
         .remedy(format!("run the command at {}", sending.to)));
     }
     Ok(sending)
-}
-
-/// Fails for a failed-over VM if the site has older hosts, which would ignore changes to its replication.
-pub(crate) fn check_failed_over_support(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
-    if !context.node.state().vm(vm).is_failed_over() {
-        return Ok(());
-    }
-    require_level(&context.node, "this command for a failed-over VM", feature::FAILED_OVER_RECORDS)
 }

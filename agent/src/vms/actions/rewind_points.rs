@@ -12,7 +12,7 @@ use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RestoreRequest, RewindAnswer, RewindRequest, TrailListing, Which, Window};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{HoldReason, Label, Primary, SiteChange};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::behind::behind_report;
 use landfall_store::state::check_room_for_label;
@@ -24,7 +24,6 @@ use crate::codes;
 use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::vms::verb::no_replica_error;
-use crate::node::members::levels::require_level;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::{network::rpc, replication::assignment, replication::rewind};
 use crate::vms::context::AgentContext;
@@ -55,8 +54,8 @@ pub(crate) async fn handle_member_request(
         RewindRequest::ForwardOlder(_) => {
             super::replication_control::forward_older_points(context, vm).await.map(|()| RewindAnswer::Done)?
         }
-        RewindRequest::Plan(disks) => {
-            RewindAnswer::Notes(context.failover.restores.describe_legacy_restore(vm, &disks).await?)
+        RewindRequest::Plan(_) => {
+            return Err(Refusal::outdated("the other site has a host that is older than 0.7.0"));
         }
         RewindRequest::Restore(_, request) => {
             match request {
@@ -171,7 +170,7 @@ pub(crate) async fn send_to_member(
     }
     let deadline = match request {
         RewindRequest::Create(..) => POINT_DEADLINE,
-        RewindRequest::Plan(_) | RewindRequest::Restore(_, RestoreRequest::Plan(..)) => PLAN_DEADLINE,
+        RewindRequest::Restore(_, RestoreRequest::Plan(..)) => PLAN_DEADLINE,
         _ => rewind::REQUEST_TIMEOUT / 2,
     };
     let question = rpc::member(MemberRequest::Rewind(Form, vm, request));
@@ -244,7 +243,6 @@ async fn find_points_host(context: &AgentContext, vm: VmId) -> Result<(MemberId,
 
 /// Returns a VM's trail (rewind journal). The primary site fetches it from the replica site.
 pub async fn trail(context: &AgentContext, vm: &VmSelector, query: TrailQuery) -> Result<TrailStatus, Refusal> {
-    require_level(&context.node, "a trail", feature::HISTORY)?;
     let (vm, state, request) =
         (resolve_including_former(context, vm).await?, context.node.state(), RewindRequest::List(query.window()?));
     let (site, answer) = match state.primaries.get(&vm) {
@@ -256,7 +254,6 @@ pub async fn trail(context: &AgentContext, vm: &VmSelector, query: TrailQuery) -
 
 /// Builds the chosen recovery point at this site. The point is retained for a few minutes.
 pub async fn make_point(context: &AgentContext, vm: &VmSelector, choice: PointChoice) -> Result<PointStatus, Refusal> {
-    require_level(&context.node, "--before for one VM", feature::HISTORY)?;
     let which = choice.which()?;
     make_local_point(context, resolve_including_former(context, vm).await?, which).await.map(Into::into)
 }
@@ -308,7 +305,6 @@ fn was_another_disk(state: &State, vm: VmId, target: &DiskTarget, number: u64) -
 
 /// Returns why each of a VM's recovery points is retained, both at this site and at its replica site.
 pub async fn list_holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointHolds>, Refusal> {
-    require_level(&context.node, "showing why recovery points are retained", feature::STAYS)?;
     let vm = resolve_including_former(context, vm).await?;
     let state = context.node.state();
     let to_holds = |site: Option<Fqdn>, answer: RewindAnswer| match answer {
@@ -349,7 +345,6 @@ pub async fn create_point(
     vm: &VmSelector,
     request: PointCreate,
 ) -> Result<PointStatus, Refusal> {
-    require_level(&context.node, "`point create`", feature::HISTORY)?;
     let (vm, state) = (resolve(&context.node, vm).await?, context.node.state());
     let (text, seconds) = (request.label.trim().to_owned(), request.keep_seconds.unwrap_or(Label::DAYS * 86_400));
     Label::check(&text, seconds)?;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use landfall_api::shapes::Utc;
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberRequest, SiteRequest};
-use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::last_images::LastImages;
 
@@ -42,7 +42,7 @@ pub(crate) async fn local_disk_damage(context: &AgentContext, vm: VmId) -> Optio
 /// Returns the error for an unreadable disk of `vm` at its remote primary `site`.
 pub(crate) async fn remote_disk_damage(node: &Node, site: &Fqdn, vm: VmId) -> Option<Refusal> {
     let state = node.state();
-    let peer = state.peers.get(site).filter(|peer| peer.list.level.0 >= feature::RECOVERY)?;
+    let peer = state.peers.get(site)?;
     let query = rpc::site_done(SiteRequest::CheckStorage(Form, vm));
     peers::ask_peer_within(node, peer, &query, 2 * CHECK_TIMEOUT)
         .await

@@ -8,14 +8,13 @@ use landfall_api::shapes::vm::VmSelector;
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{StorageName, VmId};
 use landfall_proto::model::{Replica, StorageStep};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::storage_moves::storage_move;
 use tokio::time::{Instant, timeout};
 
 use super::relationships::replica_to_move;
 use crate::codes;
-use crate::node::members::levels::require_level;
 use crate::node::{Node, members::member_view};
 use crate::vms::status::census::{member_name, resolve};
 
@@ -24,7 +23,6 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts, repeats or cancels a move, and optionally waits for its end.
 pub async fn move_storage(node: &Node, vm: &VmSelector, request: VmStorageMove) -> Result<VmStorageMoved, Refusal> {
-    require_level(node, "moving a replica to another storage location", feature::STORAGE_MOVES)?;
     let id = resolve(node, vm).await?;
     let state = node.state();
     let replica = replica_to_move(&state, id, vm)?;

@@ -5,10 +5,9 @@ use landfall_api::shapes::rewind::{VmUnbar, VmUnbarred};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::level::Form;
 use landfall_proto::model::SiteChange;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::node::members::levels::require_level;
 use crate::node::replication::half_written::is_half_written;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::resolve;
@@ -16,7 +15,6 @@ use crate::vms::status::census::resolve;
 /// Abandons the unfinished write to a VM's images and lifts its start block.
 pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {
     let node = &context.node;
-    require_level(node, "`vm unbar`", feature::HALF_RESTORED)?;
     // A VM that has left this site and is not replicated can only be named by its UUID.
     let vm = match selector.to_string().parse() {
         Ok(vm) => vm,

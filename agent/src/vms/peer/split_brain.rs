@@ -8,7 +8,7 @@ use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{
     Command, FailoverStep, HandOff, HistoryStep, PointName, PromotionId, PromotionState, Return, Rival, Side,
 };
-use landfall_proto::{Class, Code, Refusal, feature};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::extension::choices::reported_failover;
 use landfall_store::state::extension::home::{is_new_bar, is_other_replica_site};
@@ -65,10 +65,7 @@ async fn try_reverse(context: &AgentContext, from: &Fqdn, request: ReversalReque
     if has_replica && state.lineage(vm) == Some(back.id) {
         return Ok(Vec::new());
     }
-    if state.level >= feature::HISTORY
-        && state.may_be_gone(vm)
-        && missing_vms(&context.node, &[vm]).await == Some(vec![vm])
-    {
+    if state.may_be_gone(vm) && missing_vms(&context.node, &[vm]).await == Some(vec![vm]) {
         return reverse_into_empty_replica(context, from, request).await;
     }
     if let Err(split_brain) = refuse_takeover(&state, vm) {
@@ -280,7 +277,7 @@ pub async fn handle_abandon(
 /// being abandoned or its VM is no longer replicated from the site `from`.
 fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, query_only: bool) -> HandOff {
     if state.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
-        if query_only && state.level >= feature::STORAGE_IMPORTS && !has_trace(state, vm) {
+        if query_only && !has_trace(state, vm) {
             // This site was reinstalled, and the branch may be on storage that is not mounted yet (R23).
             return HandOff::Open;
         }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
-use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Figures, HolderFigures, LocalVm, Point, PointState};
 use landfall_proto::model::{Member, Replica};
@@ -15,7 +14,6 @@ use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
 use crate::codes;
-use crate::gossip::member_versions;
 use crate::latest::Latest;
 use crate::node::network::rpc::Question;
 use crate::node::network::targets::control_target;
@@ -51,8 +49,7 @@ pub(crate) async fn list_member_vms(node: &Node, member: &Member) -> Option<Vec<
     vm_list::fetch_from_member(node, member.id, QUERY_TIMEOUT).await
 }
 
-/// Sends `member` a request that older agents may not support. Returns the response, or a reason for display. Does not
-/// wait for a node that gossip considers down.
+/// Sends `member` a request, unless gossip considers it down. Returns the response, or a reason for display.
 pub(crate) async fn query_live_member<A>(
     node: &Node,
     member: &Member,
@@ -64,16 +61,7 @@ pub(crate) async fn query_live_member<A>(
         return Err(no_response());
     }
     let target = control_target(&node.state(), member.id).ok_or_else(no_response)?;
-    match question.ask(&node.calls, &target, deadline).await {
-        Ok(reply) => reply.map_err(|refusal| refusal.message),
-        Err(CallError::TooOld { speaks, .. }) => {
-            let versions = member_versions(&node.state(), &node.view.latest());
-            let version = versions.into_iter().find(|entry| entry.node == member.node);
-            let version = version.map_or_else(|| "an older version".to_owned(), |entry| entry.version);
-            Err(format!("still runs {version} (level {speaks}), which does not support this request"))
-        }
-        Err(_) => Err(no_response()),
-    }
+    question.ask(&node.calls, &target, deadline).await.map_err(|_| no_response())?.map_err(|refusal| refusal.message)
 }
 
 /// Asks every live node which VMs it has.

@@ -6,7 +6,6 @@ use landfall_api::shapes::failover::{FailoverBranch, FailoverStatus, FailoverWor
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
-use landfall_proto::calls::CallError;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, RunFigures};
@@ -44,7 +43,7 @@ pub(crate) async fn full_status(context: &AgentContext, vm: VmId) -> FailoverSta
         background_percent(context, &record),
         super::history::list_branches(context, vm)
     );
-    // Merge both lists, because an older replica host reports its branches only together with its points.
+    // Merge both lists, because the branches outlast the replica.
     status.branches.extend(stored.into_iter().map(|stored| stored.branch));
     status.branches.sort();
     status.branches.dedup();
@@ -179,7 +178,7 @@ async fn fetch_progress(
 }
 
 /// Describes what remains on `host` of the stopped test failover `id`. Returns `None` if nothing remains or the host is
-/// unreachable. A host below protocol level 8 reports only the test VM, not its files.
+/// unreachable.
 pub(crate) async fn test_leftovers(
     context: &AgentContext,
     host: MemberId,
@@ -194,7 +193,7 @@ pub(crate) async fn test_leftovers(
         let listed = vm_list::fetch_from_member(node, host, QUERY_TIMEOUT).await?;
         let question = rpc::member(MemberRequest::HasTestFiles(Form, vm, id));
         let answer = question.ask(&node.calls, &control_target(&state, host)?, QUERY_TIMEOUT).await;
-        (listed, !matches!(answer, Ok(Ok(MemberAnswer::HasTestFiles(_, false))) | Err(CallError::TooOld { .. })))
+        (listed, !matches!(answer, Ok(Ok(MemberAnswer::HasTestFiles(_, false)))))
     };
     let host = member_name(&state, host);
     if listed.iter().any(|local| local.vm.id == test_vm_id(id)) {

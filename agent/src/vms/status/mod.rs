@@ -268,9 +268,8 @@ pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, R
     let id = vm_detail.status.uuid;
     let until = state.paused_until(id).map(landfall_api::shapes::Utc::from);
     vm_detail.notes.extend(until.map(|until| format!("replication resumes automatically at {until}")));
-    if let Some(rule) = crate::replica_host::replicas::retention::unusual_change::change_rule(&context.node, &state) {
-        vm_detail.notes.extend(rule.notes(&state, id, context.node.retention_clock.now()));
-    }
+    let rule = crate::replica_host::replicas::retention::unusual_change::change_rule(&context.node, &state);
+    vm_detail.notes.extend(rule.notes(&state, id, context.node.retention_clock.now()));
     vm_detail.notes.extend(state.given_back(id).map(|why| format!("the VM's last move failed: {why}")));
     vm_detail.notes.extend(state.stays_off(id).then(|| {
         format!(

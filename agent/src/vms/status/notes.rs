@@ -5,7 +5,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use landfall_api::shapes::doctor::{Finding, Level as Severity};
-use landfall_proto::feature;
 use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::model::Primary;
 use landfall_proto::selftest::is_selftest;
@@ -56,12 +55,7 @@ pub(crate) async fn snapshot_loss_warning(node: &Node, vm: VmId) -> Option<Strin
 pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
     let state = node.state();
     let names = committed_names(&state);
-    // Notes about replicated boot files matter only if the other site is too old to use the files.
-    let is_peer_too_old = |vm| {
-        let peer = state.primaries.get(&vm).and_then(|primary| state.peers.get(&primary.to));
-        peer.is_some_and(|peer| peer.list.level.0 < feature::BOOT_FILES)
-    };
-    let is_relevant = |(_, note): &(NodeName, Note)| note.code != BOOT_FILES || is_peer_too_old(note.vm);
+    let is_relevant = |(_, note): &(NodeName, Note)| note.code != BOOT_FILES;
     let finding = |(host, Note { vm, code, message, remedy }): (NodeName, Note)| {
         let (about, message) = match vm {
             Note::HOST => (host.to_string(), message),

@@ -64,7 +64,7 @@ pub(crate) fn start(context: &AgentContext) {
 }
 
 fn diverging_vms(state: &State) -> impl Iterator<Item = (VmId, PromotionId)> {
-    let vms = state.failovers().filter(|_| state.level >= feature::SECOND_VERSIONS);
+    let vms = state.failovers();
     vms.filter_map(|vm| Some((vm.id, diverging_failover(state, vm.id)?)))
 }
 
@@ -154,12 +154,8 @@ async fn assess(context: &AgentContext, vm: VmId) -> Option<(VersionActivity, Op
     Some((activity, second))
 }
 
-/// Does nothing while a host of this site is too old. Each failback then judges the VM anew.
 async fn commit(node: &Node, vm: VmId, report: Divergence) -> Result<(), Refusal> {
-    if node.state().level >= feature::SECOND_VERSIONS {
-        node.proposer.commit_change(SiteChange::Diverged(Form, vm, report)).await?;
-    }
-    Ok(())
+    node.proposer.commit_change(SiteChange::Diverged(Form, vm, report)).await
 }
 
 /// Fails if this site's version of `vm`, which another site has failed over, may be in production.
@@ -170,14 +166,10 @@ pub(crate) async fn refuse_second_version(context: &AgentContext, vm: VmId) -> R
     }
 }
 
-/// Sends a request of this module to `site`. Fails at once if that site is too old.
+/// Sends a request of this module to `site`.
 async fn ask_site(node: &Node, site: &Fqdn, request: SiteRequest) -> Result<SiteAnswer, Refusal> {
     let state = node.state();
     let peer = state.peers.get(site).ok_or_else(|| Refusal::not_found("peer", site.as_str()))?;
-    if peer.list.level.0 < feature::SECOND_VERSIONS {
-        let message = "a host there runs a Landfall version older than 0.7.0";
-        return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(Refusal::UPGRADE));
-    }
     peers::ask_peer_within(node, peer, &rpc::site(request), PEER_TIMEOUT).await?
 }
 

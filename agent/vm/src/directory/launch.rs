@@ -206,7 +206,7 @@ pub(super) mod tests {
     #[test]
     fn launcher_process() {
         if std::env::var_os(JOB_VARIABLE).is_some() {
-            launch();
+            let _ = launch();
             std::process::exit(1);
         }
     }

@@ -121,7 +121,7 @@ impl Host {
             vm,
             code: BOOT_FILES.to_owned(),
             message: format!("the VM's recovery points include these files from the host: {file_list}"),
-            remedy: "no action is needed if the other site runs Landfall 0.2.0 or newer on all its hosts".to_owned(),
+            remedy: "no action is needed".to_owned(),
         })
     }
 

@@ -125,7 +125,7 @@ fn guard_program() -> GuardProgram {
 #[test]
 fn guard_process() {
     if let Some(uri) = std::env::args_os().next_back().filter(|last| last == URI) {
-        guard(&[uri]);
+        let _ = guard(&[uri]);
         std::process::exit(0);
     }
 }

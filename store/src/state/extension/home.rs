@@ -8,10 +8,11 @@ use landfall_proto::extension::{Chain, ChainState, FailoverReport};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::model::{Divergence, HomeContent, PromotionId, Rival, RunStep, SecondVersion, Side, SiteRun};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 
 use super::{ChainRole, Extension, chain_role, extension, live_chain, remember};
 use crate::codes;
+use crate::state::introduced;
 use crate::state::reversal::vm_error;
 use crate::state::{Entry, State};
 
@@ -64,8 +65,8 @@ pub fn choice_needed_error(state: &State, vm: VmId, site: &Fqdn) -> Refusal {
 pub fn check_chain_levels(state: &State, near: &Fqdn, far: &Fqdn) -> Result<(), Refusal> {
     for site in [near, far] {
         state.require_peer(site).map_err(|why| why.remedy("run `landfall peer list` to see the paired sites"))?;
-        if state.level_with(site) < feature::EXTENSIONS {
-            let older = if state.level < feature::EXTENSIONS { state.cap().unwrap_or(site) } else { site };
+        if state.level_with(site) < introduced::EXTENSIONS {
+            let older = if state.level < introduced::EXTENSIONS { state.cap().unwrap_or(site) } else { site };
             let message = format!("a third site needs Landfall 0.7.0 on every host, but {older} has an older version");
             let remedy = format!("run `landfall cluster status` at {older} to find the older hosts, and upgrade them");
             return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).field("extend_to").remedy(remedy));

@@ -1,10 +1,10 @@
 //! Keeps the history of site runs within its limits.
 
-use landfall_proto::feature;
 use landfall_proto::model::SiteRun;
 
 use crate::limits;
 use crate::state::State;
+use crate::state::introduced;
 use crate::state::selftest::is_selftest_run;
 
 impl State {
@@ -12,7 +12,7 @@ impl State {
     pub(super) fn prune_runs_for(&mut self, run: &SiteRun) {
         let rows = |state: &Self| state.site.runs.values().map(|old| old.vms.len()).sum::<usize>() + run.vms.len();
         let mut is_full = self.site.runs.len() >= limits::SITE_RUNS;
-        while is_full || (self.level >= feature::LARGE_RUNS && rows(self) > limits::RUN_ROWS) {
+        while is_full || (self.level >= introduced::LARGE_RUNS && rows(self) > limits::RUN_ROWS) {
             // A peer with many runs loses its own first, so that it cannot evict another peer's history.
             let sizes = || self.site.runs_with(&run.peer).map(|(_, old)| old.vms.len());
             let has_many =
@@ -28,7 +28,7 @@ impl State {
                 .iter()
                 .filter_map(|row| Some((oldest?, row.vm)))
                 .for_each(|row| _ = self.site.shutdowns.take(&row));
-            if self.level >= feature::LARGE_RUNS {
+            if self.level >= introduced::LARGE_RUNS {
                 self.retain_recovered(&pruned);
             }
             is_full = false;

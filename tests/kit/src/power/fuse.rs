@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
-    OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
-    ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
+    Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, TimeOrNow, WriteFlags,
 };
 
 use super::disk::{Disk, Node, State};
@@ -15,10 +15,6 @@ use super::pages::PAGE;
 
 /// How long the kernel may cache names and attributes. All changes go through the kernel.
 const REMEMBER: Duration = Duration::from_secs(60);
-// The modes of fallocate(2) that are understood.
-const KEEP_SIZE: i32 = 1;
-const PUNCH_HOLE: i32 = 2;
-const ZERO_RANGE: i32 = 16;
 
 /// One mount of a disk. Its requests fail once a newer mount exists.
 pub(super) struct Mounted {
@@ -70,13 +66,8 @@ fn empty(reply: ReplyEmpty, result: Result<(), Errno>) {
     }
 }
 
-fn kind_of(mode: u32) -> Result<FileType, Errno> {
-    match mode & 0o170_000 {
-        0 | 0o100_000 => Ok(FileType::RegularFile),
-        0o140_000 => Ok(FileType::Socket),
-        0o010_000 => Ok(FileType::NamedPipe),
-        _ => Err(Errno::EPERM),
-    }
+fn permissions(mode: Mode) -> u16 {
+    (mode.bits() & 0o7777) as u16
 }
 
 impl Filesystem for Mounted {
@@ -92,30 +83,14 @@ impl Filesystem for Mounted {
         attributes(reply, self.disk.look(self.life, |state| state.attributes(ino.0)));
     }
 
-    fn setattr(
-        &self,
-        _: &Request,
-        ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
-        _: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
-        reply: ReplyAttr,
-    ) {
+    fn setattr(&self, _: &Request, ino: INodeNo, changes: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
+        let SetAttr { mode, uid, gid, size, mtime, .. } = changes;
         let set = self.disk.change(self.life, |state| {
             if let Some(bytes) = size {
                 state.resize(ino.0, bytes)?;
             }
             let node = state.node(ino.0)?;
-            node.mode = mode.map_or(node.mode, |mode| (mode & 0o7777) as u16);
+            node.mode = mode.map_or(node.mode, permissions);
             node.owner = (uid.unwrap_or(node.owner.0), gid.unwrap_or(node.owner.1));
             match mtime {
                 Some(TimeOrNow::SpecificTime(time)) => node.changed = time,
@@ -127,13 +102,37 @@ impl Filesystem for Mounted {
         attributes(reply, set);
     }
 
-    fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: u32, reply: ReplyEntry) {
-        let node = kind_of(mode).map(|kind| Node::new(kind, (mode & 0o7777) as u16, (req.uid(), req.gid())));
-        entry(reply, node.and_then(|node| self.make(parent.0, name, node)));
+    fn mknod(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        kind: FileType,
+        mode: Mode,
+        _: Mode,
+        _: u32,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        if !matches!(kind, FileType::RegularFile | FileType::Socket | FileType::NamedPipe) {
+            return reply.error(Errno::EPERM);
+        }
+        entry(reply, self.make(parent.0, name, Node::new(kind, permissions(mode), (owner.uid, owner.gid))));
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, reply: ReplyEntry) {
-        let node = Node::new(FileType::Directory, (mode & 0o7777) as u16, (req.uid(), req.gid()));
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        _: Mode,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        let node = Node::new(FileType::Directory, permissions(mode), (owner.uid, owner.gid));
         entry(reply, self.make(parent.0, name, node));
     }
 
@@ -153,6 +152,7 @@ impl Filesystem for Mounted {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let renamed = self.disk.change(self.life, |state| {
@@ -184,15 +184,27 @@ impl Filesystem for Mounted {
         entry(reply, linked);
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         match self.disk.look(self.life, |state| state.opened(ino.0)) {
             Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(fault) => reply.error(fault),
         }
     }
 
-    fn create(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: i32, reply: ReplyCreate) {
-        let node = Node::new(FileType::RegularFile, (mode & 0o7777) as u16, (req.uid(), req.gid()));
+    fn create(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        _: Mode,
+        _: OpenFlags,
+        _: bool,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyCreate,
+    ) {
+        let node = Node::new(FileType::RegularFile, permissions(mode), (owner.uid, owner.gid));
         let made = self.make(parent.0, name, node).and_then(|attributes| {
             self.disk.look(self.life, |state| state.opened(attributes.ino.0))?;
             Ok(attributes)
@@ -309,18 +321,19 @@ impl Filesystem for Mounted {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
+        let zeroing = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_ZERO_RANGE;
         let done = self.disk.change(self.life, |state| {
-            if mode & !(KEEP_SIZE | PUNCH_HOLE | ZERO_RANGE) != 0 {
+            if !(zeroing | FallocateFlags::FALLOC_FL_KEEP_SIZE).contains(mode) {
                 return Err(Errno::EOPNOTSUPP);
             }
             let contents = &mut state.node(ino.0)?.contents;
-            if mode & (PUNCH_HOLE | ZERO_RANGE) != 0 {
+            if mode.intersects(zeroing) {
                 contents.zero(offset, length);
             }
-            if mode & KEEP_SIZE == 0 && contents.bytes() < offset + length {
+            if !mode.contains(FallocateFlags::FALLOC_FL_KEEP_SIZE) && contents.bytes() < offset + length {
                 contents.resize(offset + length);
             }
             Ok(())

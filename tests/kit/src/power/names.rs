@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha12Rng;
 
 /// Folder -> name -> file.

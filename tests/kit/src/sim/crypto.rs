@@ -22,7 +22,7 @@ pub fn seeded_crypto(seed: u64) -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         secure_random: random,
         kx_groups: vec![group],
-        ..rustls::crypto::ring::default_provider()
+        ..Arc::unwrap_or_clone(landfall_proto::seam::Outside::machine().crypto)
     })
 }
 

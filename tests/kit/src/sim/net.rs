@@ -11,7 +11,7 @@ use std::time::Duration;
 use landfall_proto::seam::Net;
 use quinn::udp::EcnCodepoint;
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 use tokio::time::Instant;
 

@@ -1,6 +1,6 @@
 //! Runs the checker on valid histories, and on valid histories with a planted violation.
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use super::*;

@@ -7,7 +7,7 @@ use landfall_api::shapes::run::RunState;
 use landfall_api::shapes::site::SiteStatus;
 use landfall_proto::id::Fqdn;
 use landfall_proto::level::Level;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 
 use super::domain::{Hardware, first_disk};
 use super::host::Host;
@@ -47,12 +47,10 @@ impl Plan {
                 .field("config")
                 .remedy("specify this agent's configuration file with --config"));
         }
-        require_level(&site.cap, site.level)?;
         let status: SiteStatus = host.get("/v1/site").await?;
         require_idle(&status)?;
         let peer = to.map_or_else(|| only_peer(&status), Ok)?;
         let PeerLevel { level: peer_level, .. } = host.get(&route(&["peers", peer.as_str(), "level"])).await?;
-        require_level(&peer, peer_level)?;
 
         let capabilities = host.virsh_xml(&["capabilities"], deadline).await?;
         let unknown_vm = |error: Refusal| error.field("like").remedy("run `virsh list --all` to see this host's VMs");
@@ -81,18 +79,6 @@ impl Plan {
     }
 }
 
-fn require_level(site: &Fqdn, level: Level) -> Result<(), Refusal> {
-    if level >= feature::SELFTESTS {
-        return Ok(());
-    }
-    let needed = feature::SELFTESTS;
-    let message =
-        format!("{site} uses compatibility level {level}, but the self-test needs level {needed} at both sites");
-    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message).remedy(format!(
-        "upgrade every host of {site} to Landfall 0.7.0 or newer; `landfall cluster status` there lists their versions"
-    )))
-}
-
 fn require_idle(status: &SiteStatus) -> Result<(), Refusal> {
     let mut runs = status.peers.iter().filter_map(|peer| peer.run.as_ref());
     let Some(run) = runs.find(|run| run.state == RunState::Running) else { return Ok(()) };
@@ -114,14 +100,4 @@ fn only_peer(status: &SiteStatus) -> Result<Fqdn, Refusal> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn selftest_is_refused_naming_the_site_whose_software_version_is_too_old() {
-        let site = "away.example.com".parse().unwrap();
-        assert_eq!(require_level(&site, feature::SELFTESTS), Ok(()));
-        let refusal = require_level(&site, Level(8)).unwrap_err();
-        assert!(refusal.code == codes::OLDER_VERSION && refusal.message.contains("away.example.com"), "{refusal}");
-    }
-}
+mod tests {}

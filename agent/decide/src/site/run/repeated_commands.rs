@@ -5,7 +5,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Goal, Promotion, PromotionState, RunOptions, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::imports::imported;
 use landfall_store::state::run_options::choices_of;
@@ -117,7 +117,7 @@ pub fn may_rewind(state: &State, run: &SiteRun, vm: VmId) -> bool {
         .filter(is_final)
         .map(|entry| entry.started_at)
         .or(record.primary.map(|entry| entry.created_at));
-    let is_requested = run.goal == Goal::Failover && run.options.before.is_some() && state.level >= feature::HISTORY;
+    let is_requested = run.goal == Goal::Failover && run.options.before.is_some();
     is_requested
         && since.is_some_and(|since| since <= run.begun_at)
         && (choices_of(state, run).may_run_twice || !state.is_recovered(vm))

@@ -3,10 +3,10 @@
 use landfall_api::shapes::doctor::Level;
 use landfall_api::shapes::next::{Action, Need};
 use landfall_api::shapes::vm::{Health, ReplicationState};
+use landfall_proto::Class;
 use landfall_proto::extension::{ExtensionStep, OutageMark};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, FailoverStep, PromotionId, Rival};
-use landfall_proto::{Class, feature};
 
 use super::*;
 use crate::vms::claims::SiteView;
@@ -36,8 +36,8 @@ struct Site {
 
 impl Site {
     fn new(at: usize) -> Self {
-        let (mut sites, mut third) = (Sites::at_level(feature::EXTENSIONS), founded("third"));
-        third.level = feature::EXTENSIONS;
+        let (mut sites, mut third) = (Sites::at_level(landfall_proto::level::Level::OLDEST_LIVE), founded("third"));
+        third.level = landfall_proto::level::Level::OLDEST_LIVE;
         pair(&mut sites.states[at], &third);
         Self { sites, at, views: SiteViews::new(), captured_at: None }
     }

@@ -2,7 +2,7 @@
 
 use landfall_kit::content::random_bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::chain::{self, Overlay, PointDisk};
 use crate::folder::layout::Layout;

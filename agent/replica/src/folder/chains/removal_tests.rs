@@ -3,7 +3,7 @@
 use landfall_proto::id::Root;
 use landfall_proto::model::PointName;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::chain_tests;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};

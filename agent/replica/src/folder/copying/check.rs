@@ -146,11 +146,9 @@ fn rebuild_leaf_hashes(layout: &Layout, disk: &DiskEntry) -> Result<(), Refusal>
         // Only the hash log is damaged, and other points may need the file as it is.
         return Ok(());
     }
-    // The site's feature level is unknown here. If the old file is thin (sparse), the level must allow that format.
-    let thin = old.is_some_and(|damaged| damaged.is_thin());
     // Unlink first: the path may be a hard link to a damaged file outside this copy.
     durable::remove(&path)?;
-    let mut leaves = LeafWriter::create(&path, disk.bytes, thin, &layout.path(&spare_leaves_name(&disk.target)))?;
+    let mut leaves = LeafWriter::create(&path, disk.bytes, &layout.path(&spare_leaves_name(&disk.target)))?;
     for first in (0..tree::node_count(disk.bytes, LEAF_BYTES)).step_by(PAGE_LEAVES as usize) {
         match index.zero_regions(first * LEAF_BYTES / REGION_BYTES)? * REGION_BYTES >= PAGE_LEAVES * LEAF_BYTES {
             true => leaves.write(&mut [UNKNOWN; PAGE_LEAVES as usize])?,

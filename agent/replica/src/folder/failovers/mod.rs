@@ -131,7 +131,7 @@ impl ReplicaStore {
     /// libvirt versions can start the VM anyway.
     pub fn shorten_below(&mut self, run: &RunFolder, progress: Progress<'_>) -> Result<(), Refusal> {
         let long_chains = run.long_chains()?;
-        if long_chains.is_empty() || !self.core.shared.may_skip_points() {
+        if long_chains.is_empty() {
             return Ok(());
         }
         self.verifier.ensure_not_overwritten()?;

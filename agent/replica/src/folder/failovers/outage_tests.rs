@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use landfall_kit::{rounds, seed};
 use landfall_proto::id::UnixMillis;
-use landfall_proto::level::Level;
 use landfall_proto::model::{Hold, HoldReason, PointName, PromotionId};
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::closing::{End, Host};
 use crate::folder::chains::chain::chain;
@@ -43,7 +42,7 @@ struct Committed {
 struct Site {
     committed: Mutex<Committed>,
     rewind: Duration,
-    level: Mutex<Level>,
+    builds_long_chains: Mutex<bool>,
 }
 
 impl Wants for Site {
@@ -65,8 +64,8 @@ impl Wants for Site {
         Some(self.rewind)
     }
 
-    fn level(&self) -> Level {
-        *self.level.lock()
+    fn builds_long_chains(&self) -> bool {
+        *self.builds_long_chains.lock()
     }
 }
 
@@ -94,7 +93,7 @@ impl Outage {
         let site = Arc::new(Site {
             committed: Mutex::default(),
             rewind: Duration::from_secs(rewind_seconds),
-            level: Mutex::new(Level::OWN),
+            builds_long_chains: Mutex::default(),
         });
         let mut store = ReplicaStore::open_wanted(&root.path().join("replica"), VM, site.clone()).unwrap();
         store.set_recovery_points(recovery_points).unwrap();
@@ -121,9 +120,9 @@ impl Outage {
 
     /// Cycles before an upgrade, which leave a long chain.
     fn old_cycles(&mut self, count: usize) {
-        *self.site.level.lock() = Level(5);
+        *self.site.builds_long_chains.lock() = true;
         self.cycles(count);
-        *self.site.level.lock() = Level::OWN;
+        *self.site.builds_long_chains.lock() = false;
     }
 
     fn reopen(&mut self) {
@@ -314,7 +313,7 @@ fn history(seed: u64, recovery_points: Range<u8>) {
             7 => outage.vm.disks[step % 2].1.extend(vec![step as u8 % 3; 512 * random.random_range(1..300)]),
             8 if outage.vm.disks.len() > 2 => drop(outage.vm.disks.pop()),
             8 => outage.vm.disks.push(("vdc".parse().unwrap(), vec![3; 65_536])),
-            9 => outage.site.committed.lock().labelled = points.choose_multiple(&mut random, 2).copied().collect(),
+            9 => outage.site.committed.lock().labelled = points.sample(&mut random, 2).copied().collect(),
             10 | 11 if committed.first_own.is_some() => outage.give_way(fails_at),
             _ => outage.cycles(random.random_range(1..8)),
         }
@@ -378,16 +377,6 @@ fn cancelled_failover_stops_backing_chain_shortening_and_leaves_no_files() {
     assert_eq!((outage.depth(25), outage.usage().files), (25, before));
     assert!(copy.read("manifest", 0, 1).is_ok(), "a copy to another host was aborted needlessly");
     outage.check();
-}
-
-#[test]
-fn backing_chain_is_not_shortened_while_a_host_runs_an_older_release() {
-    let mut outage = Outage::new(1, 0, 24);
-    *outage.site.level.lock() = Level(5);
-    outage.cycles(25);
-    let run = outage.run(25);
-    outage.store.shorten_below(&run, &mut |_| Ok(())).unwrap();
-    assert_eq!(outage.depth(25), 25);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use landfall_kit::{rounds, seed};
 use landfall_proto::model::{Hold, HoldReason, PointName, PromotionId};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::planner::BACKING_FILES_MAX;
 use crate::folder::chains::chain_tests::{check_with_qemu, qemu};

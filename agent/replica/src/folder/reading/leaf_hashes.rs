@@ -62,7 +62,7 @@ impl PinnedPoint {
         let content = self.open_disk(disk)?;
         // With this file gone, the writer has no spare to recycle.
         durable::remove(path)?;
-        let mut writer = LeafWriter::create(path, disk.bytes, self.shared().supports_thin_replicas(), path)?;
+        let mut writer = LeafWriter::create(path, disk.bytes, path)?;
         let mut page: Vec<Hash> = Vec::new();
         let mut on_piece = |piece: &Piece<'_>, unreadable: Vec<BadLeaf>| -> Result<(), Refusal> {
             if let Some((range, why)) = unreadable.into_iter().next() {

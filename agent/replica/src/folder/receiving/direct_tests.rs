@@ -6,7 +6,7 @@ use landfall_kit::content::random_bytes;
 use landfall_proto::id::Root;
 use landfall_proto::message::data::{ChangeSet, Extent};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::parts_tests::Sender;
 use crate::folder::chains::base::Base;

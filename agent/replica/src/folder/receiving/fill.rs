@@ -77,12 +77,11 @@ impl ReplicaStore {
             return Ok(Vec::new());
         }
         let mut hashes = index.node_hashes(node_bytes, first, count)?;
-        // Growing a disk zeroes its short last block, so report that block as zeroes. Copies on older versions do not
-        // zero it; the real hash then makes the sender resend the block.
+        // Growing a disk zeroes its short last block, so report that block as zeroes.
         let grown =
             self.intake.session_disks.iter().find(|disk| disk.target == *target && disk.bytes > index.disk_bytes());
         let last_block = index.disk_bytes() / BLOCK_BYTES;
-        if let Some(grown) = grown.filter(|_| node_bytes == BLOCK_BYTES && self.core.shared.supports_parts())
+        if let Some(grown) = grown.filter(|_| node_bytes == BLOCK_BYTES)
             && let Some(hash) = last_block.checked_sub(first).and_then(|at| hashes.get_mut(at as usize))
         {
             *hash = zeroes::node(grown.bytes, BLOCK_BYTES, last_block);

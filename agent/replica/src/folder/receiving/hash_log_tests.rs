@@ -4,12 +4,10 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use landfall_proto::feature;
-use landfall_proto::level::Level;
 use landfall_proto::model::PointName;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::folder::layout::hash_log_name;
 use crate::folder::pins::Wants;
@@ -132,19 +130,6 @@ fn small_change_sets_append_to_hash_log_and_hash_files_are_written_only_for_kept
         assert!(!replica.log().exists());
         replica.check_hashes();
     }
-}
-
-#[test]
-fn hash_update_log_is_not_written_while_a_host_runs_a_release_that_cannot_read_it() {
-    #[derive(Debug)]
-    struct Older;
-    impl Wants for Older {
-        fn level(&self) -> Level {
-            feature::PARTS
-        }
-    }
-    let mut replica = Replica::of(&[300_000], 2, 1).reopen(Arc::new(Older));
-    assert!(writes_hash_files(&replica.cycle()) && !replica.log().exists());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use landfall_proto::message::data::{ChangeSet, Extent, Tip};
 use landfall_proto::message::part::next_number;
 use landfall_proto::model::{DiskSpec, PointName};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::folder::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, setup, stage};
@@ -26,10 +26,6 @@ pub(super) struct Asked<'a> {
 impl Holder for Asked<'_> {
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
         questions.iter().map(|one| self.store.hashes(self.disk, one.node_bytes, one.first, one.count)).collect()
-    }
-
-    fn grows_by_zeroes(&self) -> bool {
-        true
     }
 }
 

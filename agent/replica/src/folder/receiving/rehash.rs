@@ -66,11 +66,9 @@ impl ReplicaStore {
         // The new file starts a new log, so the index must no longer depend on the old one.
         index.write_back()?;
         let leaves = old.map(|old| open_old_leaves(&self.core, &old)).transpose()?.flatten();
-        // A node that has just started may not know the site's feature level yet, so keep a thin (sparse) file thin.
-        let thin = self.core.shared.supports_thin_replicas() || leaves.as_ref().is_some_and(HashIndex::is_thin);
         let name = leaves_name(&spec.target, set.tip.sequence);
         let spare = self.layout().path(&spare_leaves_name(&spec.target));
-        let mut writer = LeafWriter::create(&self.layout().path(&name), spec.bytes, thin, &spare)?;
+        let mut writer = LeafWriter::create(&self.layout().path(&name), spec.bytes, &spare)?;
         let mut old = OldHashes::new(&index, leaves, spec.bytes);
         if let Some(filling) = self.intake.filling.get(&spec.target) {
             // Without `SEEK_HOLE`, the index of a new base would be read in full.
@@ -98,7 +96,7 @@ fn log_new_hashes(
 ) -> Result<bool, Refusal> {
     let (spec, expected) = &set.disks[disk];
     // A point that stays gets its own file, so that damage to one file does not affect all points.
-    if set.stays || old.bytes != spec.bytes || !index.is_thin() || !core.shared.supports_hash_logs() {
+    if set.stays || old.bytes != spec.bytes || !index.is_thin() {
         return Ok(false);
     }
     let mut blocks = Patches::default();

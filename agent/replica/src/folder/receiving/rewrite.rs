@@ -79,7 +79,7 @@ fn rewritable_bases(core: &Core, verifier: &Verifier, set: &ChangeSet) -> Result
     let has_parts = set.tip.is_part() || core.last_part().is_some();
     let is_needed = has_parts || core.manifest.recovery_points > 0 || core.shared.is_pinned(point.sequence);
     let is_intact = !core.manifest.doubted && !verifier.is_damaged(core, point) && verifier.overwritten.is_empty();
-    if is_needed || !is_intact || !core.shared.supports_thin_replicas() {
+    if is_needed || !is_intact {
         return Ok(None);
     }
     let mut bases = Vec::new();

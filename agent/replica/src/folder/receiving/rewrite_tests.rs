@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use landfall_proto::level::Level;
-
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, listed, stage};
 use crate::folder::*;
@@ -31,24 +29,11 @@ fn steps(store: &mut ReplicaStore) -> Vec<String> {
     faults::names()
 }
 
-#[derive(Debug)]
-struct OlderMembers;
-
-impl Wants for OlderMembers {
-    fn level(&self) -> Level {
-        Level(3)
-    }
-}
-
 #[test]
-fn recovery_point_is_overwritten_in_place_only_if_no_reader_retention_or_older_host_needs_it() {
-    for (needed, overlays) in
-        [("by nobody", 0), ("by a reader", 2), ("as an older point", 2), ("by an older version", 2)]
-    {
+fn recovery_point_is_overwritten_in_place_only_if_no_reader_or_retention_needs_it() {
+    for (needed, overlays) in [("by nobody", 0), ("by a reader", 2), ("as an older point", 2)] {
         let folder = tempfile::tempdir().unwrap();
-        let wants: Arc<dyn Wants> =
-            if needed == "by an older version" { Arc::new(OlderMembers) } else { Arc::new(pins::Nothing) };
-        let (mut store, primary) = staged(folder.path(), wants);
+        let (mut store, primary) = staged(folder.path(), Arc::new(pins::Nothing));
         let _pin = (needed == "by a reader").then(|| store.pin(None).unwrap());
         store.set_recovery_points((needed == "as an older point").into()).unwrap();
         let steps = steps(&mut store);

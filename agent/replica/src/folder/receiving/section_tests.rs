@@ -11,7 +11,7 @@ use landfall_proto::message::control::Consistency;
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::model::DiskSpec;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::parts_tests::Asked;
 use crate::folder::ReplicaStore;

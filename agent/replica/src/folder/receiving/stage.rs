@@ -129,7 +129,7 @@ impl ReplicaStore {
     /// Returns the ranges in which the data of `set` may go straight into the base images.
     fn find_tails(&mut self, set: &ChangeSet) -> Result<Vec<Tail>, Refusal> {
         let mut tails = Vec::new();
-        if !self.core.manifest.points.is_empty() || !self.core.shared.supports_direct_writes() {
+        if !self.core.manifest.points.is_empty() {
             return Ok(tails);
         }
         for (disk, (spec, _)) in (0..).zip(&set.disks) {

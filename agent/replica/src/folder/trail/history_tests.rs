@@ -11,7 +11,7 @@ use landfall_proto::message::data::Extent;
 use landfall_proto::model::PointName;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::tests::Holder;
 use crate::folder::reading::changes::changes;
@@ -149,7 +149,7 @@ fn history(seed: u64, restores: bool) {
         check_points(&holder.store, &holder.primary.history);
         assert!(holder.figures(0).gaps.iter().all(|gap| !gap.is_damage));
     }
-    holder.check(holder.ticks().choose_multiple(&mut random, 12).copied());
+    holder.check(holder.ticks().sample(&mut random, 12).copied());
 }
 
 #[test]

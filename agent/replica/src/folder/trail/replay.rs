@@ -218,7 +218,7 @@ impl Replay {
         // If the disk has grown, its old last leaf may have been short, or hashed as the root.
         let reusable = if disk.bytes == below.bytes { count } else { (below.bytes - 1) / LEAF_BYTES };
         let path = layout.path(&disk.leaves);
-        let mut writer = LeafWriter::create(&path, disk.bytes, true, &path.with_extension("none"))?;
+        let mut writer = LeafWriter::create(&path, disk.bytes, &path.with_extension("none"))?;
         let (mut written, mut buffer) = (written.iter().peekable(), vec![0; LEAF_BYTES as usize]);
         let mut first = 0;
         while first < count {

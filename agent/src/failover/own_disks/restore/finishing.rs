@@ -1,10 +1,10 @@
 //! The last steps of a restore: attaches any new images to the VM, and resumes replication from the restored state.
 
+use landfall_proto::Refusal;
 use landfall_proto::level::Form;
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::rewind::RestoreRequest;
 use landfall_proto::model::{PointName, Primary};
-use landfall_proto::{Refusal, feature};
 use landfall_replica::home::restore::Recovering;
 use tokio::time::timeout;
 
@@ -44,9 +44,6 @@ impl Restores {
 
     /// Tells the replica site that the VM's disks contain `target`, so that it does not rely on its newest point.
     async fn report_finished(&self, primary: &Primary, target: PointName) -> Result<(), Refusal> {
-        if self.node.state().level_with(&primary.to) < feature::REPORTED_RESTORES {
-            return Ok(());
-        }
         rewind::notify_restore_step(&self.node, primary, RestoreRequest::Finished(Form, target)).await
     }
 
@@ -85,7 +82,7 @@ impl Restores {
     /// If replication is paused at either site, returns that obstacle instead of waiting.
     pub(super) async fn resume_protection(&self, restore: &Restore) -> Result<Option<Refusal>, Refusal> {
         let vm = restore.vm();
-        let target = restore.progress.point.filter(|_| !restore.is_legacy);
+        let target = restore.progress.point;
         if let Some(target) = target {
             self.until_cancelled(restore, self.report_finished(&restore.primary, target)).await?;
         }

@@ -9,10 +9,10 @@
 //! | `Writing` | writes the images; needs the other site only if the data comes in parts (batches) |
 //! | `Starting`, `Sending` | starts the VM, and sends its first recovery point |
 //!
-//! Like a failback, a restore fetches and writes through `HomeDisks`. `compat` handles restores below format level 8.
+//! Like a failback, a restore fetches and writes through `HomeDisks`.
 
-mod compat;
 mod finishing;
+mod first_format;
 mod locks;
 mod planning;
 mod preparing;
@@ -30,7 +30,7 @@ use landfall_proto::message::rewind::Which;
 use landfall_proto::model::{Command, Label, PointName, Primary, Progress, PromotionId, RunChoices, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::run_options::{choices_of, committed_choices};
+use landfall_store::state::run_options::choices_of;
 use landfall_vm::service::{VmReport, VmState};
 
 use crate::codes;
@@ -54,8 +54,6 @@ pub(in crate::failover) struct Restore {
     primary: Primary,
     progress: Progress,
     choices: RunChoices,
-    /// Whether the restore started below format level 8.
-    is_legacy: bool,
 }
 
 impl Restore {
@@ -67,7 +65,6 @@ impl Restore {
             primary: state.primaries.get(&vm)?.clone(),
             progress: row.progress.clone(),
             choices: choices_of(state, run),
-            is_legacy: committed_choices(state, run).is_none(),
         })
     }
 
@@ -120,40 +117,25 @@ impl Restores {
             return Ok(());
         }
         self.tasks.set_step(vm, Step::Preparing, None);
+        Box::pin(self.plan_again_if_first_format(restore)).await?;
         let progress_at = |step: RestoreStep| progress.at(step.to_stored(), self.node.outside.clock.wall());
         let next = match RestoreStep::from_stored(progress.step) {
             RestoreStep::Preparing => {
-                if restore.is_legacy {
-                    Box::pin(self.prepare_legacy(restore)).await
-                } else {
-                    Box::pin(self.prepare_restore(restore)).await
-                }?;
+                Box::pin(self.prepare_restore(restore)).await?;
                 let has_pending_start = self.node.state().site.debts.contains(&vm);
                 let stays_off = self.local.primary_report(vm).await?.state != VmState::Running && !has_pending_start;
                 Progress { stays_off, ..progress_at(RestoreStep::Stopping) }
             }
             RestoreStep::Stopping => {
-                if restore.is_legacy {
-                    Box::pin(self.stop_and_record_legacy(restore)).await
-                } else {
-                    Box::pin(self.stop_and_record(restore)).await
-                }?;
+                Box::pin(self.stop_and_record(restore)).await?;
                 progress_at(RestoreStep::Fetching)
             }
             RestoreStep::Fetching => {
-                let notes = if restore.is_legacy {
-                    Box::pin(self.fetch_legacy(restore)).await
-                } else {
-                    Box::pin(self.fetch_restore(restore)).await
-                }?;
+                let notes = Box::pin(self.fetch_restore(restore)).await?;
                 Progress { note: Some(notes.join("; ")), ..progress_at(RestoreStep::Writing) }
             }
             RestoreStep::Writing => {
-                if restore.is_legacy {
-                    self.write_legacy(restore).await
-                } else {
-                    Box::pin(self.write_restore(self.current_job(restore).await?)).await
-                }?;
+                self.write_saved_plan(vm, Some(restore.token)).await?;
                 progress_at(RestoreStep::Starting)
             }
             RestoreStep::Starting => {

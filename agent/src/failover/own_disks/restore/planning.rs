@@ -7,7 +7,7 @@ use landfall_proto::level::Form;
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::model::{DiskSpec, ImageName, Primary, RunChoices, SameDisk};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::image::ImageFormat;
 use landfall_replica::image::allocation::allocation_unit;
 use landfall_replica::image::restore::RestoredDisk;
@@ -16,7 +16,6 @@ use landfall_replica::image::unchanged::Volumes;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, VmReport, VmState};
 
-use super::compat;
 use crate::codes;
 use crate::decide::failover::log_space;
 use crate::decide::failover::own_disks::{Change, Disk, DiskAction, Plan, Purpose, TargetContent, check_measured};
@@ -166,16 +165,10 @@ impl Restores {
         wanted: &'a [(DiskSpec, Root)],
     ) -> Result<DiskMapping<'a>, Refusal> {
         check_measured(report)?;
-        let has_disk_identities =
-            self.node.state().peers.get(&primary.to).is_some_and(|peer| peer.list.level.0 >= feature::DISK_IDENTITIES);
-        let matches = if has_disk_identities {
-            let request = RewindRequest::SameDisks(Form, content_root_of(wanted));
-            match rewind::ask_replica_site(&self.node, primary, request).await? {
-                RewindAnswer::SameDisks(_, _, matches) => matches,
-                _ => return Err(unexpected_response_error("the replica host")),
-            }
-        } else {
-            compat::match_by_name(&present, wanted)
+        let request = RewindRequest::SameDisks(Form, content_root_of(wanted));
+        let RewindAnswer::SameDisks(_, _, matches) = rewind::ask_replica_site(&self.node, primary, request).await?
+        else {
+            return Err(unexpected_response_error("the replica host"));
         };
         let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).cloned().collect();
         Ok(DiskMapping { primary, images, present, wanted, matches, damaged: Objections::new() })

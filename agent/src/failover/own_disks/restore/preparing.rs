@@ -239,16 +239,7 @@ impl Restores {
         let has_undo = damaged.is_empty() && !restore.choices.no_undo;
         // Save the plan now: the sender forgets its read errors when it stops, and a cancel needs it to unpin the
         // target.
-        let record = RestoreRecord {
-            token: restore.token,
-            target: point_name(&target.0),
-            disks: Vec::new(),
-            relisted: None,
-            undo: None,
-            damaged,
-            notes: Vec::new(),
-        };
-        self.save_job(restore, record).await?;
+        self.save_job(restore, RestoreRecord::empty(restore.token, point_name(&target.0), damaged)).await?;
         if !has_undo {
             return Ok(());
         }

@@ -55,6 +55,17 @@ pub(super) struct RestoreRecord {
 }
 
 impl RestoreRecord {
+    /// Returns the plan of a restore whose disks are not chosen yet.
+    pub(super) fn empty(token: PromotionId, target: PointName, damaged: Objections) -> Self {
+        Self { token, target, disks: Vec::new(), relisted: None, undo: None, damaged, notes: Vec::new() }
+    }
+
+    /// Performs blocking I/O.
+    pub(super) fn save(&self, folder: &std::path::Path) -> Result<(), Refusal> {
+        let bytes = serde_json::to_vec(self).map_err(|error| fault("write", folder, &error.into()))?;
+        durable::replace(&folder.join(PLAN_FILE), &bytes)
+    }
+
     pub(super) fn new(
         restore: &Restore,
         (target, wanted): &BuiltPoint,
@@ -155,8 +166,7 @@ impl Restores {
                 std::fs::create_dir(&folder).map_err(|error| fault("create", &folder, &error))?;
                 durable::sync_folder(durable::folder_of(&folder))?;
             }
-            let bytes = serde_json::to_vec(&record).map_err(|error| fault("write", &folder, &error.into()))?;
-            durable::replace(&folder.join(PLAN_FILE), &bytes)
+            record.save(&folder)
         })
         .await?;
         self.current_job(restore).await

@@ -2,16 +2,16 @@
 
 use std::path::Path;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::model::{Command, PromotionId, RunStep, SiteChange};
-use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::leftover;
 use landfall_replica::image::durable;
 use landfall_replica::image::restore::late_log;
 use landfall_store::State;
 
-use super::compat::LEGACY_RECORD_FILE;
+use super::first_format::FIRST_PLAN_FILE;
 use super::record::{DISKS_FILE, PLAN_FILE};
 use crate::failover::own_disks::restore::Restores;
 use crate::failover::own_disks::rounds::record_name;
@@ -42,7 +42,7 @@ impl Restores {
     }
 
     fn has_record(&self, vm: VmId) -> bool {
-        [LEGACY_RECORD_FILE, PLAN_FILE].iter().any(|name| restore_dir(&self.node, vm).join(name).exists())
+        [FIRST_PLAN_FILE, PLAN_FILE].iter().any(|name| restore_dir(&self.node, vm).join(name).exists())
     }
 
     /// Returns true if this host has a valid saved plan of a restore of `vm`. The plan is invalid once the site has
@@ -50,8 +50,7 @@ impl Restores {
     /// since. While the VM is failed over, the plan waits for a failback to discard it, or for the failover to end.
     pub(in crate::failover) fn can_complete_restore(&self, vm: VmId) -> bool {
         let state = self.node.state();
-        let is_barred = state.level < feature::HALF_RESTORED || state.site.half_restored.contains(&vm);
-        is_barred && state.vm(vm).rival.is_none() && self.has_record(vm)
+        state.site.half_restored.contains(&vm) && state.vm(vm).rival.is_none() && self.has_record(vm)
     }
 
     /// Finishes a restore that is gone from the committed state, for example after `cluster recover`. Half-written
@@ -67,11 +66,7 @@ impl Restores {
                 return Ok(());
             }
             self.local.wait_until_stopped(vm).await?;
-            if restore_dir(&self.node, vm).join(PLAN_FILE).exists() {
-                Box::pin(self.write_restore(self.open_job(vm).await?)).await?;
-            } else {
-                self.write_lost_legacy(vm).await?;
-            }
+            self.write_saved_plan(vm, None).await?;
         }
         if state.site.half_restored.contains(&vm) {
             self.node.proposer.commit_change(SiteChange::Unbar(Form, vm)).await?;
@@ -94,9 +89,7 @@ impl Restores {
                 durable::remove(&late_log(&log))?;
                 durable::remove(&log)?;
             }
-            [PLAN_FILE, LEGACY_RECORD_FILE, DISKS_FILE]
-                .iter()
-                .try_for_each(|name| durable::remove(&folder.join(name)))?;
+            [PLAN_FILE, FIRST_PLAN_FILE, DISKS_FILE].iter().try_for_each(|name| durable::remove(&folder.join(name)))?;
             durable::sync_folder(&folder)
         })
         .await

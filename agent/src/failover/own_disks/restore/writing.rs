@@ -322,8 +322,17 @@ impl Restores {
         .await
     }
 
+    /// Writes the images as this host's saved plan says. If a `token` is given, the plan must be of that restore.
+    pub(super) async fn write_saved_plan(&self, vm: VmId, token: Option<PromotionId>) -> Result<(), Refusal> {
+        if Box::pin(self.write_or_convert_first_format(vm, token)).await? {
+            return Ok(());
+        }
+        let job = Some(self.open_job(vm).await?).filter(|job| token.is_none_or(|token| token == job.record.token));
+        Box::pin(self.write_restore(job.ok_or_else(restore_ended_error)?)).await
+    }
+
     /// Applies the log and any remaining parts, then resumes replication from the result.
-    pub(super) async fn write_restore(&self, job: RestoreJob) -> Result<(), Refusal> {
+    async fn write_restore(&self, job: RestoreJob) -> Result<(), Refusal> {
         if job.with_disks(|disks, _| Ok(disks.holds().is_none())).await? {
             let uses = self.hold_job_images(&job).await?;
             let growth = parking_lot::Mutex::default();

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::{FilesUse, LocalImage, StoredFiles, VmFiles};
 use landfall_proto::model::{Command, DiskSpec};
-use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::removal::VmFolder;
 use landfall_store::State;
 use landfall_vm::retired::retired_images;
@@ -166,7 +166,7 @@ async fn commit_sizes(stores: &Stores) {
     let node = stores.node();
     let state = node.state();
     let hosted = state.replicas.values().filter(|replica| replica.receiver() == node.me && replica.acknowledged);
-    for replica in hosted.filter(|_| state.level >= feature::REPLICA_SIZES) {
+    for replica in hosted {
         let (vm, epoch) = (replica.vm.id, replica.epoch);
         let Ok(folder) = stores.folder(&replica.storage, vm) else { continue };
         let Ok(bytes) = blocking(move || Ok(size_of(&folder))).await else { continue };

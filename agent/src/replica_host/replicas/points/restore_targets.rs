@@ -8,7 +8,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::model::{Label, PointName, RecoveryStep, ReportedRestore};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_store::state::restore_targets::{is_relisting, pinned_points, reported_restore};
 use tokio::time::timeout;
 
@@ -68,7 +68,7 @@ impl Points {
 
     async fn record_restore(&self, vm: VmId, restore: Option<ReportedRestore>) -> Result<(), Refusal> {
         let state = self.node.state();
-        if state.level < feature::REPORTED_RESTORES || reported_restore(&state, vm) == restore {
+        if reported_restore(&state, vm) == restore {
             return Ok(());
         }
         self.node.proposer.commit(RecoveryStep::Restore(Form, restore).command(vm)).await.map(drop)

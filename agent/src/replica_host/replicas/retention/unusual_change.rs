@@ -85,8 +85,8 @@ impl ChangeMeters {
     }
 }
 
-/// Returns the site's rule for unusual changes, if all of its hosts support one.
-pub(crate) fn change_rule(node: &Node, state: &State) -> Option<ChangeRule> {
+/// Returns the site's rule for unusual changes.
+pub(crate) fn change_rule(node: &Node, state: &State) -> ChangeRule {
     ChangeRule::of(state, node.config.testing.day_ms(), landfall_proto::planted::change_floor())
 }
 
@@ -101,7 +101,7 @@ impl ChangeDetector {
     /// Records that data of `vm` is arriving.
     pub(crate) fn hear_data(&self, vm: VmId) {
         let (state, now) = (self.node.state(), self.node.retention_clock.now());
-        let Some(rule) = change_rule(&self.node, &state) else { return };
+        let rule = change_rule(&self.node, &state);
         // After a restart, the silence began with the newest point. The committed times bound what its sender claims.
         let last_heard = || {
             let dates = state.site.dates_of(vm).unwrap_or_default().iter().map(|(_, at)| *at);
@@ -117,7 +117,7 @@ impl ChangeDetector {
     /// Counts the staged change set of `store`. Call this before applying it, because that may prune the point to hold.
     /// Blocks the thread.
     pub(crate) fn count_staged(&self, vm: VmId, store: &ReplicaStore) {
-        let Some(rule) = change_rule(&self.node, &self.node.state()) else { return };
+        let rule = change_rule(&self.node, &self.node.state());
         let Some((tip, bytes)) = store.staged_change() else {
             // An initial replication is no part of a window.
             if store.manifest().newest().is_none() {

@@ -10,7 +10,7 @@ use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::site::StorageRoom;
 use landfall_proto::model::Replica;
-use landfall_proto::{Class, Refusal, feature};
+use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::room::{self, Balance};
 use landfall_store::State;
@@ -197,8 +197,7 @@ impl Space {
         let message =
             format!("the unreplicated changes in the VM's old copy at the home site cannot be saved: {}", why.message);
         let discard = "to overwrite the old copy without saving it, run `landfall site failback --discard-old-copy`";
-        let discard = (state.level_with(&replica.primary) >= feature::RECOVERY).then_some(discard);
-        let remedy = discard.into_iter().chain(why.remedy.as_deref()).collect::<Vec<_>>().join("; or ");
+        let remedy = [discard].into_iter().chain(why.remedy.as_deref()).collect::<Vec<_>>().join("; or ");
         Err(Refusal { class: Class::Refused, message, ..why }.remedy(remedy))
     }
 

@@ -86,9 +86,6 @@ impl SourceReader {
         let tip = Tip { sequence, root: content_root_of(&scanned.results.disks) };
         let thawed = standstill.end_as(Mark(tip.root), backlog.mark_to_keep()).await?;
         sender_folder.record_instant(sequence, (method == FreezeMethod::Off).then_some(run));
-        if let Some(needed) = scanned.writer.lacks() {
-            sender_folder.shortage.record(needed, node.outside.clock.now());
-        }
         let SpooledScan { mut writer, guard, results: ScanResults { disks, scans, readings, replaced, untracked, .. } } =
             scanned;
         // Announce before sealing. A sealed change set is sent after a crash, but the list of replaced disks would be

@@ -28,9 +28,8 @@ use crate::node::{Node, vm_service::vm_locations};
 use crate::send::source::SourceReader;
 use crate::send::source::disk::direct_reads::DirectDisks;
 use crate::send::source::marks::set_mark;
+use crate::send::spool::Spool;
 use crate::send::spool::backlog::Backlog;
-use crate::send::spool::{Spool, disk_space};
-use crate::send::transport::frames::ExtentEncoding;
 use crate::send::transport::session::SessionError;
 
 /// Disks up to this size are read from a single view, since even a slow hard disk reads them within one slice.
@@ -124,7 +123,7 @@ impl SourceReader {
             backlog: Arc::new(backlog),
             closing: spool_limit,
             check_slice: None,
-            encoding: ExtentEncoding::default(),
+            compression: landfall_store::settings::Compression::Off,
             skips_unchanged: false,
             detects_replaced: false,
         }
@@ -144,11 +143,9 @@ impl SourceReader {
         let spool_limit = job.closing;
         // If the VM is paused for the capture, postpone compression until the upload.
         spool.is_compressed = instant.frozen.method != FreezeMethod::Stopped;
-        job.encoding = if spool.is_compressed {
-            self.encoding
-        } else {
-            ExtentEncoding { proof: self.encoding.proof, ..job.encoding }
-        };
+        if spool.is_compressed {
+            job.compression = self.destination.compression(&self.node.state());
+        }
         let next_cursor = job.check_slice.as_ref().map(|slice| slice.next_cursor.clone());
         let sequence = spool.next_sequence(backlog.base);
         job.detects_replaced = self.pending_announcement(&instant).is_some();
@@ -179,11 +176,6 @@ impl SourceReader {
                 self.state_at_mark = Some(instant.frozen);
                 self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await
             }
-            Err(why) if spool_limit == SpoolLimit::Only => Err(self.hold_timeout.handle_read_failure(
-                disk_space::with_upgrade_hint(why, &self.primary.to),
-                hold_time,
-                elapsed,
-            )),
             Err(why) => {
                 if has_expired(hold_time, elapsed) || matches!(spool_limit, SpoolLimit::Largest(_)) {
                     self.rounds.record_overflow();

@@ -28,9 +28,6 @@ pub(crate) struct DiskAnnouncement {
 impl SourceReader {
     /// Updates the announcement from the disks of `instant`, and returns it if it has not been sent yet.
     pub(super) fn pending_announcement(&mut self, instant: &Instant) -> Option<&mut DiskAnnouncement> {
-        if !self.destination.records_disk_identities(&self.node.state()) {
-            return None;
-        }
         let last = &mut self.announcement;
         let attached = self.node.vms.vm(self.primary.vm.id).map(|report| report.images).unwrap_or_default();
         let images = if instant.originals.is_empty() { &attached } else { &instant.originals };
@@ -44,7 +41,7 @@ impl SourceReader {
         let targets = self.primary.vm.disks.iter().map(|disk| &disk.target);
         let mut disks: Vec<SeenDisk> =
             targets.filter(|target| is_disk_of_guest(target.as_str())).map(identify).collect();
-        if self.destination.records_excluded_disks(&self.node.state()) {
+        if self.destination.is_peer() {
             // `Primary::excluded` would miss a disk that was just included, and is not in the specification yet.
             let excluded = attached.iter().filter(|image| {
                 is_disk_of_guest(image.target.as_str())

@@ -30,22 +30,8 @@ impl SourceReader {
         let newest =
             spool.record.known_points().into_iter().rfind(|point| point.consistency == Consistency::Application);
         self.freeze_history.last_success = newest.map(|point| point.taken_at).or(self.freeze_history.last_success);
-        if !self.freeze_history.is_due(interval, self.interval, self.node.outside.clock.wall())
-            || !self.node.vms.abilities().await.is_ok_and(|abilities| abilities.application_points)
-        {
-            return false;
-        }
-        let to = &self.primary.to;
-        let level = self.node.state().peers.get(to).map(|peer| peer.list.level.0).unwrap_or_default();
-        if level < Consistency::APPLICATION_SINCE {
-            self.record_freeze(
-                0,
-                Some(format!(
-                    "{to} runs a version of Landfall without application-consistent recovery points (level {level})"
-                )),
-            );
-        }
-        level >= Consistency::APPLICATION_SINCE
+        self.freeze_history.is_due(interval, self.interval, self.node.outside.clock.wall())
+            && self.node.vms.abilities().await.is_ok_and(|abilities| abilities.application_points)
     }
 
     /// Records the outcome of a capture for which a guest freeze was requested.

@@ -32,7 +32,6 @@ use crate::decide::send::rounds::SpoolLimit;
 use crate::send::source::disk::slices::{dirty_blocks, open_disk_view};
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
 use crate::send::spool::folder::SenderFolder;
-use crate::send::transport::frames::ExtentEncoding;
 
 pub(super) struct ScanJob {
     pub(super) sender_folder: SenderFolder,
@@ -41,7 +40,7 @@ pub(super) struct ScanJob {
     pub(super) backlog: Arc<Backlog>,
     /// How large a change set may be spooled. Larger changes are deferred to the backlog.
     pub(super) closing: SpoolLimit,
-    pub(super) encoding: ExtentEncoding,
+    pub(super) compression: landfall_store::settings::Compression,
     /// The range that this cycle reads for the weekly tracking check.
     pub(super) check_slice: Option<CheckSlice>,
     /// Whether a disk that is reported as unchanged keeps its root without being opened.
@@ -107,7 +106,7 @@ struct SpoolWriter {
     writer: ChangeSetWriter,
     /// The reserved disk space. If `None`, the writer reserves as it grows, and counts any excess for its error
     /// message.
-    reservation: Option<Reservation>,
+    reservation: Reservation,
     is_full: bool,
     packer: Packer,
 }
@@ -122,8 +121,8 @@ impl SpoolWriter {
         folder: &Path,
         reserve_index: impl Fn() -> Result<Reservation, Refusal>,
     ) -> Result<Reservation, Refusal> {
-        reserve_index().or_else(|refusal| {
-            let Some(own) = &mut self.reservation else { return Err(refusal) };
+        reserve_index().or_else(|_| {
+            let own = &mut self.reservation;
             let wanted = own.bytes();
             own.resize(0, 0)?;
             let index = reserve_index()?;
@@ -133,17 +132,17 @@ impl SpoolWriter {
     }
 
     /// Returns a sink that appends extents, and adds their blocks to `differing`.
-    fn sink(&mut self, proof: Proof, differing: &mut Blocks) -> impl ExtentSink {
+    fn sink(&mut self, differing: &mut Blocks) -> impl ExtentSink {
         let take = |extent: Extent| {
             differing.insert(extent_range(&extent));
             self.append(extent)
         };
-        Proven { proof, take }
+        Proven { proof: Proof::Blocks, take }
     }
 
     fn append(&mut self, extent: Extent) -> Result<(), Refusal> {
         let bytes = extent::data_length(&extent);
-        self.is_full = self.reservation.as_ref().is_some_and(|reservation| reservation.bytes() < bytes);
+        self.is_full = self.reservation.bytes() < bytes;
         if self.is_full {
             return Err(Refusal::new(
                 Class::Failed,
@@ -152,7 +151,7 @@ impl SpoolWriter {
             ));
         }
         self.writer.append_carried(&self.packer.pack(extent))?;
-        self.reservation.iter_mut().for_each(|reservation| reservation.written(bytes));
+        self.reservation.written(bytes);
         Ok(())
     }
 }
@@ -255,8 +254,7 @@ impl ScanJob {
         let max_bytes = match self.closing {
             SpoolLimit::Never => return Ok(None),
             SpoolLimit::Within(max_bytes) if dirty_bytes > max_bytes => return Ok(None),
-            SpoolLimit::Within(max_bytes) | SpoolLimit::Largest(max_bytes) => Some(max_bytes),
-            SpoolLimit::Only => None,
+            SpoolLimit::Within(max_bytes) | SpoolLimit::Largest(max_bytes) => max_bytes,
         };
         for disk in disks.iter_mut() {
             let checked = self.check_slice_for(disk);
@@ -264,16 +262,12 @@ impl ScanJob {
         }
         let worst_case: u64 = disks.iter().map(OpenDisk::read_bytes).sum();
         // Another VM may have used up the disk space. If so, fall back to parts, which need less.
-        let reservation = max_bytes
-            .map(|max_bytes| reserve(&self.sender_folder.path, "a change set", max_bytes.min(worst_case)))
-            .transpose();
-        let reservation = match reservation {
+        let reservation = match reserve(&self.sender_folder.path, "a change set", max_bytes.min(worst_case)) {
             Err(_) if dirty_bytes > 0 => return Ok(None),
             reservation => reservation?,
         };
         let writer = ChangeSetWriter::create(&self.sender_folder.spool_path(), None)?;
-        let writer = if reservation.is_some() { writer } else { writer.leaving(0) };
-        Ok(Some(SpoolWriter { writer, reservation, is_full: false, packer: Packer::new(self.encoding.compression) }))
+        Ok(Some(SpoolWriter { writer, reservation, is_full: false, packer: Packer::new(self.compression) }))
     }
 
     fn check_slice_for(&self, disk: &OpenDisk<'_>) -> Option<&CheckSlice> {
@@ -301,7 +295,7 @@ impl ScanJob {
                 let _reservation = spool.reserve_for_index(&folder.path, || {
                     folder.reserve_index(target, read_bytes).or_else(|_| folder.reserve_full_index(target, source))
                 })?;
-                let mut sink = spool.sink(self.encoding.proof, &mut differing);
+                let mut sink = spool.sink(&mut differing);
                 let mut update = indexes.begin_update(target, &index)?;
                 scan_part(source, number, to_read, &mut update, &mut Budget::new(u64::MAX, u64::MAX), &mut sink)?;
 
@@ -311,7 +305,7 @@ impl ScanJob {
                 // Internal disks are small and rarely change, so comparing first saves a new index in most cycles.
                 let _reservation =
                     spool.reserve_for_index(&folder.path, || folder.reserve_full_index(target, source))?;
-                let mut sink = spool.sink(self.encoding.proof, &mut differing);
+                let mut sink = spool.sink(&mut differing);
                 let index_writer = indexes.begin(target, spec.bytes)?;
                 root =
                     scan(source, number, Baseline::Index(&index), index_writer, self.clock.as_ref(), &mut sink)?.root;

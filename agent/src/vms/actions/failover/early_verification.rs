@@ -2,14 +2,14 @@
 //!
 //! This is only what `point verify` does. A handover to an intact copy and the failover itself wait for the verdict.
 
+use landfall_api::shapes::failover::FailoverAction;
 use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::PointState;
 use landfall_proto::model::Replica;
 use landfall_store::State;
 
-use super::intact_point::may_start_early;
-use super::{FailoverAction, FailoverRequest, PreparedAction, empty_plan, prepare_replica, primary};
+use super::{FailoverRequest, PreparedAction, empty_plan, prepare_replica, primary};
 use crate::node::network::peer_contact::while_unanswered;
 use crate::vms::actions::verification::{START_FIRST_SECONDS, verify_on_member};
 use crate::vms::context::AgentContext;
@@ -40,7 +40,7 @@ pub(super) async fn check_primary_and_verify(
     if progress.damage.is_some() {
         // A point with known damage is never started early.
         prepared.chosen_point.iter_mut().for_each(|point| point.state = PointState::Damaged);
-    } else if progress.verified_at.is_some() || (may_start_early(state, request.action) && !progress.touched.0) {
+    } else if progress.verified_at.is_some() || (request.action == FailoverAction::Unplanned && !progress.touched.0) {
         prepared.verify_on = None;
     }
 }

@@ -1,7 +1,6 @@
 //! Test and unplanned failovers from an older recovery point of a VM that is already at this site.
 
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
-use landfall_proto::feature;
 use landfall_proto::id::VmId;
 use landfall_proto::level::Form;
 use landfall_proto::message::control::PointState;
@@ -13,7 +12,6 @@ use landfall_store::state::VmRecord;
 use super::{PreparedAction, empty_plan, intact_point, plan_verification, point_not_found_error, select_point};
 use crate::codes;
 use crate::decide::vms::verb::{self, FailoverParams};
-use crate::node::members::levels::require_level;
 use crate::vms::actions::readable_points::readable_report;
 use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;
@@ -44,7 +42,6 @@ pub(super) async fn prepare(
         Some(replica) => (replica.clone(), readable_report(context, state, replica).await?.points),
         None => former_replica_with(context, vm, request.point).await?,
     };
-    require_level(&context.node, "starting a VM at this site from an older recovery point", feature::HISTORY)?;
     let listed =
         points.iter().find(|point| Some(point.sequence) == request.point && point.state != PointState::Unreachable);
     let point = listed.ok_or_else(|| point_not_found_error(&points, request.point))?;
@@ -77,13 +74,13 @@ pub(super) async fn prepare(
     if request.action == FailoverAction::Unplanned {
         prepared.plan.warnings.extend(Box::pin(rewind_points::dropped_data_warnings(context, vm, number)).await?);
     }
-    plan_verification(state, &replica, point, request, prepared);
+    plan_verification(&replica, point, request, prepared);
     prepared.former_replica = Some(replica);
     Ok(())
 }
 
-/// Returns the failover step for `action`, and the `HistoryStep` to commit instead if older versions would misinterpret
-/// the plain step.
+/// Returns the failover step for `action`, and the `HistoryStep` to commit instead if the plain step does not say
+/// enough.
 pub(super) fn build_step(
     state: &State,
     vm: VmId,
@@ -100,12 +97,10 @@ pub(super) fn build_step(
         (&FailoverStep::Promote { id, point, loss, .. }, Some(Replica { holder: node, storage, trust_group, .. })) => {
             Some(HistoryStep::Rewind(Box::new(Rewind { id, point, loss, node, storage, trust_group })))
         }
-        (FailoverStep::Promote { .. }, None) if prepared.is_recovery && state.level >= feature::HISTORY => {
+        (FailoverStep::Promote { .. }, None) if prepared.is_recovery => {
             Some(HistoryStep::Recover(Box::new(step.clone())))
         }
-        (&FailoverStep::Depart { id }, _) if prepared.choice.force && state.level >= feature::ADMISSION => {
-            Some(HistoryStep::DepartOvercommitted(Form, id))
-        }
+        (&FailoverStep::Depart { id }, _) if prepared.choice.force => Some(HistoryStep::DepartOvercommitted(Form, id)),
         _ => None,
     };
     Ok((step, history_step))

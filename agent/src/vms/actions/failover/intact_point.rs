@@ -7,7 +7,7 @@ use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::{HolderFigures, Point, PointState};
 use landfall_proto::model::{Command, Replica};
-use landfall_proto::{Class, Code, Refusal, feature};
+use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 
 use super::{FailoverAction, FailoverRequest, PreparedAction};
@@ -19,7 +19,6 @@ use crate::vms::status::census::{copy_reports, member_name};
 
 /// Plans the verification of the chosen point, which has no known damage.
 pub(super) fn plan_verification(
-    state: &State,
     replica: &Replica,
     point: &Point,
     request: &FailoverRequest,
@@ -36,7 +35,7 @@ pub(super) fn plan_verification(
         let message = "the recovery point is unverified: it has not been read back since it was created";
         prepared.plan.warnings.push(message.to_owned());
     } else {
-        let step = match may_start_early(state, request.action) {
+        let step = match request.action == FailoverAction::Unplanned {
             true => format!(
                 "verify the recovery point for up to {START_FIRST_SECONDS}s, and finish verifying while the VM runs"
             ),
@@ -127,7 +126,7 @@ pub(super) async fn ensure_intact(
     point: &Point,
     request: &FailoverRequest,
 ) -> Result<(), Refusal> {
-    let start_early = point.state != PointState::Damaged && may_start_early(&context.node.state(), request.action);
+    let start_early = point.state != PointState::Damaged && request.action == FailoverAction::Unplanned;
     let verify_on = |member| {
         verification::verify_before_failover(
             context,
@@ -178,10 +177,4 @@ pub(super) async fn ensure_intact(
         return Ok(());
     }
     if request.force && !copies_raw_images(replica) { Ok(()) } else { Err(refusal) }
-}
-
-/// Returns true if the VM may start before verification finishes. An older replica host would not retain the earlier
-/// points until then.
-pub(super) fn may_start_early(state: &State, action: FailoverAction) -> bool {
-    action == FailoverAction::Unplanned && state.level >= feature::EARLY_START
 }
