@@ -16,8 +16,8 @@ use thiserror::Error;
 use crate::level::{self, Level};
 use crate::planted::{self, Bug};
 
-/// The format byte of level 1, which prefixes every value that the first release can read.
-pub const FORMAT: u8 = Level::FIRST.0;
+/// The first byte of every value that the oldest live version can read.
+pub const FORMAT: u8 = Level::OLDEST_LIVE.0;
 
 /// The maximum size of an encoded value. Only snapshots of the committed state come close; frames are far smaller.
 pub const VALUE_MAX: usize = 64 * 1024 * 1024;
@@ -52,7 +52,7 @@ pub enum CodecError {
     Unencodable(String),
 }
 
-/// Encodes `value` at the lowest level that can represent it.
+/// Encodes `value` at the lowest live level that can represent it.
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, CodecError> {
     let mut bytes = Vec::with_capacity(128);
     encode_into(value, &mut bytes)?;
@@ -82,9 +82,9 @@ pub fn level_of(bytes: &[u8]) -> Level {
 /// Like [`encode`], but appends to `bytes`, so that a stream of frames can reuse one buffer.
 pub fn encode_into<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
     let start = bytes.len();
-    // The required level is only known after encoding. Try level 1 first, which suffices for most values.
-    let required_level = encode_at_level(value, Level::FIRST, false, bytes)?;
-    if required_level > Level::FIRST {
+    // The required level is only known after encoding. The oldest live level suffices for most values.
+    let required_level = encode_at_level(value, Level::OLDEST_LIVE, false, bytes)?;
+    if required_level > Level::OLDEST_LIVE {
         bytes.truncate(start);
         encode_at_level(value, required_level, false, bytes)?;
     }

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::Refusal;
 use crate::id::{Fqdn, Position, Root, UnixMillis, VmId};
-use crate::level::Form;
 use crate::model::{PointName, PromotionId, SeenDisk, SiteChange};
 
 /// The three sites of a VM, which Home repeats to the other two.
@@ -120,8 +119,15 @@ pub enum ExtensionStep {
         /// How many breaks the replica's history had when the point was pinned.
         breaks: u32,
     },
-    /// At Far: this site sets or clears the mark. It has ended the listed failovers.
-    Mark(Fqdn, Option<OutageMark>, Vec<PromotionId>),
+    /// At Far: a site sets or clears the outage mark.
+    Mark {
+        /// The site that asks.
+        site: Fqdn,
+        /// The new mark, or `None` to clear it.
+        mark: Option<OutageMark>,
+        /// The failovers that the site has ended.
+        ended: Vec<PromotionId>,
+    },
     /// At Far: an operator clears the mark, and the point with this number is held.
     ClearMark(Option<u64>),
     /// At Far: holds the point with this number, because Near is about to send one that does not descend from it.
@@ -135,7 +141,7 @@ pub enum ExtensionStep {
 impl ExtensionStep {
     /// Returns the change that commits this step for `vm`.
     pub fn change(self, vm: VmId) -> SiteChange {
-        SiteChange::Extension(Form, vm, Box::new(self))
+        SiteChange::Extension(vm, Box::new(self))
     }
 }
 
@@ -149,11 +155,32 @@ pub enum ExtensionRequest {
     /// From Far: asks Near whether the Home of this VM answers it.
     ReachesHome(VmId),
     /// From Home: see [`ExtensionStep::Fence`].
-    Fence(VmId, PromotionId, Position),
+    Fence {
+        /// The VM.
+        vm: VmId,
+        /// The failover.
+        failover: PromotionId,
+        /// The position in Home's log.
+        position: Position,
+    },
     /// From Home: see [`ExtensionStep::End`].
-    End(VmId, PromotionId, Position),
-    /// From Near: sets or clears the outage mark of a VM. Near has ended the listed failovers.
-    Mark(VmId, Option<OutageMark>, Vec<PromotionId>),
+    End {
+        /// The VM.
+        vm: VmId,
+        /// The failover.
+        failover: PromotionId,
+        /// The position in Home's log.
+        position: Position,
+    },
+    /// From Near: sets or clears the outage mark of a VM.
+    Mark {
+        /// The VM.
+        vm: VmId,
+        /// The new mark, or `None` to clear it.
+        mark: Option<OutageMark>,
+        /// The failovers that Near has ended.
+        ended: Vec<PromotionId>,
+    },
     /// From Near: describes the next point of a VM, just before it is sent.
     Describe {
         /// The VM.

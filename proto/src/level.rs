@@ -1,11 +1,13 @@
 //! Format versioning. An agent's *level* is the newest format of messages and stored values that it supports.
 //!
-//! A value is written at the lowest level that can represent it, and its first byte gives that level
-//! ([`crate::codec`]). An older agent can thus read every value that uses no newer feature. Other values are neither
-//! sent to that agent nor committed in its cluster.
+//! A value is written at the lowest level that can represent it, but never below [`Level::OLDEST_LIVE`], and its first
+//! byte gives that level ([`crate::codec`]). An older agent can thus read every value that uses no newer feature. Other
+//! values are neither sent to that agent nor committed in its cluster.
 //!
-//! - A new field of an existing type is a [`Since`]. Below its level it is omitted, and must have its default value.
-//! - A new variant of an existing enum starts with a [`Form`], and cannot be written below its level.
+//! - A new field of an existing type is a [`Since`]. Below its level it is omitted, and must have its default value. It
+//!   stays one for ever, because stored values of lower levels lack it.
+//! - A new variant of an existing enum starts with a [`Form`], and cannot be written below its level. The marker takes
+//!   no bytes, so it can go once its level is the oldest live one.
 //! - A connection uses the lower level of its two ends ([`crate::endpoint::Link::level`]), negotiated through ALPN.
 
 use std::cell::Cell;
@@ -75,28 +77,17 @@ pub(crate) fn with_level<R>(level: Level, omit_newer: bool, work: impl FnOnce() 
 }
 
 /// Records that the value being encoded requires `level`.
-pub(crate) fn require(level: Level) {
+fn require(level: Level) {
     let context = CONTEXT.get();
     CONTEXT.set(CodecContext { needed: context.needed.max(level), ..context });
 }
 
 /// Fails if the value being decoded has a lower level than `needed`.
-pub(crate) fn check_decodable<E: serde::de::Error>(needed: Level) -> Result<(), E> {
+fn check_decodable<E: serde::de::Error>(needed: Level) -> Result<(), E> {
     match CONTEXT.get().level {
         level if level >= needed => Ok(()),
         level => Err(E::custom(format!("a form of level {needed} in a message of level {level}"))),
     }
-}
-
-/// Records that the value being encoded requires `level`, and returns true. Returns false if the reader is too old for
-/// `level`, in which case the caller must encode a fallback.
-pub(crate) fn try_require(level: Level) -> bool {
-    let context = CONTEXT.get();
-    let is_encodable = context.level >= level || !context.omit_newer;
-    if is_encodable {
-        require(level);
-    }
-    is_encodable
 }
 
 /// A field that was added in level `N`. At lower levels it decodes as its default.
@@ -151,17 +142,17 @@ mod tests {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Disk {
         bytes: u64,
-        format: Since<2, String>,
+        format: Since<10, String>,
         target: String,
     }
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     enum Ask {
         Alive,
-        Raise(Form<2>, Level),
+        Raise(Form<10>, Level),
     }
 
-    /// [`Disk`] as the first release defined it.
+    /// [`Disk`] as an older release defined it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct OldDisk {
         bytes: u64,
@@ -184,42 +175,28 @@ mod tests {
     fn first_encoded_byte_holds_minimum_format_version_and_value_round_trips() {
         for value in [disk("raw"), disk("")] {
             let bytes = encode(&value).unwrap();
-            assert_eq!(level_of(&bytes), Level(if value.format.0.is_empty() { 1 } else { 2 }));
+            assert_eq!(level_of(&bytes), Level(if value.format.0.is_empty() { 9 } else { 10 }));
             assert_eq!(decode::<Disk>(&bytes).unwrap(), value);
         }
         let raise = Ask::Raise(Form, Level(7));
         let bytes = encode(&raise).unwrap();
-        assert_eq!((level_of(&bytes), decode::<Ask>(&bytes).unwrap()), (Level(2), raise));
-        assert_eq!(level_of(&encode(&Ask::Alive).unwrap()), Level(1));
+        assert_eq!((level_of(&bytes), decode::<Ask>(&bytes).unwrap()), (Level(10), raise));
+        assert_eq!(level_of(&encode(&Ask::Alive).unwrap()), Level(9));
     }
 
     #[test]
     fn reply_to_older_agent_omits_new_fields_but_fails_on_new_enum_variant() {
-        let bytes = encode_answer(&disk("raw"), Level(1)).unwrap();
+        let bytes = encode_answer(&disk("raw"), Level(9)).unwrap();
         assert_eq!(decode::<OldDisk>(&bytes).unwrap().bytes, 300);
-        assert_eq!(encode_answer(&disk("raw"), Level(2)).unwrap(), encode(&disk("raw")).unwrap());
-        let refused = encode_answer(&Ask::Raise(Form, Level(7)), Level(1)).unwrap_err();
+        assert_eq!(encode_answer(&disk("raw"), Level(10)).unwrap(), encode(&disk("raw")).unwrap());
+        let refused = encode_answer(&Ask::Raise(Form, Level(7)), Level(9)).unwrap_err();
         assert!(matches!(refused, CodecError::Unencodable(_)), "{refused}");
-    }
-
-    #[test]
-    fn replication_interval_below_30s_requires_format_version_4() {
-        use crate::model::Frequency;
-        for (seconds, level) in [(5, 4), (15, 4), (30, 1), (300, 1), (900, 1)] {
-            let frequency: Frequency = serde_json::from_str(&seconds.to_string()).unwrap();
-            let mut bytes = encode(&frequency).unwrap();
-            assert_eq!((level_of(&bytes), decode(&bytes).ok()), (Level(level), Some(frequency)));
-            assert_eq!(bytes[1..], encode::<u32>(&seconds).unwrap()[1..]);
-            assert_eq!(encode_answer(&frequency, Level(3)).is_ok(), level == 1);
-            bytes[0] = 3;
-            assert!(level == 1 || decode::<Frequency>(&bytes).is_err());
-        }
     }
 
     #[test]
     fn new_enum_variant_is_rejected_in_old_format_version_and_json_has_all_fields() {
         let mut bytes = encode(&Ask::Raise(Form, Level(7))).unwrap();
-        bytes[0] = 1;
+        bytes[0] = 9;
         assert!(matches!(decode::<Ask>(&bytes), Err(CodecError::Malformed(_))));
         let text = serde_json::to_string(&disk("raw")).unwrap();
         assert_eq!(text, r#"{"bytes":300,"format":"raw","target":"vda"}"#);

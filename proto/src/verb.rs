@@ -235,7 +235,7 @@ impl Verb {
             Hello::Send { .. }
             | Hello::Forward { .. }
             | Hello::Fetch(..)
-            | Hello::FetchFrom(..)
+            | Hello::FetchFrom { .. }
             | Hello::Rounds(..) => Self::Send,
             Hello::Copy { .. } => Self::Copy,
             Hello::Pass(_) | Hello::SendOwn { .. } | Hello::Branch(..) => Self::Pass,
@@ -251,7 +251,7 @@ pub fn vm_between(request: &ControlRequest) -> Option<VmId> {
         | ControlRequest::Resumed(vm)
         | ControlRequest::HandOff { vm, .. }
         | ControlRequest::Runs(vm)
-        | ControlRequest::Rehearsal(_, vm)
+        | ControlRequest::Rehearsal(vm)
         | ControlRequest::Return { vm, .. }
         | ControlRequest::Branch { vm, .. }
         | ControlRequest::Branches(vm)

@@ -3,7 +3,6 @@
 use landfall_kit::process::{eventually, pair_and_enable};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;
-use landfall_proto::level::Form;
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::site::SiteRequest;
 use serde_json::json;
@@ -21,7 +20,7 @@ fn vm_names_from_an_unauthorized_site_are_not_written_to_the_raft_log() {
     let target = Target { cap: peer.other.clone(), address: r1.address().parse().unwrap(), key: None };
     // Reports a VM without a replica, and returns the names that the other site has committed.
     let report = |name: &str| {
-        let request = ControlRequest::Site(Form, Box::new(SiteRequest::Unprotected(vec![name.parse().unwrap()])));
+        let request = ControlRequest::Site(Box::new(SiteRequest::Unprotected(vec![name.parse().unwrap()])));
         let answer: ControlAnswer =
             peer.runtime.block_on(peer.calls.call(&target, Alpn::Control, &request, SOON)).expect("an answer");
         assert!(!matches!(answer, ControlAnswer::Refused(_)), "{answer:?}");

@@ -12,7 +12,6 @@ use landfall_api::shapes::delivery::{Channel, DeliveryReport, DeliveryStatus, He
 use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
 use landfall_api::shapes::notice::{INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail};
 use landfall_proto::Refusal;
-use landfall_proto::level::Form;
 use landfall_proto::model::Command;
 use landfall_proto::model::notified::Notified;
 use landfall_proto::selftest::is_selftest;
@@ -201,7 +200,7 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
     };
     if is_leader && site_notified != *committed {
         let message = format!("a notification was sent; {} alerts are active", site_notified.conditions.len());
-        match node.proposer.commit(Command::Notified(Form, site_notified)).await {
+        match node.proposer.commit(Command::Notified(site_notified)).await {
             Ok(_) => node.events.record(Happening::info("notified", message)),
             Err(refusal) => {
                 tracing::debug!(%refusal, "could not record that the last alert was sent, so a new leader may send it again")

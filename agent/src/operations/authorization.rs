@@ -10,7 +10,6 @@ use landfall_api::shapes::vm::NamedVm;
 use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
-use landfall_proto::level::Form;
 use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
 use landfall_store::State;
 
@@ -63,7 +62,7 @@ pub async fn change(
     if update.storage.is_some() || !state.authorization.contains(&primary) {
         check_storage(node, update.storage.as_ref().unwrap_or(&state.present_entry(&primary)?.storage))?;
     }
-    let (outcome, _) = node.proposer.commit(Command::Amend(Form, primary.clone(), Box::new(update.into()))).await?;
+    let (outcome, _) = node.proposer.commit(Command::Amend(primary.clone(), Box::new(update.into()))).await?;
     let state = node.state();
     let status = entry_status(&state, state.present_entry(&primary)?.into());
     record_authorized(node, &status, &outcome);

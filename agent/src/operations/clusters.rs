@@ -332,7 +332,7 @@ pub fn token_list(node: &Node) -> Vec<TokenStatus> {
             TicketKind::Join { witness: true, replaces } => (TokenKind::JoinWitness, replaces.clone()),
             TicketKind::Join { witness: false, replaces } => (TokenKind::Join, replaces.clone()),
             TicketKind::Pair => (TokenKind::Pair, None),
-            TicketKind::PairAndAuthorize(_) => (TokenKind::PairAndAuthorize, None),
+            TicketKind::PairAndAuthorize => (TokenKind::PairAndAuthorize, None),
         };
         TokenStatus {
             id: TokenId(ticket.id),

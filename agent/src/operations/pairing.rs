@@ -11,7 +11,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Endpoint;
 use landfall_proto::id::Fingerprint;
 use landfall_proto::invitation::{self, Purpose};
-use landfall_proto::level::{Form, Since};
+use landfall_proto::level::Since;
 use landfall_proto::message::join::{Ask, BY_KEY, Invitation, JoinAnswer};
 use landfall_proto::model::{Command, External, HostPort, MemberList, TicketKind};
 use landfall_proto::{Class, Refusal};
@@ -42,7 +42,7 @@ pub async fn peer_invite_authorized(node: &Node, request: PeerInvite) -> Result<
     super::authorization::check_storage(node, &"default".parse()?).map_err(|refusal| {
         refusal.remedy("omit --authorize, and after pairing run `landfall authorization add PEER --storage NAME`")
     })?;
-    create_code(node, request, TicketKind::PairAndAuthorize(Form)).await
+    create_code(node, request, TicketKind::PairAndAuthorize).await
 }
 
 async fn create_code(node: &Node, request: PeerInvite, kind: TicketKind) -> Result<PeerInvited, Refusal> {

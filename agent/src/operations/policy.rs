@@ -20,7 +20,6 @@ use crate::decide::operations::typed_settings;
 use crate::gossip::MemberStatus;
 use crate::latest::Latest;
 use crate::node::Node;
-use crate::node::members::levels::require_level;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::network::rpc;
 use crate::node::network::rpc::Reply;
@@ -77,7 +76,6 @@ pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> 
             .map_or(Ok(()), |changed| super::storage::limits::check_rewind(node, &changed))?;
     }
     let command = Command::Set { changes, expect: request.expect, by };
-    require_level(node, "this setting", settings::level_of(&command))?;
     let (outcome, _) = node.proposer.commit(command).await?;
     let Outcome::Set(revision) = outcome else {
         return Err(unexpected_response_error("the site's leader"));

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::broker::Place;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Member, SiteChange};
@@ -64,8 +63,8 @@ async fn list_host(
 ) -> Result<(Vec<FoundFolder>, Vec<String>), Refusal> {
     let (mut first, mut folders) = (*range.start(), Vec::new());
     loop {
-        let question = rpc::member(MemberRequest::Folders(Form, first, *range.end()));
-        let MemberAnswer::Folders(_, page) = question.ask_member(node, host, deadline, codes::NODE_UNREACHABLE).await?
+        let question = rpc::member(MemberRequest::Folders { first, last: *range.end() });
+        let MemberAnswer::Folders(page) = question.ask_member(node, host, deadline, codes::NODE_UNREACHABLE).await?
         else {
             return Err(unexpected_response_error("the host"));
         };
@@ -80,16 +79,16 @@ async fn list_host(
 
 /// Asks `host` to import one of its folders.
 pub(crate) async fn import_on(node: &Node, host: MemberId, request: ImportRequest) -> Result<ImportReport, Refusal> {
-    let question = rpc::member(MemberRequest::Import(Form, Box::new(request)));
+    let question = rpc::member(MemberRequest::Import(Box::new(request)));
     match question.ask_member(node, host, IMPORT_TIMEOUT, codes::NODE_UNREACHABLE).await? {
-        MemberAnswer::Imported(_, report) => Ok(report),
+        MemberAnswer::Imported(report) => Ok(report),
         _ => Err(unexpected_response_error("the host")),
     }
 }
 
 /// Commits a change to the import of `vm`.
 pub(crate) async fn amend(node: &Node, vm: VmId, step: ImportStep) -> Result<(), Refusal> {
-    node.proposer.commit_change(SiteChange::Import(Form, vm, step)).await
+    node.proposer.commit_change(SiteChange::Import(vm, step)).await
 }
 
 /// Returns true if the replica of `vm` was imported without its lineage, which the site `home` may supply.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, VmId};
-use landfall_proto::level::{Form, Since};
+use landfall_proto::level::Since;
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, PassedOver, Place};
 use landfall_proto::message::control::HolderFigures;
 use landfall_proto::model::{Command, Outcome, Replica, VmSpec};
@@ -87,7 +87,7 @@ pub(super) async fn answer_with_replicas(
     let answered = match request {
         BrokerRequest::Probe => probe(node, primary),
         BrokerRequest::Place(place) => place_or_forward(node, primary, *place).await,
-        BrokerRequest::TakeOver(_, place) => take_over(node, local, primary, *place).await,
+        BrokerRequest::TakeOver(place) => take_over(node, local, primary, *place).await,
         BrokerRequest::Locate { vm, at_least } => locate(node, primary, vm, at_least).await,
         BrokerRequest::Remove { request, vm } => {
             let command = Command::RemoveReplica { vm, primary: Some(primary.clone()) };
@@ -112,7 +112,7 @@ fn acting_primary<'a>(state: &'a State, caller: &'a Fqdn, request: &BrokerReques
     let (vm, is_forwardable, is_change) = match request {
         BrokerRequest::Locate { vm, .. } => (*vm, true, false),
         BrokerRequest::Place(place) => (place.vm.id, true, true),
-        BrokerRequest::TakeOver(_, place) => (place.vm.id, false, true),
+        BrokerRequest::TakeOver(place) => (place.vm.id, false, true),
         BrokerRequest::Respecify { vm, .. } => (vm.id, false, true),
         BrokerRequest::Probe | BrokerRequest::Remove { .. } => return Ok(caller),
     };
@@ -170,7 +170,6 @@ async fn take_over(
     let Place { request, vm, frequency, recovery_points, lineage, .. } = place;
     let (name, primary, old_primary) = (vm.name.clone(), primary.clone(), &replica.primary);
     let command = Command::TakeOver {
-        form: Form,
         vm: Box::new(vm),
         primary: primary.clone(),
         frequency,

@@ -1,7 +1,6 @@
 //! Serves `landfall-control/1`: requests from this cluster's agents, and a few from paired clusters.
 
 use landfall_proto::id::{Fqdn, MemberId, RequestId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::broker::{BrokerAnswer, Location};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::model::{Command, Member, PromotionId};
@@ -59,7 +58,7 @@ impl AgentContext {
                     rotation::handle_new_key(&self.node, &self.identity_files, member.id, term, &step, &key)
                 }
                 ControlRequest::AskCa(ca) => rotation::handle_key_request(&self.node, &self.identity_files, &ca),
-                ControlRequest::Job(_, details) => {
+                ControlRequest::Job(details) => {
                     wrap_answer(Box::pin(requests::handle_member(self, *details)).await, ControlAnswer::Job)
                 }
                 ControlRequest::Propose { request, command } => self.answer_proposal(member, request, *command).await,
@@ -92,7 +91,7 @@ impl AgentContext {
                 ControlRequest::Rights { vm, before, contested } => {
                     rights::handle_query(&self.node, cap, vm, before, contested).await
                 }
-                ControlRequest::Site(_, details) => {
+                ControlRequest::Site(details) => {
                     wrap_answer(Box::pin(requests::handle_peer(self, cap, *details)).await, ControlAnswer::Site)
                 }
                 ControlRequest::Clock => ControlAnswer::Clock(self.node.outside.clock.wall()),
@@ -150,7 +149,7 @@ impl AgentContext {
             ControlRequest::CouldHoldAddress => owner::handle_address_query(node),
             ControlRequest::Figures(vm) => ControlAnswer::Figures(Box::new(self.vm_stats(vm).await)),
             ControlRequest::AwaitSettings(revision) => done_or_refused(await_settings(node, revision).await),
-            ControlRequest::VmsAfter(_, after) => list_vms_after(node, after).await,
+            ControlRequest::VmsAfter(after) => list_vms_after(node, after).await,
             ControlRequest::Confirm => confirm_leadership(node),
             ControlRequest::Prove { vm, point, begin } => {
                 let proof = Box::pin(self.replicas.integrity.verify_point(vm, point, begin)).await;
@@ -163,14 +162,14 @@ impl AgentContext {
                 differences.map_or_else(ControlAnswer::Refused, ControlAnswer::Difference)
             }
             ControlRequest::Seed { vm, folder, import } => self.answer_seed(vm, folder, import).await,
-            ControlRequest::Files(_, vm) => {
-                ControlAnswer::Files(Form, Box::new(self.replicas.inventory.list_vm_files(vm).await))
+            ControlRequest::Files(vm) => {
+                ControlAnswer::Files(Box::new(self.replicas.inventory.list_vm_files(vm).await))
             }
-            ControlRequest::Heard(_, peer) => peer_contact::answer_query(node, &peer),
-            ControlRequest::Power(_, vm, on) => done_or_refused(node.vms.set_power(vm, on).await),
-            ControlRequest::Notes(_, vm) => ControlAnswer::Notes(Form, notes::collect_local(node, vm).await),
-            ControlRequest::Index(_, vm, query) => self.senders.serve_index_request(vm, query).await,
-            ControlRequest::Stored(_, after) => self.answer_stored_files(after).await,
+            ControlRequest::Heard(peer) => peer_contact::answer_query(node, &peer),
+            ControlRequest::Power(vm, on) => done_or_refused(node.vms.set_power(vm, on).await),
+            ControlRequest::Notes(vm) => ControlAnswer::Notes(notes::collect_local(node, vm).await),
+            ControlRequest::Index(vm, query) => self.senders.serve_index_request(vm, query).await,
+            ControlRequest::Stored(after) => self.answer_stored_files(after).await,
         }
     }
 
@@ -230,7 +229,7 @@ impl AgentContext {
 
     async fn answer_stored_files(&self, after: Option<VmId>) -> ControlAnswer {
         let stored = self.replicas.inventory.list_stored_page(after).await;
-        stored.map_or_else(ControlAnswer::Refused, |(files, more)| ControlAnswer::Stored(Form, files, more))
+        stored.map_or_else(ControlAnswer::Refused, |(files, more)| ControlAnswer::Stored(files, more))
     }
 
     async fn answer_seed(&self, vm: VmId, folder: String, import: bool) -> ControlAnswer {
@@ -267,7 +266,7 @@ async fn list_vms_after(node: &Node, after: Option<VmId>) -> ControlAnswer {
         ));
     };
     let (vms, more) = vm_list::page_after(all, after);
-    ControlAnswer::VmsAfter(Form, vms, more)
+    ControlAnswer::VmsAfter(vms, more)
 }
 
 fn confirm_leadership(node: &Node) -> ControlAnswer {
@@ -285,8 +284,6 @@ fn done_or_refused(outcome: Result<(), Refusal>) -> ControlAnswer {
     outcome.map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
 }
 
-fn wrap_answer<A>(outcome: Result<Option<A>, Refusal>, answer: fn(Form<4>, Box<A>) -> ControlAnswer) -> ControlAnswer {
-    outcome.map_or_else(ControlAnswer::Refused, |value| {
-        value.map_or(ControlAnswer::Done, |value| answer(Form, value.into()))
-    })
+fn wrap_answer<A>(outcome: Result<Option<A>, Refusal>, answer: fn(Box<A>) -> ControlAnswer) -> ControlAnswer {
+    outcome.map_or_else(ControlAnswer::Refused, |value| value.map_or(ControlAnswer::Done, |value| answer(value.into())))
 }

@@ -155,7 +155,7 @@ async fn serve_request(
             let handle = async |request: ControlRequest| {
                 // A file request is read-only and may take hours, so cancel it if the caller stops waiting.
                 let is_read_only =
-                    matches!(&request, ControlRequest::Job(_, job) if matches!(**job, MemberRequest::Files(_)));
+                    matches!(&request, ControlRequest::Job(job) if matches!(**job, MemberRequest::Files(_)));
                 tokio::select! {
                     biased;
                     answer = services.context.answer(&caller, request) => Some(answer),

@@ -7,7 +7,6 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus, RunVmStatus};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteRequest};
 use landfall_proto::model::{Goal, PromotionId, PromotionState, RunChoices, RunOptions, SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
@@ -343,7 +342,7 @@ pub fn status(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Ref
 /// Allows a run to write directly into the VMs' disks (`--in-place`).
 pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Refusal> {
     let (number, _) = find_run(&context.node.state(), run, |_| true)?;
-    context.node.proposer.commit_change(SiteChange::InPlace(Form, number)).await?;
+    context.node.proposer.commit_change(SiteChange::InPlace(number)).await?;
     status(context, run)
 }
 

@@ -4,7 +4,6 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Consent, SiteChange};
 
 use crate::node::Node;
@@ -22,7 +21,7 @@ pub async fn allow(node: &Node, vm: &VmSelector, request: FailbackAllow) -> Resu
     ];
     let mut allowed = Vec::new();
     for (_, consent, text) in options.into_iter().filter(|(is_given, ..)| *is_given) {
-        node.proposer.commit_change(SiteChange::Allow(Form, id, consent)).await?;
+        node.proposer.commit_change(SiteChange::Allow(id, consent)).await?;
         allowed.push(text);
     }
     if allowed.is_empty() {

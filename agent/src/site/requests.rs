@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{FilesRequest, FoundFiles, MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
 use landfall_proto::model::{PromotionId, SiteChange};
 use landfall_proto::replica_record::ImportRequest;
@@ -33,7 +32,7 @@ fn unsupported_error() -> Refusal {
 
 /// Returns an empty success reply, for callers that require a reply value.
 fn empty_reply() -> MemberAnswer {
-    MemberAnswer::Notes(Form, Vec::new())
+    MemberAnswer::Notes(Vec::new())
 }
 
 /// Handles a request from a host of this site. Returns `None` on success if there is no reply value.
@@ -50,59 +49,59 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::Guest(vm) => MemberAnswer::Guest(vm_probes::probe_test_vm(context, vm).await?),
         MemberRequest::Files(request) => MemberAnswer::Files(read_guest_files(context, request).await?),
         MemberRequest::Choose(vm) => MemberAnswer::Chosen(replicas.points.pin_newest(vm).await?),
-        MemberRequest::OldImages(_, vm, disks) => {
-            MemberAnswer::Notes(Form, failover.failbacks.describe_failback(vm, disks).await?)
+        MemberRequest::OldImages(vm, disks) => {
+            MemberAnswer::Notes(failover.failbacks.describe_failback(vm, disks).await?)
         }
-        MemberRequest::SeenBy(_, vm, time) => MemberAnswer::Chosen(replicas.points.newest_arrived_by(vm, time)?),
-        MemberRequest::Former(_, vm) => list_former_points(context, vm).await?,
-        MemberRequest::ExportBranch(_, vm, id, folder) => {
-            MemberAnswer::Notes(Form, replicas.export_branch(vm, id, folder.into()).await?)
+        MemberRequest::SeenBy(vm, time) => MemberAnswer::Chosen(replicas.points.newest_arrived_by(vm, time)?),
+        MemberRequest::Former(vm) => list_former_points(context, vm).await?,
+        MemberRequest::ExportBranch { vm, branch: id, folder } => {
+            MemberAnswer::Notes(replicas.export_branch(vm, id, folder.into()).await?)
         }
-        MemberRequest::BeginFrom(_, vm, id, run) => {
+        MemberRequest::BeginFrom { vm, branch: id, failover: run } => {
             replicas.begin_run_from_branch(vm, id, run).await.map(|()| empty_reply())?
         }
-        MemberRequest::GiveUpRun(_, vm, to) => {
+        MemberRequest::GiveUpRun(vm, to) => {
             Box::pin(failover.failed_over.abandon_lost_run(vm, to)).await.map(|()| empty_reply())?
         }
-        MemberRequest::Branches(_, vm) => MemberAnswer::Branches(Form, replicas.points.list_branches(vm).await?),
-        MemberRequest::RemovePoints(_, vm, points) => {
-            MemberAnswer::Freed(Form, removal::remove_local(context, vm, points).await?)
+        MemberRequest::Branches(vm) => MemberAnswer::Branches(replicas.points.list_branches(vm).await?),
+        MemberRequest::RemovePoints(vm, points) => {
+            MemberAnswer::Freed(removal::remove_local(context, vm, points).await?)
         }
-        MemberRequest::Room(_) => measure_storage(context).await?,
-        MemberRequest::Exports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.progress(vm)),
-        MemberRequest::StopExports(_, vm) => MemberAnswer::Exports(Form, context.node.exports.stop(vm)),
-        MemberRequest::Steps(_) => MemberAnswer::Steps(Form, hook_scripts::list(&context.node).await),
-        MemberRequest::Connection(_, vm, verb) => {
-            MemberAnswer::Connection(Form, drill_connections::handle_request(context, vm, verb).await?)
+        MemberRequest::Room => measure_storage(context).await?,
+        MemberRequest::Exports(vm) => MemberAnswer::Exports(context.node.exports.progress(vm)),
+        MemberRequest::StopExports(vm) => MemberAnswer::Exports(context.node.exports.stop(vm)),
+        MemberRequest::Steps => MemberAnswer::Steps(hook_scripts::list(&context.node).await),
+        MemberRequest::Connection(vm, verb) => {
+            MemberAnswer::Connection(drill_connections::handle_request(context, vm, verb).await?)
         }
-        MemberRequest::Rewind(_, vm, request) => {
-            MemberAnswer::Rewind(Form, Box::pin(rewind_points::handle_member_request(context, vm, request)).await?)
+        MemberRequest::Rewind(vm, request) => {
+            MemberAnswer::Rewind(Box::pin(rewind_points::handle_member_request(context, vm, request)).await?)
         }
-        MemberRequest::Departure(_, vm, to) => measure_departure(context, vm, to).await?,
-        MemberRequest::Verdict(_, vm, freshness) => {
-            MemberAnswer::Verdict(Form, Box::new(failover.admissions.check_local_start(vm, freshness).await))
+        MemberRequest::Departure(vm, to) => measure_departure(context, vm, to).await?,
+        MemberRequest::Verdict(vm, freshness) => {
+            MemberAnswer::Verdict(Box::new(failover.admissions.check_local_start(vm, freshness).await))
         }
-        MemberRequest::Arrival(_, load, from) => {
-            MemberAnswer::Arrival(Form, failover.disks.space_for_arrival(load, from).await?)
+        MemberRequest::Arrival(load, from) => {
+            MemberAnswer::Arrival(failover.disks.space_for_arrival(load, from).await?)
         }
-        MemberRequest::TakesRounds(_, vm, disks) => {
+        MemberRequest::TakesRounds(vm, disks) => {
             Box::pin(failover.failbacks.ensure_rounds_possible(vm, disks)).await.map(|()| empty_reply())?
         }
-        MemberRequest::IsFree(_, vm) => pauses::ensure_released(context, vm).await.map(|()| empty_reply())?,
-        MemberRequest::DropBitmaps(_, vm) => pauses::drop_bitmaps(context, vm).await.map(|()| empty_reply())?,
-        MemberRequest::Usage(_, vm) => MemberAnswer::Usage(Form, Box::pin(estimate::local_usage(context, vm)).await?),
-        MemberRequest::CheckStorage(_, vm) => failover.disks.check_storage(vm).await.map(|()| empty_reply())?,
-        MemberRequest::LastRun(_, vm) => super::plan::last_run::local_last_run(&context.node, vm).await?,
-        MemberRequest::ImageUsers(_, vm, files) => failover.disks.image_users(vm, files).await?,
-        MemberRequest::EstimateImages(_, vm) => MemberAnswer::Images(Form, inventory.estimate_images(vm).await?),
-        MemberRequest::HasTestFiles(_, vm, id) => {
-            MemberAnswer::HasTestFiles(Form, failover.failed_over.has_test_files(vm, id).await?)
+        MemberRequest::IsFree(vm) => pauses::ensure_released(context, vm).await.map(|()| empty_reply())?,
+        MemberRequest::DropBitmaps(vm) => pauses::drop_bitmaps(context, vm).await.map(|()| empty_reply())?,
+        MemberRequest::Usage(vm) => MemberAnswer::Usage(Box::pin(estimate::local_usage(context, vm)).await?),
+        MemberRequest::CheckStorage(vm) => failover.disks.check_storage(vm).await.map(|()| empty_reply())?,
+        MemberRequest::LastRun(vm) => super::plan::last_run::local_last_run(&context.node, vm).await?,
+        MemberRequest::ImageUsers(vm, files) => failover.disks.image_users(vm, files).await?,
+        MemberRequest::EstimateImages(vm) => MemberAnswer::Images(inventory.estimate_images(vm).await?),
+        MemberRequest::HasTestFiles(vm, id) => {
+            MemberAnswer::HasTestFiles(failover.failed_over.has_test_files(vm, id).await?)
         }
-        MemberRequest::Activity(_, vm, id) => MemberAnswer::Activity(Form, local_activity(context, vm, id).await),
-        MemberRequest::Folders(_, first, last) => Box::pin(find_folders(context, first, last)).await?,
-        MemberRequest::Import(_, request) => Box::pin(import_folder(context, *request)).await?,
-        MemberRequest::Listen(_, peer) => crate::node::network::keep_alives::answer_query(&context.node, &peer).await,
-        MemberRequest::Forwarder(_, vm) => MemberAnswer::Forwarder(Form, senders.forwarder_status(vm).map(Box::new)),
+        MemberRequest::Activity(vm, id) => MemberAnswer::Activity(local_activity(context, vm, id).await),
+        MemberRequest::Folders { first, last } => Box::pin(find_folders(context, first, last)).await?,
+        MemberRequest::Import(request) => Box::pin(import_folder(context, *request)).await?,
+        MemberRequest::Listen(peer) => crate::node::network::keep_alives::answer_query(&context.node, &peer).await,
+        MemberRequest::Forwarder(vm) => MemberAnswer::Forwarder(senders.forwarder_status(vm).map(Box::new)),
         _ => return Err(unsupported_error()),
     }))
 }
@@ -121,26 +120,26 @@ fn observe_vms(context: &AgentContext, vms: Vec<VmId>) -> MemberAnswer {
 }
 
 async fn find_folders(context: &AgentContext, first: VmId, last: VmId) -> Result<MemberAnswer, Refusal> {
-    Ok(MemberAnswer::Folders(Form, context.replicas.inventory.find_folders(first..=last).await?))
+    Ok(MemberAnswer::Folders(context.replicas.inventory.find_folders(first..=last).await?))
 }
 
 async fn import_folder(context: &AgentContext, request: ImportRequest) -> Result<MemberAnswer, Refusal> {
-    Ok(MemberAnswer::Imported(Form, context.replicas.inventory.import_folder(request).await?))
+    Ok(MemberAnswer::Imported(context.replicas.inventory.import_folder(request).await?))
 }
 
 async fn list_former_points(context: &AgentContext, vm: VmId) -> Result<MemberAnswer, Refusal> {
     let (storage, points) = context.replicas.points.former_points(vm).await?;
-    Ok(MemberAnswer::Former(Form, storage, points))
+    Ok(MemberAnswer::Former(storage, points))
 }
 
 async fn measure_storage(context: &AgentContext) -> Result<MemberAnswer, Refusal> {
     let replicas = context.replicas.clone();
-    Ok(MemberAnswer::Room(Form, blocking(move || Ok(replicas.space.storage_space())).await?))
+    Ok(MemberAnswer::Room(blocking(move || Ok(replicas.space.storage_space())).await?))
 }
 
 async fn measure_departure(context: &AgentContext, vm: VmId, to: Fqdn) -> Result<MemberAnswer, Refusal> {
     let (load, needs) = context.failover.disks.space_for_departure(vm, to).await?;
-    Ok(MemberAnswer::Departure(Form, load, needs))
+    Ok(MemberAnswer::Departure(load, needs))
 }
 
 async fn read_guest_files(
@@ -183,58 +182,54 @@ pub async fn handle_peer(
         SiteRequest::Arrive { run, check } => {
             return Ok(Some(SiteAnswer::Plan(arrival::plan_arrival(context, from, *run, check.then(Vec::new)).await?)));
         }
-        SiteRequest::Rehearse(_, run, disks) => {
+        SiteRequest::Rehearse(run, disks) => {
             return Ok(Some(SiteAnswer::Plan(arrival::plan_arrival(context, from, *run, Some(disks)).await?)));
         }
-        SiteRequest::FailbackWith(_, run, check, choices) => {
+        SiteRequest::FailbackWith { run, dry_run: check, choices } => {
             return Ok(Some(SiteAnswer::Plan(
                 planned_move::handle_failback(context, from, &run, choices, check).await?,
             )));
         }
-        SiteRequest::Needs(_, loads) => {
-            return Ok(Some(SiteAnswer::Needs(Form, space_check::local_needs(context, from, loads).await?)));
+        SiteRequest::Needs(loads) => {
+            return Ok(Some(SiteAnswer::Needs(space_check::local_needs(context, from, loads).await?)));
         }
-        SiteRequest::Readiness(_) => return Ok(Some(super::report::overview::takeover_obstacles(context, from).await)),
-        SiteRequest::Room(_) => return Ok(Some(SiteAnswer::Room(Form, estimate::available_space(node, from)?))),
+        SiteRequest::Readiness => return Ok(Some(super::report::overview::takeover_obstacles(context, from).await)),
+        SiteRequest::Room => return Ok(Some(SiteAnswer::Room(estimate::available_space(node, from)?))),
         SiteRequest::Admit { vm, overcommit, .. } => {
             return context.failover.failbacks.handle_preflight(from, vm, &[], overcommit).await.map(Some);
         }
-        SiteRequest::AdmitAfter(_, vm, earlier) => {
+        SiteRequest::AdmitAfter(vm, earlier) => {
             return context.failover.failbacks.handle_preflight(from, vm, &earlier, false).await.map(Some);
         }
-        SiteRequest::Takeover(_, vm, is_known) => {
+        SiteRequest::Takeover { vm, is_believed: is_known } => {
             return takeover::handle_query(node, from, vm, is_known).await.map(Some);
         }
-        SiteRequest::FailedOver(_, vm, id, age) => {
+        SiteRequest::FailedOver { vm, failover: id, age_ms: age } => {
             return Box::pin(versions::handle_failed_over(context, from, vm, id, age)).await.map(Some);
         }
-        SiteRequest::Activity(_, vm) => return Box::pin(versions::handle_activity(context, from, vm)).await.map(Some),
-        SiteRequest::Extension(_, request) => {
-            return Ok(Some(SiteAnswer::Extension(
-                Form,
-                Box::pin(answers::handle_request(context, from, request)).await?,
-            )));
+        SiteRequest::Activity(vm) => return Box::pin(versions::handle_activity(context, from, vm)).await.map(Some),
+        SiteRequest::Extension(request) => {
+            return Ok(Some(SiteAnswer::Extension(Box::pin(answers::handle_request(context, from, request)).await?)));
         }
         SiteRequest::Half(token) => {
             return Ok(Some(SiteAnswer::Half(
                 half(token).map(|(_, run)| super::plan::failback_rounds::half_for_peer(&state, run)),
             )));
         }
-        SiteRequest::Rewind(_, vm, request) => {
+        SiteRequest::Rewind(vm, request) => {
             return Ok(Some(SiteAnswer::Rewind(
-                Form,
                 rewind_points::handle_primary_request(context, from, vm, request).await?,
             )));
         }
         SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),
         SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),
         SiteRequest::Boot(vm, _) => return Err(not_replicated_error(vm, from)),
-        SiteRequest::Stuck(_, vms) => record_stuck(context, from, &vms).await.map(|()| None)?,
-        SiteRequest::Obeys(_, vm) | SiteRequest::CheckStorage(_, vm) if state.vm(vm).peer() != Some(from) => None,
-        SiteRequest::CheckStorage(_, vm) => {
+        SiteRequest::Stuck(vms) => record_stuck(context, from, &vms).await.map(|()| None)?,
+        SiteRequest::Obeys(vm) | SiteRequest::CheckStorage(vm) if state.vm(vm).peer() != Some(from) => None,
+        SiteRequest::CheckStorage(vm) => {
             return crate::vms::actions::storage_checks::local_disk_damage(context, vm).await.map_or(Ok(None), Err);
         }
-        SiteRequest::Obeys(_, vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
+        SiteRequest::Obeys(vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
         report => change_from_report(&state, from, report)?,
     };
     let Some(change) = change else { return Ok(None) };
@@ -261,25 +256,25 @@ fn change_from_report(state: &State, from: &Fqdn, report: SiteRequest) -> Result
             let is_new = site.unprotected.get(from).map_or(&[][..], Vec::as_slice) != names;
             is_new.then(|| SiteChange::Unprotected(from.clone(), names))
         }
-        SiteRequest::Unexempt(_, count) => {
-            (site.unexempt.get(from) != Some(&count)).then(|| SiteChange::Unexempt(Form, from.clone(), count))
+        SiteRequest::Unexempt(count) => {
+            (site.unexempt.get(from) != Some(&count)).then(|| SiteChange::Unexempt(from.clone(), count))
         }
-        SiteRequest::HasRules(_, has_rules) => {
-            (site.has_rules.get(from) != Some(&has_rules)).then(|| SiteChange::HasRules(Form, from.clone(), has_rules))
+        SiteRequest::HasRules(has_rules) => {
+            (site.has_rules.get(from) != Some(&has_rules)).then(|| SiteChange::HasRules(from.clone(), has_rules))
         }
-        SiteRequest::Provenances(_, mut entries) => {
+        SiteRequest::Provenances(mut entries) => {
             entries.retain(|reported| state.is_new_provenance(from, reported));
-            (!entries.is_empty()).then(|| SiteChange::Provenances(Form, from.clone(), entries))
+            (!entries.is_empty()).then(|| SiteChange::Provenances(from.clone(), entries))
         }
-        SiteRequest::GuestNetworks(_, mut entries) => {
+        SiteRequest::GuestNetworks(mut entries) => {
             entries.retain(|(vm, reported)| {
                 state.speaks_for_guest(from, *vm) && site.guest_networks.get(vm) != Some(reported)
             });
-            (!entries.is_empty()).then(|| SiteChange::GuestNetworks(Form, from.clone(), entries))
+            (!entries.is_empty()).then(|| SiteChange::GuestNetworks(from.clone(), entries))
         }
-        SiteRequest::Gone(_, vms) => {
+        SiteRequest::Gone(vms) => {
             let is_new = vms_received_from(state, from).any(|vm| state.gone_since(vm).is_some() != vms.contains(&vm));
-            is_new.then(|| SiteChange::Gone(Form, from.clone(), vms))
+            is_new.then(|| SiteChange::Gone(from.clone(), vms))
         }
         _ => return Err(unsupported_error()),
     })
@@ -289,7 +284,7 @@ fn change_from_report(state: &State, from: &Fqdn, report: SiteRequest) -> Result
 async fn record_stuck(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Result<(), Refusal> {
     let state = context.node.state();
     for vm in vms_received_from(&state, from).filter(|vm| state.site.stuck.contains(vm) != vms.contains(vm)) {
-        context.node.proposer.commit_change(SiteChange::Stuck(Form, vm, vms.contains(&vm))).await?;
+        context.node.proposer.commit_change(SiteChange::Stuck(vm, vms.contains(&vm))).await?;
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::BrokerClient;
 use crate::id::Epoch;
-use crate::level::{Form, Since};
+use crate::level::Since;
 use crate::message::broker::{BrokerAnswer, BrokerRequest, Location, PassedOver, Place};
 use crate::model::{Frequency, PromotionId, VmSpec};
 use crate::refusal::Refusal;
@@ -51,7 +51,7 @@ impl BrokerClient {
         replica: ReplicaRequest,
         deadline: Duration,
     ) -> Result<(Location, Vec<PassedOver>), Refusal> {
-        self.request_placement(replica, None, |place| BrokerRequest::TakeOver(Form, place), deadline).await
+        self.request_placement(replica, None, |place| BrokerRequest::TakeOver(place), deadline).await
     }
 
     async fn request_placement(

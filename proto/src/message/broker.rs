@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Fqdn, MemberId, NodeName, Position, RequestId, VmId};
-use crate::level::{Form, Since};
+use crate::level::Since;
 use crate::model::{Frequency, PromotionId, VmSpec};
 use crate::refusal::Refusal;
 
@@ -40,7 +40,7 @@ pub enum BrokerRequest {
     },
     /// Like [`BrokerRequest::Place`], for a VM that came from another cluster. The caller becomes the primary of the
     /// existing replica and its recovery points.
-    TakeOver(Form<2>, Box<Place>),
+    TakeOver(Box<Place>),
 }
 
 /// A request for a new replica.

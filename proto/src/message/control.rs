@@ -4,7 +4,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Fingerprint, MemberId, NodeName, Position, Revision, Root, Term, UnixMillis, VmId};
-use crate::level::Form;
 use crate::message::broker::{Location, Place};
 pub use crate::message::ca::{CaKey, News};
 pub use crate::message::cycle::{Compared, InFlight, Statistics};
@@ -230,25 +229,25 @@ pub enum ControlRequest {
     /// Requests the private key of a CA. Sent by a data node that lacks the key.
     AskCa(Fingerprint),
     /// Lists the node's files of a VM.
-    Files(Form<2>, VmId),
+    Files(VmId),
     /// Lists the replicas that the node has files of, in UUID order, starting after the given VM.
-    Stored(Form<2>, Option<VmId>),
+    Stored(Option<VmId>),
     /// Lists the VMs of the node's VM service, in UUID order, starting after the given VM.
-    VmsAfter(Form<2>, Option<VmId>),
+    VmsAfter(Option<VmId>),
     /// Asks for the VM service's notes on a VM, or with `None`, for all notes that are findings.
-    Notes(Form<3>, Option<VmId>),
+    Notes(Option<VmId>),
     /// Requests the hash indexes of a VM that has migrated from the receiver to the caller.
-    Index(Form<3>, VmId, IndexRequest),
+    Index(VmId, IndexRequest),
     /// Starts a VM (`true`) or shuts it down (`false`).
-    Power(Form<3>, VmId, bool),
+    Power(VmId, bool),
     /// Asks when the node last received anything from the given paired cluster.
-    Heard(Form<4>, crate::id::Fqdn),
+    Heard(crate::id::Fqdn),
     /// Asks how a failover to the receiver would change the caller's VM. The response is `Notes`.
-    Rehearsal(Form<4>, VmId),
+    Rehearsal(VmId),
     /// *peer*: a request about a site's plan or runs.
-    Site(Form<4>, Box<SiteRequest>),
+    Site(Box<SiteRequest>),
     /// A request between members of one cluster, mostly on behalf of a site run.
-    Job(Form<4>, Box<MemberRequest>),
+    Job(Box<MemberRequest>),
 }
 
 /// The action that a primary cluster requests from the replica cluster in a handover.
@@ -375,19 +374,19 @@ pub enum ControlAnswer {
     /// The response to `AskCa`.
     CaKey(CaKey),
     /// The response to `Files`.
-    Files(Form<2>, Box<VmFiles>),
+    Files(Box<VmFiles>),
     /// The response to `Stored`. The flag is true if more pages follow.
-    Stored(Form<2>, Vec<StoredFiles>, bool),
+    Stored(Vec<StoredFiles>, bool),
     /// The response to `VmsAfter`. The flag is true if more pages follow.
-    VmsAfter(Form<2>, Vec<LocalVm>, bool),
+    VmsAfter(Vec<LocalVm>, bool),
     /// The response to `Notes`.
-    Notes(Form<3>, Vec<Note>),
+    Notes(Vec<Note>),
     /// The response to `Index`.
-    Index(Form<3>, IndexAnswer),
+    Index(IndexAnswer),
     /// The response to `Heard`: the milliseconds since the last contact.
-    Heard(Form<4>, Option<u64>),
+    Heard(Option<u64>),
     /// The response to `Site`.
-    Site(Form<4>, Box<SiteAnswer>),
+    Site(Box<SiteAnswer>),
     /// The response to `Job`.
-    Job(Form<4>, Box<MemberAnswer>),
+    Job(Box<MemberAnswer>),
 }

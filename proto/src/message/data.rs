@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, Epoch, Root, SenderEpoch, UnixMillis, VmId};
-use crate::level::{Form, Since};
+use crate::level::Since;
 use crate::message::broker::Location;
 use crate::message::control::{Consistency, Point};
 use crate::message::pass::PassHello;
@@ -48,11 +48,9 @@ pub enum Hello {
         vm: VmId,
     },
     /// A primary's node fetches the differences for a restore: see [`super::rewind`].
-    Fetch(Form<5>, Box<FetchHello>),
+    Fetch(Box<FetchHello>),
     /// A replica host that runs a failed-over VM sends the VM's change sets to its local replica.
     SendOwn {
-        /// Marks this variant as added in format level 6.
-        form: Form<6>,
         /// The VM.
         vm: VmId,
         /// The epoch of the replica's assignment.
@@ -61,16 +59,21 @@ pub enum Hello {
         disks: Vec<DiskSpec>,
     },
     /// The home site fetches a failed-over VM's changes in [rounds](super::rounds).
-    Rounds(Form<7>, VmId),
-    /// Like `Fetch`, but starts at the given disk and offset.
-    FetchFrom(Form<7>, Box<FetchHello>, FetchPlace, FetchUse),
+    Rounds(VmId),
+    /// Like `Fetch`, but can start in the middle.
+    FetchFrom {
+        /// The point to fetch.
+        fetch: Box<FetchHello>,
+        /// The disk and offset to start at.
+        start: FetchPlace,
+        /// What the caller does with the data.
+        purpose: FetchUse,
+    },
     /// The replica host forwards the upload of a VM's old copy (its images at the home site, saved before a failback)
     /// to the host of the second copy.
-    Branch(Form<8>, VmId),
+    Branch(VmId),
     /// A replica host sends its recovery points to a third site, on behalf of the VM's primary site.
     Forward {
-        /// Marks this variant as added in format level 9.
-        form: Form<9>,
         /// The VM.
         vm: VmId,
         /// The epoch of the replica's assignment at the third site.
@@ -109,7 +112,7 @@ pub enum Welcome {
     /// The session is rejected. Nothing was changed.
     Refused(Refusal),
     /// A keep-alive like [`DataAnswer::Working`]. Another `Welcome` follows.
-    Working(Form<4>),
+    Working,
 }
 
 /// The maximum number of points exchanged when a session opens: the newest, plus up to 24 older retained points.
@@ -119,7 +122,6 @@ pub const POINTS_TOLD: usize = 25;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tip {
     /// The sequence number.
-    #[serde(with = "super::part::leveled")]
     pub sequence: u64,
     /// The root hash of the content.
     pub root: Root,
@@ -262,7 +264,7 @@ pub enum DataAnswer {
     /// The request was rejected or failed. The change set in flight is discarded.
     Refused(Refusal),
     /// A keep-alive: the replica host is making progress but has no response yet. May arrive at any time.
-    Working(Form<4>),
+    Working,
 }
 
 /// The size of the file chunk that one digest covers.
@@ -305,8 +307,6 @@ pub enum CopyRequest {
     Complete,
     /// Requests the allocated ranges of a sparse file.
     Runs {
-        /// Marks this variant as added in format level 4.
-        form: Form<4>,
         /// The file's name in the replica's folder.
         file: String,
         /// The byte offset to start at.
@@ -339,5 +339,5 @@ pub enum CopyAnswer {
     /// The request was rejected or failed.
     Refused(Refusal),
     /// The start and end of the next allocated ranges. Fewer than [`RUNS_MAX`] ranges mean that none follow.
-    Runs(Form<4>, Vec<(u64, u64)>),
+    Runs(Vec<(u64, u64)>),
 }

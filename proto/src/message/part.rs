@@ -32,37 +32,11 @@ impl Tip {
     }
 }
 
-/// A serde adapter that keeps part numbers from older agents, which would list a part as a recovery point.
-pub(super) mod leveled {
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    use super::PART_NUMBERS;
-    use crate::level;
-
-    pub fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-        if PART_NUMBERS.contains(number) {
-            level::require(level::Level(7));
-        }
-        serializer.serialize_u64(*number)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-        let has_levels = !deserializer.is_human_readable();
-        let number = u64::deserialize(deserializer)?;
-        if has_levels && PART_NUMBERS.contains(&number) {
-            level::check_decodable(level::Level(7))?;
-        }
-        Ok(number)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::{decode, encode, encode_answer, level_of};
 
     use crate::id::Root;
-    use crate::level::Level;
 
     fn tip(sequence: u64) -> Tip {
         Tip { sequence, root: Root([7; 32]) }
@@ -77,16 +51,5 @@ mod tests {
         assert_eq!([first, second, of_next_point].map(|part| part.point_number()), [5, 5, 6]);
         assert!(first.is_part() && !tip(5).is_part());
         assert!(tip(next_number(u64::MAX, None)).is_part());
-    }
-
-    #[test]
-    fn batch_number_of_split_transfer_cannot_be_encoded_for_older_agent() {
-        let part = tip(next_number(1, None));
-        let mut bytes = encode(&part).unwrap();
-        assert_eq!((level_of(&bytes), decode(&bytes).ok()), (Level(7), Some(part)));
-        assert!(encode_answer(&part, Level(6)).is_err());
-        bytes[0] = 6;
-        assert!(decode::<Tip>(&bytes).is_err());
-        assert_eq!(level_of(&encode(&tip(5)).unwrap()), Level::FIRST);
     }
 }

@@ -8,7 +8,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Fingerprint, SenderEpoch, UnixMillis, VmId};
-use crate::level::Form;
 use crate::message::data::{ChangeSet, Extent, Tip};
 use crate::refusal::Refusal;
 
@@ -46,7 +45,7 @@ pub enum PassRequest {
     /// Applies and lists a change set that the whole in-sync set has staged.
     Apply(Tip),
     /// The time at which the change set started arriving at the replica host. Follows `Begin` if rewind is enabled.
-    Dated(Form<5>, Tip, UnixMillis),
+    Dated(Tip, UnixMillis),
 }
 
 /// A response to the replica host.

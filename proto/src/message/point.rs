@@ -1,9 +1,9 @@
 //! Recovery points, as agents report them to each other.
 
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeName, Root, UnixMillis};
-use crate::level::{self, Level, Since};
+use crate::level::Since;
 
 /// A recovery point as it is listed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct Point {
 }
 
 /// The consistency guarantee of a recovery point.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
@@ -40,25 +40,6 @@ pub enum Consistency {
     Off,
     /// The guest had flushed and frozen its file systems.
     Application,
-}
-
-impl Consistency {
-    /// The level that introduced [`Consistency::Application`].
-    pub const APPLICATION_SINCE: Level = Level(3);
-}
-
-impl Serialize for Consistency {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (number, word) = match self {
-            Self::Application if serializer.is_human_readable() || level::try_require(Self::APPLICATION_SINCE) => {
-                (2, "application")
-            }
-            // Fallback for older agents: an application-consistent point is also crash-consistent.
-            Self::Crash | Self::Application => (0, "crash"),
-            Self::Off => (1, "off"),
-        };
-        serializer.serialize_unit_variant("Consistency", number, word)
-    }
 }
 
 /// Whether a point can be restored.

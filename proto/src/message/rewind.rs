@@ -51,15 +51,15 @@ pub enum RewindRequest {
     /// Asks the sender what a restore of these disks would do. Only a member may send this.
     Plan(Vec<(DiskSpec, Root)>),
     /// Announces the disks of the numbered point that is about to be sent. Only the primary may send this.
-    Disks(Form<6>, u64, Vec<SeenDisk>),
+    Disks(u64, Vec<SeenDisk>),
     /// Asks which disks of the point with this root hash still exist in the newest point.
-    SameDisks(Form<6>, Root),
+    SameDisks(Root),
     /// Asks why each point is retained.
-    Holds(Form<6>),
+    Holds,
     /// A step of the VM's restore.
-    Restore(Form<8>, RestoreRequest),
+    Restore(RestoreRequest),
     /// Reports that the VM's disks are older than the replica, or withdraws that. Only the primary may send this.
-    Behind(Form<9>, Option<crate::model::BehindReport>),
+    Behind(Option<crate::model::BehindReport>),
     /// Lets the replica's points replace newer ones at the VM's third site. Only a member may send this.
     ForwardOlder(Form<10>),
 }
@@ -79,9 +79,9 @@ pub enum RewindAnswer {
     /// The response to `Plan`, as human-readable messages.
     Notes(#[serde(deserialize_with = "crate::received_text::clean")] Vec<String>),
     /// The response to `SameDisks`, with the root hash of the newest point.
-    SameDisks(Form<6>, Root, Vec<SameDisk>),
+    SameDisks(Root, Vec<SameDisk>),
     /// The response to `Holds`, oldest first.
-    Holds(Form<6>, Vec<HeldPoint>),
+    Holds(Vec<HeldPoint>),
 }
 
 /// A VM's rewind journal and recovery points on one node.
@@ -201,5 +201,5 @@ pub enum RestoreRequest {
     /// Retains the newest point for a week, because the VM's disks are about to be overwritten with the given point.
     KeepNewest(PointName),
     /// Reports that the VM's disks contain this point, whether or not it can be listed again.
-    Finished(Form<9>, PointName),
+    Finished(PointName),
 }

@@ -4,7 +4,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, Root};
-use crate::level::Form;
 use crate::message::data::DataRequest;
 use crate::model::{DiskSpec, PointName, PromotionId, Round, VmSpec};
 use crate::refusal::Refusal;
@@ -50,9 +49,9 @@ pub enum RoundRequest {
     /// Announces that the old copy is about to be overwritten. Fails unless this branch is complete.
     Overwrite(PromotionId),
     /// Announces the size of the upload in bytes. Fails if there is not enough disk space.
-    Reserve(Form<8>, u64),
+    Reserve(u64),
     /// Opens disks of a pinned point for a restore. Each pair is a disk's name in the point and its current name.
-    OpenTarget(Form<8>, PointName, Vec<(DiskTarget, DiskTarget)>),
+    OpenTarget(PointName, Vec<(DiskTarget, DiskTarget)>),
 }
 
 /// The home site's hashes for one leaf (64 KiB) of a disk.
@@ -114,7 +113,7 @@ pub enum RoundAnswer {
     /// The request was rejected or failed. The session ends.
     Refused(Refusal),
     /// The response to `OpenTarget`: whether all copies of the replica are in sync.
-    Target(Form<8>, bool),
+    Target(bool),
 }
 
 /// A placeholder for images that need not be saved as a branch, because an operator discarded their content or a

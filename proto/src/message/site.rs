@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use super::admission::{Admission, Freshness, Verdict};
 use crate::id::{Fqdn, MemberId, StorageName, UnixMillis, VmId, VmName};
-use crate::level::Form;
 use crate::message::point::Point;
 use crate::message::rewind::{RewindAnswer, RewindRequest};
 use crate::message::room::{RoomNeed, SiteRoom, VmLoad, VmUsage};
@@ -42,52 +41,69 @@ pub enum SiteRequest {
     /// Cancels a run at an operator's request.
     Cancel(PromotionId),
     /// Plans a move of the run's VMs to the receiver. The list has the disks of VMs that are not replicated now.
-    Rehearse(Form<5>, Box<SiteRun>, Vec<(VmId, Vec<DiskSpec>)>),
+    Rehearse(Box<SiteRun>, Vec<(VmId, Vec<DiskSpec>)>),
     /// Asks whether the receiver would abandon its branch of a VM in favor of the caller's.
-    Obeys(Form<5>, VmId),
+    Obeys(VmId),
     /// Reports VMs that no longer exist on any of the caller's nodes, although all nodes are reachable.
-    Gone(Form<5>, Vec<VmId>),
+    Gone(Vec<VmId>),
     /// Reports how many of the caller's VMs have no replica and are not exempt from protection.
-    Unexempt(Form<5>, u32),
+    Unexempt(u32),
     /// Reports which sites these VMs came from.
-    Provenances(Form<5>, Vec<crate::model::Provenance>),
+    Provenances(Vec<crate::model::Provenance>),
     /// Reports the complete set of VMs that cannot be replicated until an operator fixes them.
-    Stuck(Form<5>, Vec<VmId>),
+    Stuck(Vec<VmId>),
     /// Shares the network configurations reported by the guests of the caller's VMs.
-    GuestNetworks(Form<5>, Vec<(VmId, GuestNetwork)>),
+    GuestNetworks(Vec<(VmId, GuestNetwork)>),
     /// A request about the recovery points or rewind journal of one of the caller's VMs.
-    Rewind(Form<5>, VmId, RewindRequest),
+    Rewind(VmId, RewindRequest),
     /// Reports whether the caller has subnet mapping rules for the receiver's VMs.
-    HasRules(Form<6>, bool),
+    HasRules(bool),
     /// Asks how much disk space the receiver would need to take over these VMs.
-    Needs(Form<7>, Vec<VmLoad>),
+    Needs(Vec<VmLoad>),
     /// Asks whether a VM would start at the receiver if the caller stopped it now.
     Admit {
-        /// Marks this variant as added in format level 7.
-        form: Form<7>,
         /// The VM.
         vm: VmId,
         /// Whether to start the VM even if memory is short.
         overcommit: bool,
     },
     /// Asks how much disk space the receiver has for the caller's replicas.
-    Room(Form<7>),
-    /// Asks whether the receiver started a VM during its failback. The flag is true if the caller believes that it did.
-    Takeover(Form<8>, VmId, bool),
-    /// Like `Failback`, with options. The flag requests a dry run.
-    FailbackWith(Form<8>, Box<SiteRun>, bool, crate::model::RunChoices),
+    Room,
+    /// Asks whether the receiver started a VM during its failback.
+    Takeover {
+        /// The VM.
+        vm: VmId,
+        /// Whether the caller believes that it did.
+        is_believed: bool,
+    },
+    /// Like `Failback`, with options.
+    FailbackWith {
+        /// The failback.
+        run: Box<SiteRun>,
+        /// Whether to check it without starting it.
+        dry_run: bool,
+        /// The options.
+        choices: crate::model::RunChoices,
+    },
     /// Fails if a disk of the VM is unreadable.
-    CheckStorage(Form<8>, VmId),
+    CheckStorage(VmId),
     /// Asks what would keep the receiver from starting the caller's VMs.
-    Readiness(Form<8>),
-    /// Reports how many milliseconds ago an unplanned failover of a VM began at the caller.
-    FailedOver(Form<9>, VmId, PromotionId, u64),
+    Readiness,
+    /// Reports an unplanned failover at the caller.
+    FailedOver {
+        /// The VM.
+        vm: VmId,
+        /// The failover.
+        failover: PromotionId,
+        /// How long ago it began.
+        age_ms: u64,
+    },
     /// Asks what the receiver's version of a VM has done since an unplanned failover.
-    Activity(Form<9>, VmId),
+    Activity(VmId),
     /// Like `Admit` without `overcommit`, but the listed VMs are already on their way and get their memory first.
-    AdmitAfter(Form<9>, VmId, Vec<VmId>),
+    AdmitAfter(VmId, Vec<VmId>),
     /// A request about VMs that have a third site.
-    Extension(Form<9>, crate::extension::ExtensionRequest),
+    Extension(crate::extension::ExtensionRequest),
 }
 
 /// The plan of a run, with the warnings and blockers to show to the operator beforehand.
@@ -114,23 +130,23 @@ pub enum SiteAnswer {
     /// The response to `Half`, or `None` if there is no such run.
     Half(Option<SiteRun>),
     /// The response to `Rewind`.
-    Rewind(Form<5>, RewindAnswer),
+    Rewind(RewindAnswer),
     /// The response to `Needs`, with one entry per file system.
-    Needs(Form<7>, Vec<RoomNeed>),
+    Needs(Vec<RoomNeed>),
     /// The response to `Admit`.
-    Admission(Form<7>, Admission),
+    Admission(Admission),
     /// The response to `Room`.
-    Room(Form<7>, SiteRoom),
+    Room(SiteRoom),
     /// The response to `Takeover`: when the VM was started.
-    Takeover(Form<8>, Option<UnixMillis>),
+    Takeover(Option<UnixMillis>),
     /// Answers `Readiness` with the obstacles.
-    Readiness(Form<8>, Vec<Refusal>),
+    Readiness(Vec<Refusal>),
     /// The response to `FailedOver`: whether the receiver has a second version that no operator has given up.
-    SecondVersion(Form<9>, Option<crate::model::SecondVersion>),
+    SecondVersion(Option<crate::model::SecondVersion>),
     /// The response to `Activity`, and the same verdict as in `SecondVersion`.
-    Activity(Form<9>, crate::model::VersionActivity, Option<crate::model::SecondVersion>),
+    Activity(crate::model::VersionActivity, Option<crate::model::SecondVersion>),
     /// The response to `Extension`.
-    Extension(Form<9>, crate::extension::ExtensionAnswer),
+    Extension(crate::extension::ExtensionAnswer),
 }
 
 /// A request from a member of the same cluster, mostly on behalf of a run or the web page.
@@ -159,67 +175,86 @@ pub enum MemberRequest {
     /// Briefly pins the replica's newest point, because a failover is about to start from it.
     Choose(VmId),
     /// Asks what would happen to a VM's old images on the node if the VM failed back with these disks.
-    OldImages(Form<5>, VmId, Vec<DiskSpec>),
+    OldImages(VmId, Vec<DiskSpec>),
     /// Lists the node's remaining recovery points of a VM whose replication has ended.
-    Former(Form<5>, VmId),
+    Former(VmId),
     /// Lists the node's saved branches of a VM.
-    Branches(Form<5>, VmId),
+    Branches(VmId),
     /// Asks for the newest point of a replica that the node had seen by the given time.
-    SeenBy(Form<5>, VmId, UnixMillis),
-    /// Exports the disks of a VM's branch into the given folder.
-    ExportBranch(Form<5>, VmId, PromotionId, String),
-    /// Makes a branch (first ID) the starting content of a test or failover (second ID).
-    BeginFrom(Form<5>, VmId, PromotionId, PromotionId),
+    SeenBy(VmId, UnixMillis),
+    /// Exports the disks of a VM's branch.
+    ExportBranch {
+        /// The VM.
+        vm: VmId,
+        /// The branch.
+        branch: PromotionId,
+        /// The folder to write to.
+        folder: String,
+    },
+    /// Makes a branch the starting content of a test or failover.
+    BeginFrom {
+        /// The VM.
+        vm: VmId,
+        /// The branch.
+        branch: PromotionId,
+        /// The test or failover.
+        failover: PromotionId,
+    },
     /// Deletes recovery points of a VM at an operator's request.
-    RemovePoints(Form<5>, VmId, Vec<PointName>),
+    RemovePoints(VmId, Vec<PointName>),
     /// Asks for the free space in the node's storage locations.
-    Room(Form<5>),
+    Room,
     /// Lists the node's hook scripts.
-    Steps(Form<5>),
+    Steps,
     /// Operates on a proxied TCP connection to the node's test copy of a VM in a drill.
-    Connection(Form<5>, VmId, ConnectionVerb),
+    Connection(VmId, ConnectionVerb),
     /// A request about a VM's recovery points or rewind journal.
-    Rewind(Form<5>, VmId, RewindRequest),
+    Rewind(VmId, RewindRequest),
     /// Lists a VM's running export and seed operations on the node.
-    Exports(Form<7>, VmId),
+    Exports(VmId),
     /// Stops a VM's running export and seed operations on the node.
-    StopExports(Form<7>, VmId),
+    StopExports(VmId),
     /// Asks how much data a VM would take to the given site, and how much local disk space the move needs.
-    Departure(Form<7>, VmId, Fqdn),
+    Departure(VmId, Fqdn),
     /// Asks how much disk space the node would need to receive a VM from the given site.
-    Arrival(Form<7>, VmLoad, Fqdn),
+    Arrival(VmLoad, Fqdn),
     /// Hands a failed-over VM that an operator declared lost on this node to another host. `None` is a dry run.
-    GiveUpRun(Form<7>, VmId, Option<MemberId>),
+    GiveUpRun(VmId, Option<MemberId>),
     /// Asks whether a VM would start on the node.
-    Verdict(Form<7>, VmId, Freshness),
+    Verdict(VmId, Freshness),
     /// Asks whether the node could fail back these disks of a VM in rounds, without a replica.
-    TakesRounds(Form<7>, VmId, Vec<DiskSpec>),
+    TakesRounds(VmId, Vec<DiskSpec>),
     /// Asks whether the node has stopped reading a VM whose replication is paused.
-    IsFree(Form<7>, VmId),
+    IsFree(VmId),
     /// Like `IsFree`, but also removes the VM's dirty bitmaps once reading has stopped.
-    DropBitmaps(Form<7>, VmId),
+    DropBitmaps(VmId),
     /// Asks for a VM's size and write volume.
-    Usage(Form<7>, VmId),
+    Usage(VmId),
     /// Asks whether the node still has files of a VM's test failover.
-    HasTestFiles(Form<8>, VmId, PromotionId),
+    HasTestFiles(VmId, PromotionId),
     /// Asks when a VM last ran on the node.
-    LastRun(Form<8>, VmId),
+    LastRun(VmId),
     /// Asks which other VMs on the node use these images of a VM.
-    ImageUsers(Form<8>, VmId, Vec<SharedFile>),
+    ImageUsers(VmId, Vec<SharedFile>),
     /// Fails if damaged or full storage prevents a new recovery point of the VM.
-    CheckStorage(Form<8>, VmId),
+    CheckStorage(VmId),
     /// Asks how much disk space the replica of each of a VM's images would need.
-    EstimateImages(Form<8>, VmId),
+    EstimateImages(VmId),
     /// Asks what a VM has done on the node since a failover.
-    Activity(Form<9>, VmId, crate::model::FailoverTime),
-    /// Lists the node's replica folders for the VMs from the first ID up to the second, inclusive.
-    Folders(Form<9>, VmId, VmId),
+    Activity(VmId, crate::model::FailoverTime),
+    /// Lists the node's replica folders for a range of VM IDs.
+    Folders {
+        /// The lowest ID.
+        first: VmId,
+        /// The highest ID, inclusive.
+        last: VmId,
+    },
     /// Imports one of the node's replica folders.
-    Import(Form<9>, Box<crate::replica_record::ImportRequest>),
+    Import(Box<crate::replica_record::ImportRequest>),
     /// Watches the given site's connections to the node for keep-alives, which takes a few seconds.
-    Listen(Form<9>, Fqdn),
+    Listen(Fqdn),
     /// Asks for the status of the node's forwarder of a VM, which sends its points to a third site.
-    Forwarder(Form<9>, VmId),
+    Forwarder(VmId),
 }
 
 /// The progress of a running export or seed operation.
@@ -245,8 +280,15 @@ pub enum ConnectionVerb {
     Try(u16),
     /// Opens a connection to the port.
     Open(u16),
-    /// `(connection, offset, data)`: sends as much as the VM accepts within a second. Empty data signals EOF.
-    Send(u64, u64, Vec<u8>),
+    /// Sends as much as the VM accepts within a second.
+    Send {
+        /// The number of the connection.
+        connection: u64,
+        /// The position of `data` in the stream.
+        offset: u64,
+        /// The bytes. Empty data signals EOF.
+        data: Vec<u8>,
+    },
     /// `(connection, offset)`: waits up to a second for more data.
     Receive(u64, u64),
     /// Closes the connection.
@@ -387,50 +429,59 @@ pub enum MemberAnswer {
     /// The response to `Choose` and `SeenBy`: the point's number.
     Chosen(u64),
     /// The response to `OldImages` (messages), `ExportBranch` (files) and `BeginFrom` (empty).
-    Notes(Form<5>, Vec<String>),
+    Notes(Vec<String>),
     /// The response to `Former`: the storage location, and the points, oldest first.
-    Former(Form<5>, StorageName, Vec<Point>),
+    Former(StorageName, Vec<Point>),
     /// The response to `Branches`.
-    Branches(Form<5>, Vec<KeptBranch>),
+    Branches(Vec<KeptBranch>),
     /// The response to `RemovePoints`: the bytes freed.
-    Freed(Form<5>, u64),
+    Freed(u64),
     /// The response to `Room`.
-    Room(Form<5>, Vec<StorageRoom>),
+    Room(Vec<StorageRoom>),
     /// The response to `Steps`.
-    Steps(Form<5>, Vec<StepFile>),
+    Steps(Vec<StepFile>),
     /// The response to `Connection`.
-    Connection(Form<5>, ConnectionNews),
+    Connection(ConnectionNews),
     /// The response to `Rewind`.
-    Rewind(Form<5>, RewindAnswer),
+    Rewind(RewindAnswer),
     /// The response to `Exports` and `StopExports`.
-    Exports(Form<7>, Vec<ExportFigures>),
+    Exports(Vec<ExportFigures>),
     /// The response to `Departure`.
-    Departure(Form<7>, VmLoad, Vec<RoomNeed>),
+    Departure(VmLoad, Vec<RoomNeed>),
     /// The response to `Arrival`.
-    Arrival(Form<7>, Vec<RoomNeed>),
+    Arrival(Vec<RoomNeed>),
     /// The response to `Verdict`.
-    Verdict(Form<7>, Box<Verdict>),
+    Verdict(Box<Verdict>),
     /// The response to `Usage`.
-    Usage(Form<7>, VmUsage),
+    Usage(VmUsage),
     /// The response to `HasTestFiles`.
-    HasTestFiles(Form<8>, bool),
-    /// The response to `LastRun`: whether the VM is running, and when its images were last written.
-    LastRun(Form<8>, bool, Option<UnixMillis>),
+    HasTestFiles(bool),
+    /// The response to `LastRun`.
+    LastRun {
+        /// Whether the VM is running.
+        is_running: bool,
+        /// When its images were last written.
+        written_at: Option<UnixMillis>,
+    },
     /// The response to `ImageUsers`: for each image, the ID and name of a VM that uses it.
-    ImageUsers(Form<8>, Vec<Option<(VmId, String)>>),
+    ImageUsers(Vec<Option<(VmId, String)>>),
     /// The response to `EstimateImages`: the images as they would be without compression.
-    Images(Form<8>, Vec<super::control::LocalImage>),
+    Images(Vec<super::control::LocalImage>),
     /// The response to `Activity`.
-    Activity(Form<9>, crate::model::VersionActivity),
+    Activity(crate::model::VersionActivity),
     /// The response to `Folders`.
-    Folders(Form<9>, crate::replica_record::FoundFolders),
+    Folders(crate::replica_record::FoundFolders),
     /// The response to `Import`.
-    Imported(Form<9>, crate::replica_record::ImportReport),
-    /// The response to `Listen`: whether anything arrived, and the site's hosts that would have been heard, or `None`
-    /// if the link is too slow to tell.
-    Listened(Form<9>, bool, Option<Vec<MemberId>>),
+    Imported(crate::replica_record::ImportReport),
+    /// The response to `Listen`.
+    Listened {
+        /// Whether anything arrived.
+        heard: bool,
+        /// The site's hosts that would have been heard, or `None` if the link is too slow to tell.
+        covered: Option<Vec<MemberId>>,
+    },
     /// The response to `Forwarder`, or `None` if the node does not forward the VM.
-    Forwarder(Form<9>, Option<Box<super::statistics::SenderFigures>>),
+    Forwarder(Option<Box<super::statistics::SenderFigures>>),
 }
 
 /// Identifies a file on a shared file system, which each host may mount at another path.

@@ -44,7 +44,7 @@ pub enum TicketKind {
     /// Another cluster may pair with this one.
     Pair,
     /// Like `Pair`, but also authorizes the other cluster to replicate to this cluster.
-    PairAndAuthorize(crate::level::Form<4>),
+    PairAndAuthorize,
 }
 
 impl TicketKind {

@@ -11,7 +11,7 @@ use crate::id::{
     DiskFormat, DiskTarget, Epoch, Fingerprint, Fqdn, MemberId, NodeName, Position, PrimaryPattern, RequestId,
     Revision, SenderEpoch, Term, UnixMillis, VmId,
 };
-use crate::level::{Form, Level, Since};
+use crate::level::{Level, Since};
 use crate::model::{
     AuthorizationEntry, Bandwidth, CaLine, FailoverStep, Found, Frequency, HandOff, LogMark, MemberList, NetworkChange,
     Peer, PromotionId, Replica, Right, Succession, Ticket, VmSpec,
@@ -324,11 +324,9 @@ pub enum Command {
         at: Position,
     },
     /// Raises the cluster's level once all members support it, so that newer formats may be committed.
-    Raise(Form<2>, Level),
+    Raise(Level),
     /// Makes another cluster the primary of a replica. The replica keeps its host and its points.
     TakeOver {
-        /// Marks this variant as added in format level 2.
-        form: Form<2>,
         /// The VM.
         vm: Box<VmSpec>,
         /// The new primary's CAP name, verified from its certificate.
@@ -344,8 +342,6 @@ pub enum Command {
     },
     /// Records the image formats that a VM's sender reports, for disks without a committed format.
     RecordFormats {
-        /// Marks this variant as added in format level 2.
-        form: Form<2>,
         /// The VM.
         vm: VmId,
         /// The format of each disk. Formats that are already committed are unchanged.
@@ -353,8 +349,6 @@ pub enum Command {
     },
     /// Records a replica's size on its host, which is the disk space that another copy needs.
     Measured {
-        /// Marks this variant as added in format level 2.
-        form: Form<2>,
         /// The replica.
         vm: VmId,
         /// The epoch of the replica host's assignment.
@@ -363,20 +357,18 @@ pub enum Command {
         bytes: u64,
     },
     /// Records the conditions that operators were notified of.
-    Notified(Form<3>, super::notified::Notified),
+    Notified(super::notified::Notified),
     /// Updates an authorization entry, creating it if necessary.
-    Amend(Form<4>, PrimaryPattern, Box<super::Amendment>),
+    Amend(PrimaryPattern, Box<super::Amendment>),
     /// Saves a VM's original definition, if this cluster is the VM's home.
     RetainDefinition {
-        /// Marks this variant as added in format level 4.
-        form: Form<4>,
         /// The VM.
         vm: VmId,
         /// The definition to save.
         definition: Box<super::HomeDefinition>,
     },
     /// Changes the plan, a run or the kept points of the site.
-    Site(Form<4>, Box<super::SiteChange>),
+    Site(Box<super::SiteChange>),
 }
 
 /// The result of a successful command.

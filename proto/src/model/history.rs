@@ -4,7 +4,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Fqdn, MemberId, NodeName, StorageName, TrustGroup, UnixMillis, VmId};
-use crate::level::Form;
 use crate::model::{FailoverStep, Loss, PointName, PromotionId, Return, SeenDisk, TakenIn, VmSpec};
 use crate::refusal::Refusal;
 
@@ -50,13 +49,13 @@ pub enum HistoryStep {
     /// has all its writes.
     MoveIn(PointName),
     /// Like [`FailoverStep::Returned`], with the point that the replica host imported from the old disks.
-    TakenIn(Form<6>, PromotionId, TakenIn),
+    TakenIn(PromotionId, TakenIn),
     /// A step of the VM while it is failed over to this site.
-    Stay(Form<6>, StayStep),
+    Stay(StayStep),
     /// Like [`FailoverStep::Depart`], but proceeds even if the other site lacks the memory.
-    DepartOvercommitted(Form<7>, PromotionId),
+    DepartOvercommitted(PromotionId),
     /// A step of the VM's failback.
-    Failback(Form<7>, super::FailbackStep),
+    Failback(super::FailbackStep),
 }
 
 /// A state change for a VM that is failed over to this site. Here, a *run* is the VM's time on one host.
@@ -103,9 +102,9 @@ pub enum StayStep {
     /// Records the newest point on the destination host, which the new run starts from.
     RestartFrom(PromotionId, PointName),
     /// Applies a change, provided that the given run is still current.
-    Change(Form<7>, PromotionId, StayChange),
+    Change(PromotionId, StayChange),
     /// Records that the named host has stopped its instance of the VM from an ended run.
-    Vacated(Form<7>, PromotionId, NodeName),
+    Vacated(PromotionId, NodeName),
 }
 
 /// A change to a failed-over VM during its run on one host.

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Command, PointName, PromotionId, SiteChange};
 use crate::id::{Epoch, UnixMillis, VmId};
-use crate::level::Form;
 
 /// A primary's report that a VM's disks are older than its replica, and that replication waits for an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,13 +39,13 @@ pub enum RecoveryStep {
     /// Retains the last point before a restore until the given time, if a slot is free.
     KeepPrevious(PointName, UnixMillis),
     /// Records the VM's latest restore, or forgets it.
-    Restore(Form<9>, Option<ReportedRestore>),
+    Restore(Option<ReportedRestore>),
 }
 
 impl RecoveryStep {
     /// Returns the command that commits this step for `vm`.
     pub fn command(self, vm: VmId) -> Command {
-        Command::Site(Form, Box::new(SiteChange::Recovery(Form, vm, self)))
+        Command::Site(Box::new(SiteChange::Recovery(vm, self)))
     }
 }
 

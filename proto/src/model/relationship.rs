@@ -3,17 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use crate::id::{
     DiskFormat, DiskTarget, Epoch, Fqdn, MemberId, Position, SenderEpoch, StorageName, TrustGroup, UnixMillis,
 };
-use crate::level::{self, Level, Since};
+use crate::level::Since;
 use crate::model::{Bandwidth, VmSpec};
 use crate::refusal::Refusal;
 
 /// The interval between change sets, encoded in seconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u32", into = "u32")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(with = "u32", extend("enum" = [5, 15, 30, 300, 900])))]
 pub enum Frequency {
     /// Every 30 seconds.
@@ -22,38 +23,10 @@ pub enum Frequency {
     FiveMinutes,
     /// Every quarter of an hour.
     QuarterHour,
-    /// Every five seconds, since level 4.
+    /// Every five seconds.
     FiveSeconds,
-    /// Every 15 seconds, since level 4.
+    /// Every 15 seconds.
     QuarterMinute,
-}
-
-impl Frequency {
-    /// Returns the level that introduced this interval.
-    pub fn level(self) -> Level {
-        match self {
-            Self::HalfMinute | Self::FiveMinutes | Self::QuarterHour => Level::FIRST,
-            Self::FiveSeconds | Self::QuarterMinute => Level(4),
-        }
-    }
-}
-
-impl Serialize for Frequency {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        level::require(self.level());
-        serializer.serialize_u32((*self).into())
-    }
-}
-
-impl<'de> Deserialize<'de> for Frequency {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let has_levels = !deserializer.is_human_readable();
-        let frequency = Self::try_from(u32::deserialize(deserializer)?).map_err(serde::de::Error::custom)?;
-        if has_levels {
-            level::check_decodable(frequency.level())?;
-        }
-        Ok(frequency)
-    }
 }
 
 impl TryFrom<u32> for Frequency {

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::truncate_text;
 use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
-use crate::level::{Form, Level};
+use crate::level::Form;
 use crate::model::{
     Boot, Dating, FailoverStep, GuestNetwork, HistoryStep, Label, LaunchImage, Moment, NetworkRule, PointName, Profile,
     PromotionId, Protection, Proven, Provenance, Rewind, RuleServers, SeenDisk, StepOutcome, VmPlan,
@@ -35,12 +35,7 @@ pub enum Goal {
 
 impl Serialize for Goal {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            _ if serializer.is_human_readable() => {}
-            Self::Restore => crate::level::require(Level(5)),
-            Self::Rewind => crate::level::require(Level(6)),
-            Self::Failover | Self::Move | Self::Failback | Self::Drill => {}
-        }
+        // JSON shows a rewind as a restore.
         serializer.serialize_unit_variant("Goal", *self as u32, self.word())
     }
 }
@@ -346,93 +341,198 @@ pub enum SiteChange {
         /// The kept points to release.
         drop: Vec<u64>,
     },
-    /// Excludes these disks from replication again after the given failover brought the VM home, even if it had
-    /// substitutes at the other site.
-    ExcludedAgain(Form<5>, VmId, PromotionId, Vec<DiskTarget>),
+    /// Excludes disks from replication again once a VM is home, even if it had substitutes at the other site.
+    ExcludedAgain {
+        /// The VM.
+        vm: VmId,
+        /// The failover that brought the VM home.
+        failover: PromotionId,
+        /// The disks to exclude.
+        disks: Vec<DiskTarget>,
+    },
     /// Records the arrival times of points on the given replica host.
-    Dated(Form<5>, MemberId, Vec<Dating>),
+    Dated(MemberId, Vec<Dating>),
     /// Applies a lineage change to one VM.
-    History(Form<5>, VmId, HistoryStep),
-    /// Rewinds a waiting VM of a run to an older point, and sets its progress.
-    GoBack(Form<5>, u64, VmId, Box<Progress>, Box<Rewind>),
-    /// A chunk of a run too large for one entry, with its row offset and the total row count. The last chunk starts the
-    /// run.
-    BeginPart(Form<5>, Box<SiteRun>, u32, u32),
+    History(VmId, HistoryStep),
+    /// Rewinds a waiting VM of a run to an older point.
+    GoBack {
+        /// The number of the run.
+        run: u64,
+        /// The VM.
+        vm: VmId,
+        /// The VM's new progress.
+        progress: Box<Progress>,
+        /// The point to go back to.
+        rewind: Box<Rewind>,
+    },
+    /// A chunk of a run too large for one entry. The last chunk starts the run.
+    BeginPart {
+        /// The run, with the rows of this chunk.
+        run: Box<SiteRun>,
+        /// The number of rows in earlier chunks.
+        offset: u32,
+        /// The number of rows in all chunks.
+        total: u32,
+    },
     /// Replaces the set of replicated VMs that no longer exist at the given site, which may be this site.
-    Gone(Form<5>, Fqdn, Vec<VmId>),
+    Gone(Fqdn, Vec<VmId>),
     /// Records whether a VM is transient, so that its host forgets it when it stops.
-    Transient(Form<5>, VmId, bool),
+    Transient(VmId, bool),
     /// Records how many of a peer's VMs have no replica and are not exempt.
-    Unexempt(Form<5>, Fqdn, u32),
+    Unexempt(Fqdn, u32),
     /// Records the origins of a peer's VMs.
-    Provenances(Form<5>, Fqdn, Vec<Provenance>),
+    Provenances(Fqdn, Vec<Provenance>),
     /// Records whether a VM's replication is stuck until an operator fixes it.
-    Stuck(Form<5>, VmId, bool),
-    /// Blocks VMs from starting with the volumes that a node is about to write, for a VM that left in this failover. An
-    /// empty list unblocks.
-    Bar(Form<5>, MemberId, VmId, PromotionId, Vec<LaunchImage>),
-    /// Confirms that a node blocks its VMs from starting with these volumes, or reports why it cannot.
-    Barred(Form<5>, MemberId, VmId, Vec<LaunchImage>, Option<Refusal>),
+    Stuck(VmId, bool),
+    /// Blocks VMs from starting with the volumes that a node is about to write.
+    Bar {
+        /// The node that writes.
+        host: MemberId,
+        /// The VM.
+        vm: VmId,
+        /// The failover in which the VM left.
+        failover: PromotionId,
+        /// The volumes. An empty list unblocks.
+        volumes: Vec<LaunchImage>,
+    },
+    /// Confirms that a node blocks its VMs from starting with some volumes, or reports why it cannot.
+    Barred {
+        /// The host that reports.
+        host: MemberId,
+        /// The VM whose volumes they are.
+        vm: VmId,
+        /// The volumes.
+        volumes: Vec<LaunchImage>,
+        /// Why the node cannot block them.
+        failure: Option<Refusal>,
+    },
     /// Records the guest network configurations of VMs of the given site, which may be this site.
-    GuestNetworks(Form<5>, Fqdn, Vec<(VmId, GuestNetwork)>),
+    GuestNetworks(Fqdn, Vec<(VmId, GuestNetwork)>),
     /// Adds a subnet mapping rule with gateways or DNS servers.
-    AddRule(Form<5>, NetworkRule, RuleServers),
+    AddRule(NetworkRule, RuleServers),
     /// Records the results of a run's hook scripts for one event.
-    Steps(Form<5>, u64, Moment, Vec<StepOutcome>),
+    Steps {
+        /// The number of the run.
+        run: u64,
+        /// The event.
+        moment: Moment,
+        /// The result of each script.
+        outcomes: Vec<StepOutcome>,
+    },
     /// Labels a point of a replica.
-    Label(Form<5>, VmId, Label),
+    Label(VmId, Label),
     /// Removes the labels of points that an operator has deleted.
-    Unlabel(Form<5>, VmId, Vec<PointName>),
-    /// Advances a restore. Holds the executing node, the run's number, the expected step and the new progress.
-    Restored(Form<5>, MemberId, u64, RunStep, Box<Progress>),
-    /// Records a replica's disks from the given point number on.
-    Disks(Form<6>, VmId, u64, Vec<SeenDisk>),
+    Unlabel(VmId, Vec<PointName>),
+    /// Advances a restore.
+    Restored {
+        /// The node that restores.
+        host: MemberId,
+        /// The number of the run.
+        run: u64,
+        /// The step that the restore must be at.
+        from: RunStep,
+        /// The new progress.
+        progress: Box<Progress>,
+    },
+    /// Records a replica's disks.
+    Disks {
+        /// The VM.
+        vm: VmId,
+        /// The number of the first point that has these disks.
+        since: u64,
+        /// The disks.
+        disks: Vec<SeenDisk>,
+    },
     /// Records a pending start for a VM that a node is about to shut down for a move or restore.
-    Owe(Form<6>, MemberId, VmId, PromotionId),
+    Owe {
+        /// The node that will owe the start.
+        host: MemberId,
+        /// The VM.
+        vm: VmId,
+        /// The move or restore.
+        operation: PromotionId,
+    },
     /// Clears the pending start that a move or restore recorded for a VM.
-    Settle(Form<6>, VmId, PromotionId),
+    Settle(VmId, PromotionId),
     /// Unblocks a VM whose partially written images are consistent again, or were given up by an operator.
-    Unbar(Form<6>, VmId),
+    Unbar(VmId),
     /// Records whether a peer has subnet mapping rules for this site's VMs.
-    HasRules(Form<6>, Fqdn, bool),
+    HasRules(Fqdn, bool),
     /// Allows a run to write changes in place, in batches, if they are too large to log first.
-    InPlace(Form<7>, u64),
+    InPlace(u64),
     /// Pauses a VM's replication for the given number of milliseconds.
-    PauseFor(Form<7>, VmId, u64),
+    PauseFor(VmId, u64),
     /// Ends a VM's timed pause after it has expired.
-    EndPause(Form<7>, VmId),
-    /// Records when the home site started a VM that is failed over under this ID. `None` withdraws the claim.
-    TakenOver(Form<8>, VmId, PromotionId, Option<UnixMillis>),
+    EndPause(VmId),
+    /// Records that the home site started a VM that is failed over.
+    TakenOver {
+        /// The VM.
+        vm: VmId,
+        /// The failover.
+        failover: PromotionId,
+        /// When the VM was started. `None` withdraws the claim.
+        at: Option<UnixMillis>,
+    },
     /// Records an operator's consent for a VM's failback to this site.
-    Allow(Form<8>, VmId, crate::model::Consent),
+    Allow(VmId, crate::model::Consent),
     /// Like `BeginPart`, with the options of the run.
-    BeginWith(Form<8>, Box<SiteRun>, u32, u32, crate::model::RunChoices),
+    BeginWith {
+        /// The run, with the rows of this chunk.
+        run: Box<SiteRun>,
+        /// The number of rows in earlier chunks.
+        offset: u32,
+        /// The number of rows in all chunks.
+        total: u32,
+        /// The options.
+        choices: crate::model::RunChoices,
+    },
     /// A step of a restore or of a failback, at the site of the replica.
-    Recovery(Form<8>, VmId, crate::model::RecoveryStep),
+    Recovery(VmId, crate::model::RecoveryStep),
     /// Replaces the list of disks that are excluded from the replication of this VM.
-    Exclude(Form<8>, VmId, Vec<DiskTarget>),
+    Exclude(VmId, Vec<DiskTarget>),
     /// Records what is known about the version of a VM that an unplanned failover left behind.
-    Diverged(Form<9>, VmId, crate::model::Divergence),
+    Diverged(VmId, crate::model::Divergence),
     /// Records that a restore on this node has given a disk a new image, which other nodes' definitions must use too.
-    ImageReplaced(Form<9>, MemberId, VmId, LaunchImage),
+    ImageReplaced {
+        /// The host that reports.
+        host: MemberId,
+        /// The VM.
+        vm: VmId,
+        /// The new image.
+        image: LaunchImage,
+    },
     /// Confirms that this node has dealt with the new image of a disk.
-    ImageFollowed(Form<9>, MemberId, VmId, LaunchImage),
-    /// Records which disks are excluded and what they are called now, if the excluded names are still the given ones.
-    FollowExclusions(Form<9>, VmId, Vec<DiskTarget>, crate::model::Exclusions),
+    ImageFollowed {
+        /// The host that reports.
+        host: MemberId,
+        /// The VM.
+        vm: VmId,
+        /// The new image.
+        image: LaunchImage,
+    },
+    /// Records which disks are excluded, and what they are called now.
+    FollowExclusions {
+        /// The VM.
+        vm: VmId,
+        /// The names that must still be excluded for the change to apply.
+        expected: Vec<DiskTarget>,
+        /// The new exclusions.
+        exclusions: crate::model::Exclusions,
+    },
     /// Records or withdraws a primary's report that a VM's disks are older than its replica.
-    Behind(Form<9>, VmId, Option<crate::model::BehindReport>),
+    Behind(VmId, Option<crate::model::BehindReport>),
     /// A step of moving a replica to another storage location.
-    Storage(Form<9>, VmId, crate::model::StorageStep),
+    Storage(VmId, crate::model::StorageStep),
     /// Restarts the initial replication of a replica whose files are lost, if its epoch is still the given one.
-    Rebuild(Form<9>, VmId, Epoch),
+    Rebuild(VmId, Epoch),
     /// Imports a replica's folder, or amends an import.
-    Import(Form<9>, VmId, crate::replica_record::ImportStep),
+    Import(VmId, crate::replica_record::ImportStep),
     /// Records how much a replica's VM changes, or a step of the warning about an unusual amount.
-    Changes(Form<9>, VmId, crate::unusual_change::ChangeStep),
+    Changes(VmId, crate::unusual_change::ChangeStep),
     /// Changes what this site knows about a VM's third site.
-    Extension(Form<9>, VmId, Box<crate::extension::ExtensionStep>),
+    Extension(VmId, Box<crate::extension::ExtensionStep>),
     /// Sets or removes the third site of the protection rule.
-    ExtendAll(Form<9>, Option<Fqdn>),
+    ExtendAll(Option<Fqdn>),
     /// Removes a replica whose default retention has expired, unless its replication has been enabled again.
     RetentionExpired(Form<10>, VmId),
 }

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Command, SiteChange};
 use crate::id::{MemberId, StorageName, VmId};
-use crate::level::Form;
 
 /// A step of moving a replica to another storage location.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,13 +12,20 @@ pub enum StorageStep {
     Request(StorageName),
     /// This host's files are in this location.
     Arrived(MemberId, StorageName),
-    /// This host has given up moving its files to this location, for this reason.
-    Failed(MemberId, StorageName, String),
+    /// A host has given up moving its files.
+    Failed {
+        /// The host that reports.
+        host: MemberId,
+        /// The location that it was moving them to.
+        location: StorageName,
+        /// Why it gave up.
+        reason: String,
+    },
 }
 
 impl StorageStep {
     /// Returns the command that commits this step for `vm`.
     pub fn command(self, vm: VmId) -> Command {
-        Command::Site(Form, Box::new(SiteChange::Storage(Form, vm, self)))
+        Command::Site(Box::new(SiteChange::Storage(vm, self)))
     }
 }

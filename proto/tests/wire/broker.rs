@@ -113,7 +113,7 @@ fn placed(epoch: u64) -> Reaction {
 
 fn request_of(request: &BrokerRequest) -> Option<RequestId> {
     match request {
-        BrokerRequest::Place(place) | BrokerRequest::TakeOver(_, place) => Some(place.request),
+        BrokerRequest::Place(place) | BrokerRequest::TakeOver(place) => Some(place.request),
         BrokerRequest::Remove { request, .. } | BrokerRequest::Respecify { request, .. } => Some(*request),
         BrokerRequest::Probe | BrokerRequest::Locate { .. } => None,
     }

@@ -12,7 +12,7 @@ use landfall_proto::id::{
     DiskFormat, DiskTarget, Epoch, Fingerprint, Fqdn, MemberId, NodeName, Position, RequestId, Revision, Root,
     SenderEpoch, Term, UnixMillis, VmId,
 };
-use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::level::{Level, Since};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, Location, PassedOver, Place};
 use landfall_proto::message::control::{
     CaKey, Compared, Consistency, ControlAnswer, ControlRequest, DiskDifference, FAULTS_MAX, Figures, FilesUse,
@@ -58,26 +58,29 @@ fn folder() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
 }
 
-/// Encodes a golden file. Each value has a length prefix, so that a diff shows which one changed.
-fn file<T: Serialize>(samples: &[T]) -> Vec<u8> {
-    samples.iter().flat_map(|sample| landfall_proto::frame::encode(sample, 1 << 20).unwrap()).collect()
-}
-
+/// Checks that the golden file `name` holds `samples`. Each value has a length prefix, and stays in the bytes of the
+/// level that first wrote it. `LANDFALL_WRITE_GOLDEN` appends the samples that the file lacks.
 pub fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, samples: &[T]) {
     let path = folder().join(format!("{name}.bin"));
-    let now = file(samples);
     if std::env::var_os("LANDFALL_WRITE_GOLDEN").is_some() {
-        std::fs::create_dir_all(folder()).unwrap();
-        std::fs::write(&path, &now).unwrap();
+        let mut file = std::fs::read(&path).unwrap_or_default();
+        let new = samples.iter().skip(parts(&file).len());
+        file.extend(new.flat_map(|sample| landfall_proto::frame::encode(sample, 1 << 20).unwrap()));
+        std::fs::write(&path, file).unwrap();
     }
-    let golden = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let golden = parts(&std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display())));
     // Check decoding first, because misreading old bytes is what breaks an upgrade.
-    let old: Vec<T> = parts(&golden)
+    let old: Vec<T> = golden
         .iter()
         .map(|bytes| codec::decode(bytes).unwrap_or_else(|error| panic!("{name}: old bytes cannot be read: {error}")))
         .collect();
     assert_eq!(old, samples, "{name}: old bytes mean something else now");
-    assert!(golden == now, "{name}: the encoding has changed");
+    for (sample, bytes) in samples.iter().zip(&golden) {
+        let (level, now) = (codec::level_of(bytes), codec::encode(sample).unwrap());
+        assert_eq!(codec::level_of(&now), level.max(Level::OLDEST_LIVE), "{name}: the level of {sample:?}");
+        assert_eq!(&codec::encode_answer(sample, level).unwrap(), bytes, "{name}: the encoding of {sample:?}");
+        assert_eq!(&codec::decode::<T>(&now).unwrap(), sample, "{name}");
+    }
 }
 
 /// As [`check`], for an enum: every variant must be among the samples.
@@ -443,15 +446,14 @@ fn fourth_level() -> [Command; 3] {
     let (loss, if_died) = (Loss { millis: 1500, bytes: 4096 }, LossIfDied { at: UnixMillis(9), millis: 700 });
     let (epoch, id, point, if_died) = (epoch(4), promotion_id(), point_name(), Since(Some(if_died)));
     [
-        Command::RetainDefinition { form: Form, vm: vm(), definition },
-        Command::Amend(Form, primary, Box::new(amendment)),
+        Command::RetainDefinition { vm: vm(), definition },
+        Command::Amend(primary, Box::new(amendment)),
         Command::Failover { vm: vm(), step: Box::new(FailoverStep::Promote { epoch, id, point, loss, if_died }) },
     ]
 }
 
 fn second_level() -> [Command; 7] {
     let takes_over = Command::TakeOver {
-        form: Form,
         vm: Box::new(spec()),
         primary: cap(),
         frequency: Frequency::HalfMinute,
@@ -473,11 +475,11 @@ fn second_level() -> [Command; 7] {
         excluded: Vec::new(),
         formats: Since(formats()),
     };
-    let records = Command::RecordFormats { form: Form, vm: vm(), formats: formats() };
-    let measures = Command::Measured { form: Form, vm: vm(), epoch: epoch(4), bytes: 2 << 30 };
+    let records = Command::RecordFormats { vm: vm(), formats: formats() };
+    let measures = Command::Measured { vm: vm(), epoch: epoch(4), bytes: 2 << 30 };
     let conditions = [("node_down r2".to_owned(), UnixMillis(1))].into();
-    let notified = Command::Notified(Form, Notified { at: UnixMillis(2), reminders: 3, conditions });
-    [Command::Raise(Form, Level(2)), takes_over, places, enables, records, measures, notified]
+    let notified = Command::Notified(Notified { at: UnixMillis(2), reminders: 3, conditions });
+    [Command::Raise(Level(2)), takes_over, places, enables, records, measures, notified]
 }
 
 fn ca_commands() -> [Command; 5] {
@@ -586,7 +588,7 @@ fn raft_commands_and_their_results_match_golden_bytes() {
     check("proposal", &commands().into_iter().map(proposal).collect::<Vec<_>>());
     check_all("command", &commands());
     let join = TicketKind::Join { witness: false, replaces: None };
-    check_all("ticket_kind", &[join, TicketKind::Pair, TicketKind::PairAndAuthorize(Form)]);
+    check_all("ticket_kind", &[join, TicketKind::Pair, TicketKind::PairAndAuthorize]);
     check_all("network_change", &network_changes());
     let outcomes = [
         Outcome::Done,
@@ -635,7 +637,7 @@ fn broker_messages_match_golden_bytes() {
         BrokerRequest::Locate { vm: vm(), at_least: at(3) },
         BrokerRequest::Remove { request: request(), vm: vm() },
         BrokerRequest::Respecify { request: request(), vm: Box::new(spec()) },
-        BrokerRequest::TakeOver(Form, Box::new(place())),
+        BrokerRequest::TakeOver(Box::new(place())),
         BrokerRequest::Place(Box::new(Place { allocated: Since(Some(2 << 30)), ..place() })),
     ];
     check_all("broker_request", &requests);
@@ -698,16 +700,15 @@ fn control_requests_match_golden_bytes() {
         ControlRequest::RotateCa { dry_run: true },
         ControlRequest::KeepCa { term, step: Box::new(succession()), key: CaKey(vec![0x30, 0x2e]) },
         ControlRequest::AskCa(Fingerprint([6; 32])),
-        ControlRequest::Files(Form, vm()),
-        ControlRequest::Stored(Form, Some(vm())),
-        ControlRequest::VmsAfter(Form, Some(vm())),
-        ControlRequest::Notes(Form, Some(vm())),
-        ControlRequest::Power(Form, vm(), true),
-        ControlRequest::Heard(Form, cap()),
-        ControlRequest::Rehearsal(Form, vm()),
-        ControlRequest::Index(Form, vm(), IndexRequest::Roots(Root([1; 32]))),
+        ControlRequest::Files(vm()),
+        ControlRequest::Stored(Some(vm())),
+        ControlRequest::VmsAfter(Some(vm())),
+        ControlRequest::Notes(Some(vm())),
+        ControlRequest::Power(vm(), true),
+        ControlRequest::Heard(cap()),
+        ControlRequest::Rehearsal(vm()),
+        ControlRequest::Index(vm(), IndexRequest::Roots(Root([1; 32]))),
         ControlRequest::Index(
-            Form,
             vm(),
             IndexRequest::Regions { disk: "vda".parse().unwrap(), root: Root([2; 32]), first: 3 },
         ),
@@ -766,28 +767,27 @@ fn control_answers_match_golden_bytes() {
         ControlAnswer::Recalled { noted: Some(LogMark { vote: 4, index: 300 }), led: None },
         ControlAnswer::Rotates { missed: vec![node("r3")], position: at(9) },
         ControlAnswer::CaKey(CaKey(vec![0x30, 0x2e])),
-        ControlAnswer::Files(Form, Box::new(vm_files())),
-        ControlAnswer::Stored(Form, stored_files(), true),
-        ControlAnswer::VmsAfter(Form, vec![local_vm()], true),
+        ControlAnswer::Files(Box::new(vm_files())),
+        ControlAnswer::Stored(stored_files(), true),
+        ControlAnswer::VmsAfter(vec![local_vm()], true),
     ];
     check_all(
         "control_answer",
-        &[&answers[..], &answers_of_level_3(), &[ControlAnswer::Heard(Form, Some(1500))], &golden_site::answers()]
-            .concat(),
+        &[&answers[..], &answers_of_level_3(), &[ControlAnswer::Heard(Some(1500))], &golden_site::answers()].concat(),
     );
 }
 
 fn answers_of_level_3() -> Vec<ControlAnswer> {
     let note = Note { vm: vm(), code: "stays_behind".into(), message: "a device".into(), remedy: "add one".into() };
     vec![
-        ControlAnswer::Notes(Form, vec![note]),
-        ControlAnswer::Index(Form, IndexAnswer::Roots(vec![("vda".parse().unwrap(), Root([2; 32]))])),
-        ControlAnswer::Index(Form, IndexAnswer::Regions(IndexPart { holes: vec![[3; 32]], blocks: vec![4; 32] })),
+        ControlAnswer::Notes(vec![note]),
+        ControlAnswer::Index(IndexAnswer::Roots(vec![("vda".parse().unwrap(), Root([2; 32]))])),
+        ControlAnswer::Index(IndexAnswer::Regions(IndexPart { holes: vec![[3; 32]], blocks: vec![4; 32] })),
     ]
 }
 
 #[test]
-fn statistics_for_older_agent_omit_fields_added_in_format_version_3() {
+fn sender_statistics_keep_their_encoding() {
     let with = |consistency, reading| SenderFigures {
         acknowledged: Some(Point { consistency, ..point() }),
         reading: Since(reading),
@@ -804,16 +804,12 @@ fn statistics_for_older_agent_omit_fields_added_in_format_version_3() {
         frozen_micros: 8,
     };
     let new = with(Consistency::Application, reading);
-    let older: SenderFigures = codec::decode(&codec::encode_answer(&new, Level(2)).unwrap()).unwrap();
-    assert_eq!(older, with(Consistency::Crash, ReadingFigures::default()));
-    assert_eq!(codec::level_of(&codec::encode(&Consistency::Application).unwrap()), Level(3));
     check("sender_figures", &[new]);
 }
 
 #[test]
-fn statistics_for_older_agent_omit_fields_added_in_format_version_4() {
+fn statistics_keep_their_encoding() {
     let new = Figures { read_back_at: Since(Some(UnixMillis(9))), ..Figures::default() };
-    assert_eq!(codec::decode::<Figures>(&codec::encode_answer(&new, Level(3)).unwrap()).unwrap(), Figures::default());
     check("figures", &[new]);
 }
 
@@ -944,8 +940,12 @@ fn data_handshake_messages_match_golden_bytes() {
     let copying = Hello::Copy { vm: vm(), epoch: epoch(4) };
     let (from, to, disks) = (point_name(), point_name(), vec!["vda".parse().unwrap()]);
     let asked = Box::new(FetchHello { vm: vm(), from, to, disks, resume_at: 2 });
-    let going_on = Hello::FetchFrom(Form, asked.clone(), FetchPlace { disk: 1, offset: 4096 }, FetchUse::LaterPart);
-    let own = Hello::SendOwn { form: Form, vm: vm(), epoch: epoch(4), disks: spec().disks };
+    let going_on = Hello::FetchFrom {
+        fetch: asked.clone(),
+        start: FetchPlace { disk: 1, offset: 4096 },
+        purpose: FetchUse::LaterPart,
+    };
+    let own = Hello::SendOwn { vm: vm(), epoch: epoch(4), disks: spec().disks };
     let (passing, leaves) = (Hello::Pass(Box::new(passing)), Hello::Leaves { vm: vm() });
     check_all(
         "data_hello",
@@ -954,11 +954,11 @@ fn data_handshake_messages_match_golden_bytes() {
             copying,
             passing,
             leaves,
-            Hello::Fetch(Form, asked),
+            Hello::Fetch(asked),
             own,
-            Hello::Rounds(Form, vm()),
+            Hello::Rounds(vm()),
             going_on,
-            Hello::Branch(Form, vm()),
+            Hello::Branch(vm()),
             golden_extension::hello(),
         ],
     );
@@ -968,7 +968,7 @@ fn data_handshake_messages_match_golden_bytes() {
         Welcome::Moved(location()),
         Welcome::NotHere,
         Welcome::Refused(refusal()),
-        Welcome::Working(Form),
+        Welcome::Working,
     ];
     check_all("data_welcome", &welcomes);
 }
@@ -1005,14 +1005,14 @@ fn data_messages_match_golden_bytes() {
         DataAnswer::Acknowledged { point: point(), confirmed: false },
         DataAnswer::Moved(location()),
         DataAnswer::Refused(refusal()),
-        DataAnswer::Working(Form),
+        DataAnswer::Working,
     ];
     check_all("data_answer", &answers);
 }
 
 #[test]
 fn replica_file_copy_messages_match_golden_bytes() {
-    let runs = CopyRequest::Runs { form: Form, file: "head.qcow2".into(), offset: 1 << 33 };
+    let runs = CopyRequest::Runs { file: "head.qcow2".into(), offset: 1 << 33 };
     let reading = CopyRequest::Read { file: "head.qcow2".into(), offset: 9, length: 10 };
     let digests = CopyRequest::Digests { file: "head.qcow2".into(), offset: 1 << 16, count: 3 };
     check_all("copy_request", &[CopyRequest::List { freeze: true }, reading, digests, CopyRequest::Complete, runs]);
@@ -1023,7 +1023,7 @@ fn replica_file_copy_messages_match_golden_bytes() {
         CopyAnswer::Digests(vec![[1; 32], [2; 32]]),
         CopyAnswer::Piece(vec![0, 255, 1]),
         CopyAnswer::Refused(refusal()),
-        CopyAnswer::Runs(Form, vec![(0, 4096), (1 << 40, 1 << 41)]),
+        CopyAnswer::Runs(vec![(0, 4096), (1 << 40, 1 << 41)]),
     ];
     check_all("copy_answer", &answers);
 }
@@ -1046,7 +1046,7 @@ fn messages_forwarding_disk_changes_between_replica_hosts_match_golden_bytes() {
         PassRequest::Extent(extent),
         PassRequest::End { extents: 3 },
         PassRequest::Apply(tip()),
-        PassRequest::Dated(Form, tip(), UnixMillis(31)),
+        PassRequest::Dated(tip(), UnixMillis(31)),
     ];
     check_all("pass_request", &requests);
     let answers = [

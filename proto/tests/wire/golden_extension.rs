@@ -6,7 +6,7 @@ use landfall_proto::extension::{
     OutageMark,
 };
 use landfall_proto::id::{Fqdn, Position, SenderEpoch, UnixMillis};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::message::control::SenderFigures;
 use landfall_proto::message::data::Hello;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
@@ -67,7 +67,7 @@ fn steps() -> Vec<ExtensionStep> {
         ExtensionStep::Fence(FAILOVER, Position::from_number(75)),
         ExtensionStep::WillMark(FAILOVER),
         ExtensionStep::WillForward { point: point_name(), base: Some(point_name().root), breaks: 2 },
-        ExtensionStep::Mark(site("near"), Some(MARK), vec![EARLIER]),
+        ExtensionStep::Mark { site: site("near"), mark: Some(MARK), ended: vec![EARLIER] },
         ExtensionStep::ClearMark(Some(5)),
         ExtensionStep::Hold(6),
         ExtensionStep::ReceiveDirectly(Some(7)),
@@ -81,9 +81,9 @@ fn requests() -> Vec<ExtensionRequest> {
         ExtensionRequest::Claims(vec![(vm(), Some(chain())), (vm(), None)]),
         ExtensionRequest::CheckPairing(site("far")),
         ExtensionRequest::ReachesHome(vm()),
-        ExtensionRequest::Fence(vm(), FAILOVER, Position::from_number(75)),
-        ExtensionRequest::End(vm(), FAILOVER, Position::from_number(74)),
-        ExtensionRequest::Mark(vm(), Some(MARK), vec![EARLIER]),
+        ExtensionRequest::Fence { vm: vm(), failover: FAILOVER, position: Position::from_number(75) },
+        ExtensionRequest::End { vm: vm(), failover: FAILOVER, position: Position::from_number(74) },
+        ExtensionRequest::Mark { vm: vm(), mark: Some(MARK), ended: vec![EARLIER] },
         ExtensionRequest::Describe { vm: vm(), failover, point: 7, disks, replaces: Some(6) },
     ]
 }
@@ -100,31 +100,31 @@ fn answers() -> Vec<ExtensionAnswer> {
 }
 
 pub fn changes() -> Vec<SiteChange> {
-    let rule = SiteChange::ExtendAll(Form, Some(site("far")));
+    let rule = SiteChange::ExtendAll(Some(site("far")));
     steps().into_iter().map(|step| step.change(vm())).chain([rule]).collect()
 }
 
 pub fn site_requests() -> Vec<SiteRequest> {
-    requests().into_iter().map(|request| SiteRequest::Extension(Form, request)).collect()
+    requests().into_iter().map(|request| SiteRequest::Extension(request)).collect()
 }
 
 pub fn site_answers() -> Vec<SiteAnswer> {
-    answers().into_iter().map(|answer| SiteAnswer::Extension(Form, answer)).collect()
+    answers().into_iter().map(|answer| SiteAnswer::Extension(answer)).collect()
 }
 
 pub fn job_request() -> MemberRequest {
-    MemberRequest::Forwarder(Form, vm())
+    MemberRequest::Forwarder(vm())
 }
 
 pub fn job_answer() -> MemberAnswer {
     let (activity, acknowledged, fault) = ("retrying".into(), Some(point()), Some(refusal()));
     let figures = SenderFigures { activity, acknowledged, fault, ..SenderFigures::default() };
-    MemberAnswer::Forwarder(Form, Some(Box::new(figures)))
+    MemberAnswer::Forwarder(Some(Box::new(figures)))
 }
 
 pub fn hello() -> Hello {
     let (sender_epoch, disks) = (SenderEpoch::from_number(3), spec().disks);
-    Hello::Forward { form: Form, vm: vm(), epoch: epoch(4), sender_epoch, disks, failover: Some(FAILOVER) }
+    Hello::Forward { vm: vm(), epoch: epoch(4), sender_epoch, disks, failover: Some(FAILOVER) }
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn third_site_messages_require_format_level_9() {
 fn control_characters_in_the_fault_of_another_sites_report_are_removed() {
     let answer = |text: &str| {
         let fault = Refusal::new(Class::Refused, text, text).field(text).remedy(text);
-        SiteAnswer::Extension(Form, ExtensionAnswer::Claims(vec![ClaimReport { fault: Some(fault), ..claim() }]))
+        SiteAnswer::Extension(ExtensionAnswer::Claims(vec![ClaimReport { fault: Some(fault), ..claim() }]))
     };
     let received: SiteAnswer = codec::decode(&codec::encode(&answer("a\u{1b}[2J\nb")).unwrap()).unwrap();
     assert_eq!(received, answer("a[2J b"));

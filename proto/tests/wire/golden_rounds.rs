@@ -1,7 +1,6 @@
 //! Golden bytes of a failback in rounds, and of a restore in place.
 
 use landfall_proto::id::{MemberId, Root, UnixMillis};
-use landfall_proto::level::Form;
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rewind::{FetchUse, RestoreRequest};
 use landfall_proto::message::rounds::{KnownLeaf, OfferedPoint, OldCopyBranch, RoundAnswer, RoundRequest};
@@ -50,8 +49,8 @@ fn failback_data_transfer_messages_match_golden_bytes() {
         RoundRequest::Upload(DataRequest::End { extents: 2 }),
         RoundRequest::Verify,
         RoundRequest::Overwrite(promotion_id()),
-        RoundRequest::Reserve(Form, 4096),
-        RoundRequest::OpenTarget(Form, point_name(), vec![("vda".parse().unwrap(), "sda".parse().unwrap())]),
+        RoundRequest::Reserve(4096),
+        RoundRequest::OpenTarget(point_name(), vec![("vda".parse().unwrap(), "sda".parse().unwrap())]),
     ];
     check_all("round_request", &requests);
     let point = OfferedPoint {
@@ -71,7 +70,7 @@ fn failback_data_transfer_messages_match_golden_bytes() {
         RoundAnswer::Working,
         RoundAnswer::Done,
         RoundAnswer::Refused(refusal()),
-        RoundAnswer::Target(Form, true),
+        RoundAnswer::Target(true),
     ];
     check_all("round_answer", &answers);
     check_all("fetch_use", &[FetchUse::Log, FetchUse::FirstPart, FetchUse::LaterPart]);
@@ -100,7 +99,7 @@ fn vm_restore_requests_and_commands_match_golden_bytes() {
             Release(point),
             Postpone(point),
             KeepNewest(point),
-            Finished(Form, point),
+            Finished(point),
         ],
     );
     let relist = RecoveryStep::Relist { epoch: Default::default(), from: point, number: 9, previous: point, until };
@@ -112,10 +111,7 @@ fn vm_restore_requests_and_commands_match_golden_bytes() {
             RecoveryStep::ServeDisks(promotion_id(), 7),
             RecoveryStep::ForgetImages(promotion_id()),
             RecoveryStep::KeepPrevious(point, until),
-            RecoveryStep::Restore(
-                Form,
-                Some(ReportedRestore { target: point, replaced: point, finished_at: Some(until) }),
-            ),
+            RecoveryStep::Restore(Some(ReportedRestore { target: point, replaced: point, finished_at: Some(until) })),
         ],
     );
 }

@@ -78,7 +78,7 @@ fn disks() -> Vec<DiskSpec> {
 }
 
 fn changes() -> Vec<SiteChange> {
-    let imports = golden_import::steps().map(|step| SiteChange::Import(Form, vm(), step));
+    let imports = golden_import::steps().map(|step| SiteChange::Import(vm(), step));
     let later = golden_extension::changes().into_iter().chain([SiteChange::RetentionExpired(Form, vm())]);
     other_changes().into_iter().chain(imports).chain(unusual_changes()).chain(later).collect()
 }
@@ -91,7 +91,7 @@ fn replacement_of_a_recovery_point_matches_golden_bytes() {
     check_all("descent", &[Descent::Tracked, Descent::Unknown, Descent::Emptied(emptied.clone())]);
     let replacement = Replacement { point: point_name(), arrived_at: UnixMillis(32), next: Some(13), emptied };
     let earlier = unusual_changes().into_iter().filter_map(|change| match change {
-        SiteChange::Changes(_, _, step) => Some(step),
+        SiteChange::Changes(_, step) => Some(step),
         _ => None,
     });
     check_all("change_step", &Vec::from_iter(earlier.chain([ChangeStep::Replace(Form, replacement)])));
@@ -109,7 +109,7 @@ fn unusual_changes() -> [SiteChange; 4] {
     let change = UnusualChange { since, bytes: 9, previous_maximum: 2, point, until: UnixMillis(34) };
     let measure = ChangeStep::Measure { since, day: 3, bytes: 2 };
     [measure, ChangeStep::Warn(change), ChangeStep::Acknowledge, ChangeStep::Release(vec![point_name()])]
-        .map(|step| SiteChange::Changes(Form, vm(), step))
+        .map(|step| SiteChange::Changes(vm(), step))
 }
 
 fn other_changes() -> Vec<SiteChange> {
@@ -132,39 +132,43 @@ fn other_changes() -> Vec<SiteChange> {
         SiteChange::End(1),
         SiteChange::Findings(1, run().findings.unwrap()),
         SiteChange::Arrived { vm: vm(), epoch: epoch(3), point: point_name(), keep: true, drop: vec![4] },
-        SiteChange::ExcludedAgain(Form, vm(), promotion_id(), vec!["vdb".parse().unwrap()]),
-        SiteChange::Dated(Form, MemberId::from_number(3), vec![dating]),
-        SiteChange::History(Form, vm(), HistoryStep::Reopen(promotion_id())),
-        SiteChange::GoBack(Form, 1, vm(), Box::default(), rewind()),
-        SiteChange::BeginPart(Form, Box::new(run()), 200, 500),
-        SiteChange::Gone(Form, run().peer, vec![vm()]),
-        SiteChange::Transient(Form, vm(), true),
-        SiteChange::Unexempt(Form, run().peer, 9),
-        SiteChange::Provenances(Form, run().peer, vec![provenance()]),
-        SiteChange::Stuck(Form, vm(), true),
-        SiteChange::Bar(Form, MemberId::from_number(3), vm(), promotion_id(), volumes()),
-        SiteChange::Barred(Form, MemberId::from_number(3), vm(), volumes(), Some(refusal())),
-        SiteChange::GuestNetworks(Form, cap(), guest_networks()),
-        SiteChange::AddRule(Form, rule, RuleServers { gateways: vec![[10, 9, 0, 1].into()], dns: vec![[9; 4].into()] }),
-        SiteChange::Steps(Form, 1, Moment::VmReady(vm()), vec![outcome]),
-        SiteChange::Label(Form, vm(), label()),
-        SiteChange::Unlabel(Form, vm(), vec![point_name()]),
-        SiteChange::Restored(Form, MemberId::from_number(3), 1, RunStep::Stopped, Box::default()),
-        SiteChange::Disks(Form, vm(), 5, seen_disks()),
-        SiteChange::Owe(Form, MemberId::from_number(3), vm(), promotion_id()),
-        SiteChange::Settle(Form, vm(), promotion_id()),
-        SiteChange::Unbar(Form, vm()),
-        SiteChange::HasRules(Form, run().peer, true),
-        SiteChange::InPlace(Form, 1),
-        SiteChange::PauseFor(Form, vm(), 60_000),
-        SiteChange::EndPause(Form, vm()),
-        SiteChange::TakenOver(Form, vm(), promotion_id(), Some(UnixMillis(5))),
-        SiteChange::Allow(Form, vm(), Consent::Overwrite),
-        SiteChange::BeginWith(Form, Box::new(run()), 0, 1, crate::golden_rounds::choices()),
-        SiteChange::Recovery(Form, vm(), RecoveryStep::ForgetImages(promotion_id())),
-        SiteChange::Exclude(Form, vm(), vec!["vdb".parse().unwrap()]),
+        SiteChange::ExcludedAgain { vm: vm(), failover: promotion_id(), disks: vec!["vdb".parse().unwrap()] },
+        SiteChange::Dated(MemberId::from_number(3), vec![dating]),
+        SiteChange::History(vm(), HistoryStep::Reopen(promotion_id())),
+        SiteChange::GoBack { run: 1, vm: vm(), progress: Box::default(), rewind: rewind() },
+        SiteChange::BeginPart { run: Box::new(run()), offset: 200, total: 500 },
+        SiteChange::Gone(run().peer, vec![vm()]),
+        SiteChange::Transient(vm(), true),
+        SiteChange::Unexempt(run().peer, 9),
+        SiteChange::Provenances(run().peer, vec![provenance()]),
+        SiteChange::Stuck(vm(), true),
+        SiteChange::Bar { host: MemberId::from_number(3), vm: vm(), failover: promotion_id(), volumes: volumes() },
+        SiteChange::Barred { host: MemberId::from_number(3), vm: vm(), volumes: volumes(), failure: Some(refusal()) },
+        SiteChange::GuestNetworks(cap(), guest_networks()),
+        SiteChange::AddRule(rule, RuleServers { gateways: vec![[10, 9, 0, 1].into()], dns: vec![[9; 4].into()] }),
+        SiteChange::Steps { run: 1, moment: Moment::VmReady(vm()), outcomes: vec![outcome] },
+        SiteChange::Label(vm(), label()),
+        SiteChange::Unlabel(vm(), vec![point_name()]),
+        SiteChange::Restored {
+            host: MemberId::from_number(3),
+            run: 1,
+            from: RunStep::Stopped,
+            progress: Box::default(),
+        },
+        SiteChange::Disks { vm: vm(), since: 5, disks: seen_disks() },
+        SiteChange::Owe { host: MemberId::from_number(3), vm: vm(), operation: promotion_id() },
+        SiteChange::Settle(vm(), promotion_id()),
+        SiteChange::Unbar(vm()),
+        SiteChange::HasRules(run().peer, true),
+        SiteChange::InPlace(1),
+        SiteChange::PauseFor(vm(), 60_000),
+        SiteChange::EndPause(vm()),
+        SiteChange::TakenOver { vm: vm(), failover: promotion_id(), at: Some(UnixMillis(5)) },
+        SiteChange::Allow(vm(), Consent::Overwrite),
+        SiteChange::BeginWith { run: Box::new(run()), offset: 0, total: 1, choices: crate::golden_rounds::choices() },
+        SiteChange::Recovery(vm(), RecoveryStep::ForgetImages(promotion_id())),
+        SiteChange::Exclude(vm(), vec!["vdb".parse().unwrap()]),
         SiteChange::Diverged(
-            Form,
             vm(),
             Divergence {
                 id: promotion_id(),
@@ -172,12 +176,16 @@ fn other_changes() -> Vec<SiteChange> {
                 second: Some(SecondVersion::RanThrough),
             },
         ),
-        SiteChange::ImageReplaced(Form, MemberId::from_number(3), vm(), volumes().remove(0)),
-        SiteChange::ImageFollowed(Form, MemberId::from_number(3), vm(), volumes().remove(0)),
-        SiteChange::FollowExclusions(Form, vm(), vec!["vdb".parse().unwrap()], crate::golden_rounds::exclusions()),
-        SiteChange::Behind(Form, vm(), Some(landfall_proto::model::BehindReport { point: 7, newest: 8 })),
-        SiteChange::Storage(Form, vm(), landfall_proto::model::StorageStep::Request("large".parse().unwrap())),
-        SiteChange::Rebuild(Form, vm(), landfall_proto::id::Epoch::from_number(5)),
+        SiteChange::ImageReplaced { host: MemberId::from_number(3), vm: vm(), image: volumes().remove(0) },
+        SiteChange::ImageFollowed { host: MemberId::from_number(3), vm: vm(), image: volumes().remove(0) },
+        SiteChange::FollowExclusions {
+            vm: vm(),
+            expected: vec!["vdb".parse().unwrap()],
+            exclusions: crate::golden_rounds::exclusions(),
+        },
+        SiteChange::Behind(vm(), Some(landfall_proto::model::BehindReport { point: 7, newest: 8 })),
+        SiteChange::Storage(vm(), landfall_proto::model::StorageStep::Request("large".parse().unwrap())),
+        SiteChange::Rebuild(vm(), landfall_proto::id::Epoch::from_number(5)),
     ]
 }
 
@@ -218,7 +226,7 @@ fn rewind() -> Box<Rewind> {
 }
 
 fn history_steps() -> [HistoryStep; 24] {
-    let changed = |change| HistoryStep::Stay(Form, StayStep::Change(Form, promotion_id(), change));
+    let changed = |change| HistoryStep::Stay(StayStep::Change(promotion_id(), change));
     let (id, point, node) = (promotion_id(), point_name(), MemberId::from_number(3));
     [
         HistoryStep::Recover(Box::new(FailoverStep::Start { id })),
@@ -236,20 +244,20 @@ fn history_steps() -> [HistoryStep; 24] {
             holder: node,
         },
         HistoryStep::MoveIn(point),
-        HistoryStep::TakenIn(Form, id, TakenIn { point: 5, is_abandoned: true, disks: seen_disks() }),
-        HistoryStep::Stay(Form, StayStep::Fork { epoch: epoch(4), run: Some(id), from: point, number: 9 }),
-        HistoryStep::Stay(Form, StayStep::Disks { point: 10, seen: seen_disks() }),
-        HistoryStep::Stay(Form, StayStep::PlanRestart { id, to: node }),
-        HistoryStep::Stay(Form, StayStep::RecallRestart(id)),
-        HistoryStep::Stay(Form, StayStep::Restart { epoch: epoch(4), id, to: node }),
-        HistoryStep::Stay(Form, StayStep::RestartFrom(id, point)),
+        HistoryStep::TakenIn(id, TakenIn { point: 5, is_abandoned: true, disks: seen_disks() }),
+        HistoryStep::Stay(StayStep::Fork { epoch: epoch(4), run: Some(id), from: point, number: 9 }),
+        HistoryStep::Stay(StayStep::Disks { point: 10, seen: seen_disks() }),
+        HistoryStep::Stay(StayStep::PlanRestart { id, to: node }),
+        HistoryStep::Stay(StayStep::RecallRestart(id)),
+        HistoryStep::Stay(StayStep::Restart { epoch: epoch(4), id, to: node }),
+        HistoryStep::Stay(StayStep::RestartFrom(id, point)),
         changed(StayChange::Describe(Box::new(spec()))),
         changed(StayChange::StayOff(true)),
         changed(StayChange::HandOver(id)),
         changed(StayChange::GiveBack(Box::new(refusal()))),
-        HistoryStep::Stay(Form, StayStep::Vacated(Form, id, "r1".parse().unwrap())),
-        HistoryStep::DepartOvercommitted(Form, id),
-        HistoryStep::Failback(Form, landfall_proto::model::FailbackStep::Overwrite(id)),
+        HistoryStep::Stay(StayStep::Vacated(id, "r1".parse().unwrap())),
+        HistoryStep::DepartOvercommitted(id),
+        HistoryStep::Failback(landfall_proto::model::FailbackStep::Overwrite(id)),
     ]
 }
 
@@ -299,25 +307,25 @@ fn site_requests() -> Vec<SiteRequest> {
         SiteRequest::Half(promotion_id()),
         SiteRequest::Failback { run: Box::new(run()), check: false },
         SiteRequest::Cancel(promotion_id()),
-        SiteRequest::Rehearse(Form, Box::new(run()), vec![(vm(), disks())]),
-        SiteRequest::Obeys(Form, vm()),
-        SiteRequest::Gone(Form, vec![vm()]),
-        SiteRequest::Unexempt(Form, 9),
-        SiteRequest::Provenances(Form, vec![provenance()]),
-        SiteRequest::Stuck(Form, vec![vm()]),
-        SiteRequest::GuestNetworks(Form, guest_networks()),
-        SiteRequest::Rewind(Form, vm(), RewindRequest::Make(Which::Number(5))),
-        SiteRequest::HasRules(Form, true),
-        SiteRequest::Needs(Form, vec![load()]),
-        SiteRequest::Admit { form: Form, vm: vm(), overcommit: true },
-        SiteRequest::Room(Form),
-        SiteRequest::Takeover(Form, vm(), true),
-        SiteRequest::FailbackWith(Form, Box::new(run()), true, crate::golden_rounds::choices()),
-        SiteRequest::CheckStorage(Form, vm()),
-        SiteRequest::Readiness(Form),
-        SiteRequest::FailedOver(Form, vm(), promotion_id(), 60_000),
-        SiteRequest::Activity(Form, vm()),
-        SiteRequest::AdmitAfter(Form, vm(), vec![vm()]),
+        SiteRequest::Rehearse(Box::new(run()), vec![(vm(), disks())]),
+        SiteRequest::Obeys(vm()),
+        SiteRequest::Gone(vec![vm()]),
+        SiteRequest::Unexempt(9),
+        SiteRequest::Provenances(vec![provenance()]),
+        SiteRequest::Stuck(vec![vm()]),
+        SiteRequest::GuestNetworks(guest_networks()),
+        SiteRequest::Rewind(vm(), RewindRequest::Make(Which::Number(5))),
+        SiteRequest::HasRules(true),
+        SiteRequest::Needs(vec![load()]),
+        SiteRequest::Admit { vm: vm(), overcommit: true },
+        SiteRequest::Room,
+        SiteRequest::Takeover { vm: vm(), is_believed: true },
+        SiteRequest::FailbackWith { run: Box::new(run()), dry_run: true, choices: crate::golden_rounds::choices() },
+        SiteRequest::CheckStorage(vm()),
+        SiteRequest::Readiness,
+        SiteRequest::FailedOver { vm: vm(), failover: promotion_id(), age_ms: 60_000 },
+        SiteRequest::Activity(vm()),
+        SiteRequest::AdmitAfter(vm(), vec![vm()]),
     ];
     [requests, golden_extension::site_requests()].concat()
 }
@@ -338,18 +346,19 @@ fn site_answers() -> Vec<SiteAnswer> {
     let answers = vec![
         SiteAnswer::Plan(RunPlan { run: run(), notes, warnings, blockers: vec![refusal()] }),
         SiteAnswer::Half(Some(run())),
-        SiteAnswer::Rewind(Form, RewindAnswer::Making),
-        SiteAnswer::Needs(Form, needs()),
-        SiteAnswer::Admission(Form, admission()),
-        SiteAnswer::Room(
-            Form,
-            SiteRoom { copies: 2, hosts: vec![HostRoom { node: node("r1"), free_bytes: 9 }], keep_days: Since(None) },
-        ),
-        SiteAnswer::Takeover(Form, Some(UnixMillis(5))),
-        SiteAnswer::Readiness(Form, vec![refusal()]),
-        SiteAnswer::SecondVersion(Form, Some(SecondVersion::RanLong)),
-        SiteAnswer::Activity(Form, activity(), None),
-        SiteAnswer::SecondVersion(Form, Some(SecondVersion::Chosen)),
+        SiteAnswer::Rewind(RewindAnswer::Making),
+        SiteAnswer::Needs(needs()),
+        SiteAnswer::Admission(admission()),
+        SiteAnswer::Room(SiteRoom {
+            copies: 2,
+            hosts: vec![HostRoom { node: node("r1"), free_bytes: 9 }],
+            keep_days: Since(None),
+        }),
+        SiteAnswer::Takeover(Some(UnixMillis(5))),
+        SiteAnswer::Readiness(vec![refusal()]),
+        SiteAnswer::SecondVersion(Some(SecondVersion::RanLong)),
+        SiteAnswer::Activity(activity(), None),
+        SiteAnswer::SecondVersion(Some(SecondVersion::Chosen)),
     ];
     [answers, golden_extension::site_answers()].concat()
 }
@@ -364,36 +373,36 @@ fn job_requests() -> Vec<MemberRequest> {
         MemberRequest::Guest(vm()),
         MemberRequest::Files(FilesRequest { vm: vm(), point: 5, path: "/etc".into(), file_system, folder }),
         MemberRequest::Choose(vm()),
-        MemberRequest::OldImages(Form, vm(), disks()),
-        MemberRequest::Former(Form, vm()),
-        MemberRequest::Branches(Form, vm()),
-        MemberRequest::SeenBy(Form, vm(), UnixMillis(34)),
-        MemberRequest::ExportBranch(Form, vm(), promotion_id(), "/srv/back".into()),
-        MemberRequest::BeginFrom(Form, vm(), promotion_id(), landfall_proto::model::PromotionId(5)),
-        MemberRequest::RemovePoints(Form, vm(), vec![point_name()]),
-        MemberRequest::Room(Form),
-        MemberRequest::Steps(Form),
-        MemberRequest::Connection(Form, vm(), ConnectionVerb::Open(80)),
-        MemberRequest::Rewind(Form, vm(), RewindRequest::Label(label())),
-        MemberRequest::Departure(Form, vm(), run().peer),
-        MemberRequest::Arrival(Form, load(), run().peer),
-        MemberRequest::Verdict(Form, vm(), Freshness::Now),
-        MemberRequest::Exports(Form, vm()),
-        MemberRequest::StopExports(Form, vm()),
-        MemberRequest::GiveUpRun(Form, vm(), Some(MemberId::from_number(2))),
-        MemberRequest::TakesRounds(Form, vm(), disks()),
-        MemberRequest::IsFree(Form, vm()),
-        MemberRequest::DropBitmaps(Form, vm()),
-        MemberRequest::Usage(Form, vm()),
-        MemberRequest::HasTestFiles(Form, vm(), promotion_id()),
-        MemberRequest::LastRun(Form, vm()),
-        MemberRequest::ImageUsers(Form, vm(), vec![SharedFile { inode: 7, name: "a".into(), modified: (5, 6) }]),
-        MemberRequest::CheckStorage(Form, vm()),
-        MemberRequest::EstimateImages(Form, vm()),
-        MemberRequest::Activity(Form, vm(), FailoverTime::Before(UnixMillis(5))),
-        MemberRequest::Folders(Form, vm(), vm()),
-        MemberRequest::Import(Form, Box::new(golden_import::request())),
-        MemberRequest::Listen(Form, cap()),
+        MemberRequest::OldImages(vm(), disks()),
+        MemberRequest::Former(vm()),
+        MemberRequest::Branches(vm()),
+        MemberRequest::SeenBy(vm(), UnixMillis(34)),
+        MemberRequest::ExportBranch { vm: vm(), branch: promotion_id(), folder: "/srv/back".into() },
+        MemberRequest::BeginFrom { vm: vm(), branch: promotion_id(), failover: landfall_proto::model::PromotionId(5) },
+        MemberRequest::RemovePoints(vm(), vec![point_name()]),
+        MemberRequest::Room,
+        MemberRequest::Steps,
+        MemberRequest::Connection(vm(), ConnectionVerb::Open(80)),
+        MemberRequest::Rewind(vm(), RewindRequest::Label(label())),
+        MemberRequest::Departure(vm(), run().peer),
+        MemberRequest::Arrival(load(), run().peer),
+        MemberRequest::Verdict(vm(), Freshness::Now),
+        MemberRequest::Exports(vm()),
+        MemberRequest::StopExports(vm()),
+        MemberRequest::GiveUpRun(vm(), Some(MemberId::from_number(2))),
+        MemberRequest::TakesRounds(vm(), disks()),
+        MemberRequest::IsFree(vm()),
+        MemberRequest::DropBitmaps(vm()),
+        MemberRequest::Usage(vm()),
+        MemberRequest::HasTestFiles(vm(), promotion_id()),
+        MemberRequest::LastRun(vm()),
+        MemberRequest::ImageUsers(vm(), vec![SharedFile { inode: 7, name: "a".into(), modified: (5, 6) }]),
+        MemberRequest::CheckStorage(vm()),
+        MemberRequest::EstimateImages(vm()),
+        MemberRequest::Activity(vm(), FailoverTime::Before(UnixMillis(5))),
+        MemberRequest::Folders { first: vm(), last: vm() },
+        MemberRequest::Import(Box::new(golden_import::request())),
+        MemberRequest::Listen(cap()),
         golden_extension::job_request(),
     ]
 }
@@ -422,36 +431,33 @@ fn job_answers() -> Vec<MemberAnswer> {
             written: Some(("/srv/a".into(), 9)),
         }),
         MemberAnswer::Chosen(5),
-        MemberAnswer::Notes(Form, vec!["its disks return".into()]),
-        MemberAnswer::Former(Form, "default".parse().unwrap(), Vec::new()),
-        MemberAnswer::Branches(Form, vec![branch]),
-        MemberAnswer::Freed(Form, 4096),
-        MemberAnswer::Room(Form, vec![StorageRoom { storage: "default".parse().unwrap(), free: 9, reserve: 5 }]),
-        MemberAnswer::Steps(Form, vec![StepFile { name: "10-dns".into(), hash: [7; 32], fault: Some(refusal()) }]),
-        MemberAnswer::Connection(Form, ConnectionNews { connection: 3, sent: 9, received: vec![1], has_ended: true }),
-        MemberAnswer::Rewind(Form, listing()),
-        MemberAnswer::Departure(Form, load(), needs()),
-        MemberAnswer::Arrival(Form, needs()),
-        MemberAnswer::Verdict(Form, Box::new(verdict())),
-        MemberAnswer::Exports(
-            Form,
-            vec![ExportFigures {
-                command: "point export".into(),
-                folder: "/srv/back".into(),
-                started_at: UnixMillis(35),
-                done_bytes: 4096,
-                total_bytes: 8192,
-            }],
-        ),
-        MemberAnswer::Usage(Form, usage()),
-        MemberAnswer::HasTestFiles(Form, true),
-        MemberAnswer::LastRun(Form, false, Some(UnixMillis(5))),
-        MemberAnswer::ImageUsers(Form, vec![None, Some((vm(), "web".into()))]),
-        MemberAnswer::Images(Form, vm_files().images),
-        MemberAnswer::Activity(Form, activity()),
-        MemberAnswer::Folders(Form, golden_import::folders()),
-        MemberAnswer::Imported(Form, golden_import::report()),
-        MemberAnswer::Listened(Form, true, Some(Vec::new())),
+        MemberAnswer::Notes(vec!["its disks return".into()]),
+        MemberAnswer::Former("default".parse().unwrap(), Vec::new()),
+        MemberAnswer::Branches(vec![branch]),
+        MemberAnswer::Freed(4096),
+        MemberAnswer::Room(vec![StorageRoom { storage: "default".parse().unwrap(), free: 9, reserve: 5 }]),
+        MemberAnswer::Steps(vec![StepFile { name: "10-dns".into(), hash: [7; 32], fault: Some(refusal()) }]),
+        MemberAnswer::Connection(ConnectionNews { connection: 3, sent: 9, received: vec![1], has_ended: true }),
+        MemberAnswer::Rewind(listing()),
+        MemberAnswer::Departure(load(), needs()),
+        MemberAnswer::Arrival(needs()),
+        MemberAnswer::Verdict(Box::new(verdict())),
+        MemberAnswer::Exports(vec![ExportFigures {
+            command: "point export".into(),
+            folder: "/srv/back".into(),
+            started_at: UnixMillis(35),
+            done_bytes: 4096,
+            total_bytes: 8192,
+        }]),
+        MemberAnswer::Usage(usage()),
+        MemberAnswer::HasTestFiles(true),
+        MemberAnswer::LastRun { is_running: false, written_at: Some(UnixMillis(5)) },
+        MemberAnswer::ImageUsers(vec![None, Some((vm(), "web".into()))]),
+        MemberAnswer::Images(vm_files().images),
+        MemberAnswer::Activity(activity()),
+        MemberAnswer::Folders(golden_import::folders()),
+        MemberAnswer::Imported(golden_import::report()),
+        MemberAnswer::Listened { heard: true, covered: Some(Vec::new()) },
         golden_extension::job_answer(),
     ]
 }
@@ -462,17 +468,17 @@ fn usage() -> VmUsage {
 }
 
 pub fn commands() -> impl Iterator<Item = Command> {
-    changes().into_iter().map(|change| Command::Site(Form, Box::new(change)))
+    changes().into_iter().map(|change| Command::Site(Box::new(change)))
 }
 
 pub fn requests() -> Vec<ControlRequest> {
-    let site = site_requests().into_iter().map(|request| ControlRequest::Site(Form, Box::new(request)));
-    site.chain(job_requests().into_iter().map(|request| ControlRequest::Job(Form, Box::new(request)))).collect()
+    let site = site_requests().into_iter().map(|request| ControlRequest::Site(Box::new(request)));
+    site.chain(job_requests().into_iter().map(|request| ControlRequest::Job(Box::new(request)))).collect()
 }
 
 pub fn answers() -> Vec<ControlAnswer> {
-    let site = site_answers().into_iter().map(|answer| ControlAnswer::Site(Form, Box::new(answer)));
-    site.chain(job_answers().into_iter().map(|answer| ControlAnswer::Job(Form, Box::new(answer)))).collect()
+    let site = site_answers().into_iter().map(|answer| ControlAnswer::Site(Box::new(answer)));
+    site.chain(job_answers().into_iter().map(|answer| ControlAnswer::Job(Box::new(answer)))).collect()
 }
 
 #[test]
@@ -493,7 +499,10 @@ fn site_wide_failover_commands_and_messages_match_golden_bytes() {
         &[Readdressing::ByAgent, Readdressing::BySeed, Readdressing::NoExec, Readdressing::NoAgent],
     );
     use ConnectionVerb::{Close, Open, Receive, Send, Try};
-    check_all("connection_verb", &[Try(80), Open(80), Send(3, 9, vec![1]), Receive(3, 9), Close(3)]);
+    check_all(
+        "connection_verb",
+        &[Try(80), Open(80), Send { connection: 3, offset: 9, data: vec![1] }, Receive(3, 9), Close(3)],
+    );
     check_all("goal", &[Goal::Failover, Goal::Move, Goal::Failback, Goal::Drill, Goal::Restore, Goal::Rewind]);
     let before = [Waiting, Protecting, Writing, Prepared, Stopping, Stopped, Released];
     let after = [Starting, Booting, Booted, Finishing, Done, Failed, Cancelled, LeftOut];
@@ -528,11 +537,11 @@ fn point_in_time_recovery_messages_match_golden_bytes() {
         Find(at),
         Create("a".into(), 60),
         Plan(roots.clone()),
-        RewindRequest::Disks(Form, 5, seen_disks()),
-        RewindRequest::SameDisks(Form, point_name().root),
-        RewindRequest::Holds(Form),
-        RewindRequest::Restore(Form, RestoreRequest::Pin(point_name())),
-        RewindRequest::Behind(Form, Some(landfall_proto::model::BehindReport { point: 7, newest: 8 })),
+        RewindRequest::Disks(5, seen_disks()),
+        RewindRequest::SameDisks(point_name().root),
+        RewindRequest::Holds,
+        RewindRequest::Restore(RestoreRequest::Pin(point_name())),
+        RewindRequest::Behind(Some(landfall_proto::model::BehindReport { point: 7, newest: 8 })),
         RewindRequest::ForwardOlder(Form),
     ];
     check_all("rewind_request", &requests);
@@ -545,8 +554,8 @@ fn point_in_time_recovery_messages_match_golden_bytes() {
         RewindAnswer::Making,
         RewindAnswer::Done,
         RewindAnswer::Notes(vec!["a note".into()]),
-        RewindAnswer::SameDisks(Form, point_name().root, vec![same]),
-        RewindAnswer::Holds(Form, vec![held]),
+        RewindAnswer::SameDisks(point_name().root, vec![same]),
+        RewindAnswer::Holds(vec![held]),
     ];
     check_all("rewind_answer", &answers);
     use HoldReason::{

@@ -2,10 +2,10 @@
 
 use landfall_proto::codec;
 use landfall_proto::level::Level;
-use landfall_proto::model::{Command, Proposal};
+use landfall_proto::model::Proposal;
 
 use super::error::ProposeError;
-use crate::{limits, settings};
+use crate::limits;
 
 /// Fails if `proposal` is too large, or requires a format level above `cluster_level`.
 pub(super) fn check_proposal(proposal: &Proposal, cluster_level: Level) -> Result<(), ProposeError> {
@@ -13,10 +13,10 @@ pub(super) fn check_proposal(proposal: &Proposal, cluster_level: Level) -> Resul
     if bytes.len() > limits::PROPOSAL_BYTES {
         return Err(ProposeError::TooLarge { size: bytes.len() });
     }
-    let needs = codec::level_of(&bytes).max(settings::level_of(&proposal.command));
-    // `Raise` may already use the new level, because every member has reported that it supports that level.
-    let raises_level = matches!(proposal.command, Command::Raise(_, level) if level >= needs);
-    if needs > cluster_level && !raises_level {
+    let needs = codec::level_of(&bytes);
+    // A site begins at level 1, and an old store may still be there. Every member that is connected can nevertheless
+    // read the oldest live level, in which the site is founded, its leadership is claimed and its level is raised.
+    if needs > cluster_level.max(Level::OLDEST_LIVE) {
         Err(ProposeError::OldMembers { needs, speaks: cluster_level })
     } else {
         Ok(())
@@ -25,34 +25,23 @@ pub(super) fn check_proposal(proposal: &Proposal, cluster_level: Level) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::id::UnixMillis;
+    use landfall_proto::id::{UnixMillis, VmId};
     use landfall_proto::level::Form;
-    use landfall_proto::level::Since;
-    use landfall_proto::model::MemberList;
+    use landfall_proto::model::{Command, SiteChange};
 
     use super::*;
 
-    fn proposal(command: Command) -> Proposal {
-        Proposal { request: None, at: UnixMillis(1), term: None, command }
-    }
-
     #[test]
-    fn raft_proposal_in_format_newer_than_clusters_is_rejected_unless_it_is_the_upgrade() {
-        let (old, new) = (Level::FIRST, Level(2));
-        let list = |level| {
-            let (cap, members) = ("r.example.test".parse().unwrap(), Vec::new());
-            let list = MemberList {
-                cap,
-                position: Default::default(),
-                members,
-                cap_addresses: Vec::new(),
-                level: Since(level),
-            };
-            proposal(Command::Relist(list))
-        };
-        assert_eq!(check_proposal(&list(old), old), Ok(()));
-        assert_eq!(check_proposal(&list(new), old), Err(ProposeError::OldMembers { needs: new, speaks: old }));
-        assert_eq!(check_proposal(&list(new), new), Ok(()));
-        assert_eq!(check_proposal(&proposal(Command::Raise(Form, new)), old), Ok(()));
+    fn only_proposals_above_the_oldest_live_level_wait_for_the_sites_level() {
+        let check =
+            |command, level| check_proposal(&Proposal { request: None, at: UnixMillis(1), term: None, command }, level);
+        assert_eq!(check(Command::Probe, Level::FIRST), Ok(()));
+        assert_eq!(check(Command::Raise(Level::OWN), Level::FIRST), Ok(()));
+
+        let new = || Command::Site(Box::new(SiteChange::RetentionExpired(Form, VmId(uuid::Uuid::nil()))));
+        for speaks in [Level::FIRST, Level::OLDEST_LIVE] {
+            assert_eq!(check(new(), speaks), Err(ProposeError::OldMembers { needs: Level(10), speaks }));
+        }
+        assert_eq!(check(new(), Level(10)), Ok(()));
     }
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::level::Level;
 
 use super::zone::TIME_ZONE;
 
@@ -65,13 +64,6 @@ pub struct Declaration {
 }
 
 impl Declaration {
-    /// Returns the format level that introduced this setting.
-    pub fn since(&self) -> Level {
-        let declared = DECLARATIONS.iter().zip(LEVELS).find(|(declaration, _)| declaration.key == self.key);
-        // Only a declaration that another program has built is missing from the table.
-        declared.map_or(Level::FIRST, |(_, level)| *level)
-    }
-
     /// Returns the error for the invalid value `text`.
     pub(crate) fn invalid_value_error(&self, text: &str) -> Refusal {
         Refusal::invalid(self.key, text, &format!("use {}", self.kind.allowed()))
@@ -81,25 +73,17 @@ impl Declaration {
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Declares each setting with the level that introduced it. A new setting takes the level of the next release: an older
-/// host rejects an unknown key, so its state would diverge. `Declaration` is released API and cannot get a field.
-macro_rules! declare_settings {
-    ($(level $level:literal: $declaration:expr,)*) => {
-        /// All settings, in display order.
-        pub const DECLARATIONS: &[Declaration] = &[$($declaration),*];
-        const LEVELS: &[Level] = &[$(Level($level)),*];
-    };
-}
-
-declare_settings! {
-    level 1: Declaration {
+/// All settings, in display order. An older host rejects an unknown key, so its state would diverge: a new key must not
+/// be committed before the site's level has risen.
+pub const DECLARATIONS: &[Declaration] = &[
+    Declaration {
         key: "replication_enabled",
         kind: Kind::Flag,
         default: Some("false"),
         hyper_v: "ReplicationEnabled",
         prose: "Whether this site accepts replicas from other sites.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "authentication",
         kind: Kind::Choice {
             allowed: &["certificate"],
@@ -116,7 +100,7 @@ declare_settings! {
         prose: "How primaries authenticate. The only method is a host certificate signed by the CA of a paired \
                 site.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "allowed_from_any_server",
         kind: Kind::Flag,
         default: Some("false"),
@@ -125,7 +109,7 @@ declare_settings! {
              stored in default_storage_location, which must be set. An authorization entry then only sets a \
              primary site's trust and limits.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "default_storage_location",
         kind: Kind::Storage,
         default: None,
@@ -133,7 +117,7 @@ declare_settings! {
         prose: "Where replicas are stored when allowed_from_any_server is on. Use the name of a storage location \
              from the hosts' configuration files.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "monitoring_interval",
         kind: Kind::Span { least: HOUR, most: Duration::from_secs(7 * 24 * 3600) },
         default: Some("12h"),
@@ -141,7 +125,7 @@ declare_settings! {
         prose: "The period over which replication statistics are collected. They are reset at the start of each \
              interval.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "monitoring_start_time",
         kind: Kind::TimeOfDay,
         default: Some("09:00"),
@@ -149,7 +133,7 @@ declare_settings! {
         prose: "The time of day, in UTC, at which a monitoring interval begins. The other intervals are counted from \
                 it.",
     },
-    level 2: Declaration {
+    Declaration {
         key: TIME_ZONE,
         kind: Kind::Zone,
         default: Some("UTC"),
@@ -158,7 +142,7 @@ declare_settings! {
              schedule, including daylight saving time. `landfall cluster init` sets it to the time zone of the \
              first host.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "auto_resync",
         kind: Kind::Daily,
         default: Some("always"),
@@ -169,7 +153,7 @@ declare_settings! {
              migration or the loss of an index, never wait. While a host of the site runs 0.7.0, the default is \
              18:30-06:00.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "compression",
         kind: Kind::Choice { allowed: &["auto", "off"], refused: &[] },
         default: Some("auto"),
@@ -178,7 +162,7 @@ declare_settings! {
              chunk of up to 512 KiB is compressed if a sample of it shrinks by at least an eighth. This helps on \
              links slower than about 4 Gbit/s.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "maximum_active_transfers",
         kind: Kind::Count { least: 1, most: 1024 },
         default: Some("3"),
@@ -187,7 +171,7 @@ declare_settings! {
              have data to send, they take turns of two seconds each, so that a large or throttled transfer does \
              not delay the other VMs.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "maximum_initial_copies",
         kind: Kind::Count { least: 1, most: 1024 },
         default: Some("2"),
@@ -197,7 +181,7 @@ declare_settings! {
              keeps the link busy while the first freezes its VM or verifies its recovery point. Higher values \
              usually slow all of them down.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "bandwidth_limit",
         kind: Kind::Bandwidth,
         default: Some("unlimited"),
@@ -209,21 +193,21 @@ declare_settings! {
              Changes take effect within a second. Control traffic is never limited. To also limit a single VM, \
              use `landfall vm set VM --limit`.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "apply_disk_limit",
         kind: Kind::Count { least: 0, most: 260 },
         default: Some("4"),
         hyper_v: "ApplyVHDLimit (registry)",
         prose: "How many disks of one VM a replica host writes at the same time; 0 means 4.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "apply_vm_limit",
         kind: Kind::Count { least: 0, most: 1024 },
         default: Some("0"),
         hyper_v: "ApplyVMLimit (registry)",
         prose: "How many replicas from one primary site a replica host writes at the same time; 0 means no limit.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "copies",
         kind: Kind::Count { least: 1, most: 2 },
         default: Some("2"),
@@ -233,7 +217,7 @@ declare_settings! {
              data only once. If no second host can store a replica, only one copy is kept; the VM's health \
              reports this if the site has another host.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "point_interval",
         kind: Kind::Span { least: Duration::from_secs(60), most: DAY },
         default: Some("1h"),
@@ -242,7 +226,7 @@ declare_settings! {
              point is always the last acknowledged change set. Changes between two older points are merged into \
              the later one. Set it at the replica site.",
     },
-    level 3: Declaration {
+    Declaration {
         key: "application_points",
         kind: Kind::Count { least: 0, most: 12 },
         default: Some("0"),
@@ -252,7 +236,7 @@ declare_settings! {
              retained as older recovery points, so the VM needs `--recovery-points` above 0. Set it at the \
              primary site. Both sites need a version newer than the first build of 0.1.0.",
     },
-    level 4: Declaration {
+    Declaration {
         key: "keep_days",
         kind: Kind::Count { least: 0, most: 90 },
         default: Some("14"),
@@ -262,7 +246,7 @@ declare_settings! {
              are pruned when disk space is low; a value that you set, even 14, is kept regardless. While a host of \
              the site runs 0.7.0, the default is 0. Set it at the replica site.",
     },
-    level 5: Declaration {
+    Declaration {
         key: "rewind",
         kind: Kind::Span { least: Duration::from_secs(60), most: Duration::from_secs(14 * 24 * 3600) },
         default: None,
@@ -271,7 +255,7 @@ declare_settings! {
              state after any of them. The journal needs as much disk space as the VMs send in this time. It is \
              off if no value is set. Set it at the replica site.",
     },
-    level 9: Declaration {
+    Declaration {
         key: "unusual_change",
         kind: Kind::Choice { allowed: &["2", "3", "4", "5", "10", "20", "off"], refused: &[] },
         default: Some("3"),
@@ -280,7 +264,7 @@ declare_settings! {
              days to raise the warning unusual_change, which holds an earlier recovery point for 7 days. Changes of \
              up to 1 GiB never raise it. Set it at the replica site.",
     },
-    level 5: Declaration {
+    Declaration {
         key: "failover_reserve",
         kind: Kind::Count { least: 0, most: 100_000 },
         default: None,
@@ -289,7 +273,7 @@ declare_settings! {
              start and write after a failover. If no value is set, 5 % of the file system is reserved, up to 20 \
              GiB. Set it at the replica site.",
     },
-    level 4: Declaration {
+    Declaration {
         key: "drill",
         kind: Kind::Schedule,
         default: None,
@@ -297,7 +281,7 @@ declare_settings! {
         prose: "The schedule for drills, which start all replicas on a test network to check that they boot. A \
              drill needs as much memory as a failover. Set it at the replica site.",
     },
-    level 4: Declaration {
+    Declaration {
         key: "recovery_target",
         kind: Kind::Span { least: Duration::from_secs(60), most: Duration::from_secs(7 * DAY.as_secs()) },
         default: None,
@@ -305,7 +289,7 @@ declare_settings! {
         prose: "The recovery time objective (RTO): how long it may take until all VMs of another site are ready \
              here. Reports compare the measured time with this target.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "scrub_interval",
         kind: Kind::Span { least: HOUR, most: Duration::from_secs(90 * DAY.as_secs()) },
         default: Some("7d"),
@@ -315,7 +299,7 @@ declare_settings! {
              that fails verification is marked as damaged. If it is damaged on every host, failing over to it \
              requires `--force`.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "scrub_rate",
         kind: Kind::Count { least: 0, most: 10_000 },
         default: Some("10"),
@@ -323,7 +307,7 @@ declare_settings! {
         prose: "The read rate for the background verification of recovery points, in MiB/s; 0 turns it off. Empty \
              disk regions do not count. Verification pauses while a failover or a copy is reading the replica.",
     },
-    level 3: Declaration {
+    Declaration {
         key: "notify_mail",
         kind: Kind::Recipients,
         default: None,
@@ -332,7 +316,7 @@ declare_settings! {
              that each can report that the other is unreachable. The hosts need a sendmail program. Without a \
              value or a hook program, alerts go to root. Run `landfall notify --test` to test delivery.",
     },
-    level 3: Declaration {
+    Declaration {
         key: "notify_after",
         kind: Kind::Span { least: Duration::from_secs(1), most: HOUR },
         default: Some("5m"),
@@ -340,7 +324,7 @@ declare_settings! {
         prose: "How long a problem must last before it is reported, and how long it must be absent before it counts \
              as resolved.",
     },
-    level 9: Declaration {
+    Declaration {
         key: "heartbeat",
         kind: Kind::Span { least: Duration::from_secs(60), most: DAY },
         default: None,
@@ -349,14 +333,14 @@ declare_settings! {
              man's switch notices when the site stops. The hook sees LANDFALL_KIND=heartbeat. It is off if no \
              value is set.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "placement",
         kind: Kind::Choice { allowed: &["random"], refused: &[] },
         default: Some("random"),
         hyper_v: "",
         prose: "How the host for a new replica is chosen from the eligible hosts.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "node_down_after",
         kind: Kind::Span { least: Duration::from_secs(2), most: HOUR },
         default: Some("5s"),
@@ -364,7 +348,7 @@ declare_settings! {
         prose: "How long a host must be unreachable before its replicas are reassigned. Both the leader and the \
              hosts that it asks to check must fail to reach the host.",
     },
-    level 1: Declaration {
+    Declaration {
         key: "rehome_without_copy_after",
         kind: Kind::Span { least: Duration::from_secs(1), most: Duration::from_secs(7 * DAY.as_secs()) },
         default: Some("15m"),
@@ -372,4 +356,4 @@ declare_settings! {
         prose: "How long to wait when no host with an up-to-date copy of a replica is reachable. After this time, \
              the replica is rebuilt on another host from the primary site.",
     },
-}
+];

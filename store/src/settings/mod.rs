@@ -13,7 +13,6 @@ pub mod zone;
 use std::collections::BTreeMap;
 
 use landfall_proto::level::Level;
-use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal, feature, refusal::quoted};
 use serde::Serialize;
 
@@ -64,14 +63,6 @@ pub fn declaration_of(key: &str) -> Result<&'static Declaration, Refusal> {
             .field("key")
             .remedy(format!("{remedy} Run `landfall settings show` to list all settings"))
     })
-}
-
-/// Returns the format level required by the settings that `command` changes. An older node would reject an unknown
-/// setting, and its state would diverge.
-pub fn level_of(command: &Command) -> Level {
-    let Command::Set { changes, .. } = command else { return Level::FIRST };
-    let changed_settings = DECLARATIONS.iter().filter(|declaration| changes.contains_key(declaration.key));
-    changed_settings.map(Declaration::since).max().unwrap_or(Level::FIRST)
 }
 
 /// Checks `text` as a value of `key` and returns its canonical form.
@@ -236,16 +227,6 @@ mod tests {
         assert_eq!(values, Values::from([("monitoring_interval".to_owned(), "2h".to_owned())]));
         assert_eq!(effective(&values, "node_down_after").as_deref(), Some("5s"));
         assert_eq!(effective(&values, "default_storage_location"), None);
-    }
-
-    #[test]
-    fn changing_newer_setting_requires_the_format_version_that_introduced_it() {
-        let set = |keys: &[&str]| {
-            let changes = keys.iter().map(|key| ((*key).to_owned(), None)).collect();
-            level_of(&Command::Set { changes, expect: None, by: "root".to_owned() })
-        };
-        assert_eq!((set(&["copies"]), set(&["copies", "time_zone"])), (Level::FIRST, Level(2)));
-        assert_eq!(level_of(&Command::Probe), Level::FIRST);
     }
 
     #[test]

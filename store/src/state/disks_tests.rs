@@ -1,6 +1,6 @@
 //! Disk identity across recovery points.
 
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{Command, DiskId, ImageName, SeenDisk, SiteChange};
 
 use super::{State, append_excluded_disks};
@@ -13,7 +13,7 @@ pub(in crate::state) fn seen(target: &str, image: &str, keeps_data: bool) -> See
 }
 
 pub(in crate::state) fn disks_command(point: u64, disks: &[SeenDisk]) -> Command {
-    Command::Site(Form, Box::new(SiteChange::Disks(Form, vm_id(), point, disks.to_vec())))
+    Command::Site(Box::new(SiteChange::Disks { vm: vm_id(), since: point, disks: disks.to_vec() }))
 }
 
 fn site_with(disks: &[SeenDisk]) -> Bench {

@@ -63,8 +63,8 @@ impl State {
             StayStep::RecallRestart(id) => self.cancel_restart(vm, id),
             StayStep::Restart { epoch, id, to } => self.restart_on_host(entry, vm, epoch, id, to)?,
             StayStep::RestartFrom(id, point) => self.set_restart_point(vm, id, point)?,
-            StayStep::Change(_, run, ref change) => self.apply_stay_change(entry, vm, run, change)?,
-            StayStep::Vacated(_, run, ref host) => self.record_run_stopped(vm, run, host),
+            StayStep::Change(run, ref change) => self.apply_stay_change(entry, vm, run, change)?,
+            StayStep::Vacated(run, ref host) => self.record_run_stopped(vm, run, host),
             _ => return Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
         Ok(Outcome::Done)

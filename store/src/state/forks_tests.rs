@@ -2,7 +2,7 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::MemberId;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{
     Command, FailoverStep, Frequency, HistoryStep, Loss, PointName, Right, Side, SiteChange, StayChange, StayStep,
 };
@@ -16,7 +16,7 @@ fn point(sequence: u64) -> PointName {
 }
 
 fn stay(step: StayStep) -> Command {
-    Command::Site(Form, Box::new(SiteChange::History(Form, vm_id(), HistoryStep::Stay(Form, step))))
+    Command::Site(Box::new(SiteChange::History(vm_id(), HistoryStep::Stay(step))))
 }
 
 /// The VM runs from point 4 on the first host, and the second has a copy.
@@ -113,7 +113,7 @@ fn upgraded() -> (Bench, [MemberId; 3]) {
 }
 
 fn change(site: &Bench, change: StayChange) -> Command {
-    stay(StayStep::Change(Form, site.state.running(vm_id()).unwrap().id, change))
+    stay(StayStep::Change(site.state.running(vm_id()).unwrap().id, change))
 }
 
 #[test]
@@ -156,10 +156,10 @@ fn timed_replication_pause_expires_during_failover_that_is_later_cancelled() {
     let (mut site, hosts) = Bench::ready();
     site.state.level = Level(7);
     let epoch = site.acknowledged(VM, hosts[0], &[]);
-    site.ok(Command::Site(Form, Box::new(SiteChange::PauseFor(Form, vm_id(), 0))));
+    site.ok(Command::Site(Box::new(SiteChange::PauseFor(vm_id(), 0))));
     let (loss, if_died) = (Loss::default(), Default::default());
     site.ok(step(FailoverStep::Promote { epoch, id: id(1), point: point(4), loss, if_died }));
-    site.ok(Command::Site(Form, Box::new(SiteChange::EndPause(Form, vm_id()))));
+    site.ok(Command::Site(Box::new(SiteChange::EndPause(vm_id()))));
     site.ok(step(FailoverStep::Withdraw { id: id(1) }));
     site.ok(step(FailoverStep::Withdrawn { id: id(1) }));
     assert_eq!(site.state.paused_since(vm_id()), None);
@@ -192,9 +192,9 @@ fn vm_instance_on_lost_host_is_remembered_across_cluster_recovery_until_host_con
     let host = site.state.members.get(&lost).unwrap().node.clone();
     site.ok(restart(&site, second));
     site.recover(site.state.clone(), second, &[vm_id()]);
-    site.ok(stay(StayStep::Vacated(Form, id(9), host.clone())));
+    site.ok(stay(StayStep::Vacated(id(9), host.clone())));
     assert_eq!(site.state.ended_run(vm_id(), &host).unwrap().end, RunEnd::Lost);
-    site.ok(stay(StayStep::Vacated(Form, id(1), host.clone())));
+    site.ok(stay(StayStep::Vacated(id(1), host.clone())));
     assert_eq!(site.state.ended_run(vm_id(), &host), None);
 }
 

@@ -39,7 +39,7 @@ impl State {
                 self.check_obeyed(vm, step).and_then(|()| self.apply_standalone_step(entry, vm, step))
             }
             HistoryStep::Reopen(id) => self.reopen_split_brain(vm, *id),
-            HistoryStep::DepartOvercommitted(_, id) => self
+            HistoryStep::DepartOvercommitted(id) => self
                 .apply_standalone_step(entry, vm, &FailoverStep::Depart { id: *id })
                 .inspect(|_| self.site.overcommitted.put(vm, *id)),
             HistoryStep::Test { id, point, node } => self.begin_test_on_host(entry, vm, *id, *point, *node),
@@ -51,9 +51,9 @@ impl State {
                 self.demote_without_disks(entry, vm, from, (*back, *parent), *holder)
             }
             HistoryStep::MoveIn(point) => self.move_to_original_images(entry, vm, *point),
-            HistoryStep::TakenIn(_, id, taken) => self.finish_disk_import(entry, vm, *id, taken),
-            HistoryStep::Stay(_, step) => self.apply_stay_step(entry, vm, step),
-            HistoryStep::Failback(_, step) => self.apply_failback_step(entry, vm, step).map(|()| Outcome::Done),
+            HistoryStep::TakenIn(id, taken) => self.finish_disk_import(entry, vm, *id, taken),
+            HistoryStep::Stay(step) => self.apply_stay_step(entry, vm, step),
+            HistoryStep::Failback(step) => self.apply_failback_step(entry, vm, step).map(|()| Outcome::Done),
             _ => Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
     }

@@ -1,5 +1,5 @@
 use landfall_proto::id::{Root, UnixMillis};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{
     Boot, Command, Dating, FailoverStep, Goal, Loss, Progress, Right, RunOptions, RunStep, RunVm, SiteChange, SiteRun,
     UnknownRight,
@@ -11,11 +11,11 @@ use super::super::{ONLY_FROM_AWAY, Phase};
 use super::*;
 
 fn site(change: SiteChange) -> Command {
-    Command::Site(Form, Box::new(change))
+    Command::Site(Box::new(change))
 }
 
 fn history(step: HistoryStep) -> Command {
-    site(SiteChange::History(Form, vm_id(), step))
+    site(SiteChange::History(vm_id(), step))
 }
 
 fn obey(step: FailoverStep) -> Command {
@@ -177,10 +177,10 @@ fn unanswered_reverse_replication_request_does_not_block_revert_to_older_recover
 #[test]
 fn site_failover_reverts_vm_to_older_recovery_point_only_once_and_not_after_cancel() {
     let go_back = |run, number| {
-        let Command::Site(_, change) = rewind(number) else { unreachable!() };
-        let SiteChange::History(_, _, HistoryStep::Rewind(rewind)) = *change else { unreachable!() };
+        let Command::Site(change) = rewind(number) else { unreachable!() };
+        let SiteChange::History(_, HistoryStep::Rewind(rewind)) = *change else { unreachable!() };
         let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
-        site(SiteChange::GoBack(Form, run, vm_id(), progress, rewind))
+        site(SiteChange::GoBack { run, vm: vm_id(), progress, rewind })
     };
     let before = RunOptions { before: Some(UnixMillis(1)), ..RunOptions::default() };
     let mut bench = failed_over_by_site_run(RunOptions::default());
@@ -204,11 +204,7 @@ fn recovery_point_arrival_time_is_recorded_once_and_only_by_replica_host() {
     let mut bench = replica();
     let (epoch, other) = (bench.replica(VM).epoch, PointName { root: Root([1; 32]), ..POINT });
     let dated = |holder, point, at, drop| {
-        site(SiteChange::Dated(
-            Form,
-            holder,
-            vec![Dating { vm: vm_id(), epoch, add: vec![(point, UnixMillis(at))], drop }],
-        ))
+        site(SiteChange::Dated(holder, vec![Dating { vm: vm_id(), epoch, add: vec![(point, UnixMillis(at))], drop }]))
     };
     bench.ok(dated(MemberId::from_number(77), POINT, 1, vec![]));
     assert_eq!(bench.state.site.dates_of(vm_id()), None);

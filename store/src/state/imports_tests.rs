@@ -1,7 +1,7 @@
 //! Imports the record of one site into the state of another.
 
 use landfall_proto::codec;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Amendment, Boot, Command, Dating, FailoverStep, Found, Goal, HistoryStep, Label,
     Loss, NetworkChange, NetworkRule, PointName, Progress, Provenance, RuleServers, RunStep, RunVm, SiteChange,
@@ -27,22 +27,22 @@ fn point(sequence: u64) -> PointName {
 }
 
 fn change(change: SiteChange) -> Command {
-    Command::Site(Form, Box::new(change))
+    Command::Site(Box::new(change))
 }
 
 fn history(step: HistoryStep) -> Command {
-    change(SiteChange::History(Form, vm_id(), step))
+    change(SiteChange::History(vm_id(), step))
 }
 
 fn import_step(step: ImportStep) -> Command {
-    change(SiteChange::Import(Form, vm_id(), step))
+    change(SiteChange::Import(vm_id(), step))
 }
 
 /// Commits the arrival of point `sequence`, which replaces the points in `replaces`.
 fn receive(site: &mut Bench, sequence: u64, keep: bool, replaces: &[u64]) {
     let Replica { epoch, holder, .. } = *site.replica(VM);
     let add = vec![(point(sequence), UnixMillis(site.at))];
-    site.ok(change(SiteChange::Dated(Form, holder, vec![Dating { vm: vm_id(), epoch, add, drop: replaces.to_vec() }])));
+    site.ok(change(SiteChange::Dated(holder, vec![Dating { vm: vm_id(), epoch, add, drop: replaces.to_vec() }])));
     site.ok(change(SiteChange::Arrived { vm: vm_id(), epoch, point: point(sequence), keep, drop: Vec::new() }));
 }
 
@@ -63,13 +63,13 @@ fn lost_site() -> Bench {
     site.ok(Command::Acknowledged { vm: vm_id(), epoch });
     (3..=NEWEST).for_each(|sequence| receive(&mut site, sequence, sequence == 3, &[]));
     let label = Label { point: point(4), text: "upgrade".into(), until: UnixMillis(site.at + 2 * DAY), undoes: false };
-    site.ok(change(SiteChange::Label(Form, vm_id(), label)));
+    site.ok(change(SiteChange::Label(vm_id(), label)));
     site.ok(change(SiteChange::Boot(vm_id(), BOOT)));
     let addresses = Addresses { addresses: vec![name("10.9.0.5/24")], ..Addresses::default() };
     site.ok(Command::Network(Box::new(NetworkChange::Set { vm: vm_id(), adapter: "eth0".into(), addresses })));
     let rule = NetworkRule { peer: cap('p'), from: name("10.1.0.0/16"), to: name("10.9.0.0/16") };
     let servers = RuleServers { gateways: vec![name("10.9.0.1")], dns: Vec::new() };
-    site.ok(change(SiteChange::AddRule(Form, rule, servers)));
+    site.ok(change(SiteChange::AddRule(rule, servers)));
     site
 }
 
@@ -80,7 +80,7 @@ fn failed_over_record() -> ReplicaRecord {
     let promote =
         FailoverStep::Promote { epoch, id: id(1), point: point(4), loss: Loss::default(), if_died: Default::default() };
     site.ok(history(HistoryStep::Recover(Box::new(promote))));
-    site.ok(history(HistoryStep::Stay(Form, StayStep::Fork { epoch, run: Some(id(1)), from: point(4), number: 8 })));
+    site.ok(history(HistoryStep::Stay(StayStep::Fork { epoch, run: Some(id(1)), from: point(4), number: 8 })));
     record_of(&site)
 }
 
@@ -89,7 +89,7 @@ fn site_with_hold(sequence: u64) -> Bench {
     let mut site = lost_site();
     let (since, until) = (UnixMillis(site.at), UnixMillis(site.at + 7 * DAY));
     let warning = UnusualChange { since, bytes: 9, previous_maximum: 1, point: Some((point(sequence), since)), until };
-    site.ok(change(SiteChange::Changes(Form, vm_id(), ChangeStep::Warn(warning))));
+    site.ok(change(SiteChange::Changes(vm_id(), ChangeStep::Warn(warning))));
     site
 }
 
@@ -165,7 +165,7 @@ fn replica_import_keeps_recovery_point_protected_from_expiry_without_raising_war
 fn import_over_removed_replica_merges_retention_holds_and_resets_change_rate_baseline() {
     let mut site = site_with_hold(3);
     let measure = |since| {
-        change(SiteChange::Changes(Form, vm_id(), ChangeStep::Measure { since: UnixMillis(since), day: 0, bytes: 9 }))
+        change(SiteChange::Changes(vm_id(), ChangeStep::Measure { since: UnixMillis(since), day: 0, bytes: 9 }))
     };
     site.ok(measure(1));
     site.ok(Command::RemoveReplica { vm: vm_id(), primary: None });
@@ -314,7 +314,7 @@ fn partially_failed_import_leaves_no_replica() {
 fn trusting_primary_site_trusts_vm_definition_of_new_recovery_points_but_not_imported_ones() {
     let mut site = site_after_import(&record_of(&lost_site()), None);
     let trusted = Amendment { trusted: Some(true), ..Amendment::default() };
-    site.ok(Command::Amend(Form, name(cap('p').as_str()), Box::new(trusted)));
+    site.ok(Command::Amend(name(cap('p').as_str()), Box::new(trusted)));
     receive(&mut site, NEWEST, false, &[]);
     assert!(!is_definition_trusted(&site.state, site.replica(VM)));
     receive(&mut site, NEWEST + 1, false, &[]);
@@ -371,7 +371,7 @@ fn imported_vm_stopped_by_operator_stays_off_until_started_explicitly() {
     let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
     site.ok(change(SiteChange::Advance { run: 1, vm: vm_id(), from: RunStep::Waiting, progress, step: None }));
     assert!(site.state.stays_off(vm_id()));
-    site.ok(history(HistoryStep::Stay(Form, StayStep::Change(Form, id(1), StayChange::StayOff(false)))));
+    site.ok(history(HistoryStep::Stay(StayStep::Change(id(1), StayChange::StayOff(false)))));
     assert!(!site.state.stays_off(vm_id()));
 }
 

@@ -1,6 +1,6 @@
 //! Which recovery points a VM descends from after a failover and a failback.
 
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{Command, FailoverStep, HistoryStep, Loss, PointName, SiteChange, TakenIn};
 
 use crate::state::disks::tests::{disks_command, seen};
@@ -32,7 +32,7 @@ fn fail_back(site: &mut Bench, number: u128, point: u64) {
     site.ok(step(FailoverStep::Departed { id: back }));
     site.ok(returns(number + 100, Some(id(number)), false));
     let taken = TakenIn { point, is_abandoned: false, disks: vec![seen("vda", "overlay", true)] };
-    site.ok(Command::Site(Form, Box::new(SiteChange::History(Form, vm_id(), HistoryStep::TakenIn(Form, back, taken)))));
+    site.ok(Command::Site(Box::new(SiteChange::History(vm_id(), HistoryStep::TakenIn(back, taken)))));
 }
 
 fn site() -> Bench {

@@ -291,7 +291,7 @@ impl State {
         match command {
             Command::Found(found) => self.init_cluster(entry, found),
             Command::Claim(member) => self.claim_cap(entry, *member),
-            Command::Raise(_, level) => self.raise_level(entry, *level),
+            Command::Raise(level) => self.raise_level(entry, *level),
             Command::Probe => Ok(Outcome::Done),
             Command::AddTicket(ticket) => self.add_ticket(entry, ticket),
             Command::RevokeTicket(id) => self.revoke_ticket(*id),
@@ -306,7 +306,7 @@ impl State {
             Command::Remove(member) => self.remove_member(entry, *member),
             Command::Set { changes, expect, by } => self.change_settings(entry, changes, *expect, by),
             Command::Authorize(row) => self.authorize(row),
-            Command::Amend(_, primary, amendment) => self.amend_authorization(primary, amendment),
+            Command::Amend(primary, amendment) => self.amend_authorization(primary, amendment),
             Command::Deauthorize(pattern) => self.deauthorize(pattern),
             Command::Pair { peer, ticket } => self.pair(entry, peer, *ticket),
             Command::Relist(list) => self.update_peer_members(entry, list),
@@ -315,7 +315,7 @@ impl State {
                 let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
                 self.place_replica(entry, &PlaceRequest { allocated: allocated.0, ..request }, *holder, *instead_of)
             }
-            Command::TakeOver { form: _, vm, primary, frequency, recovery_points, lineage, retains } => {
+            Command::TakeOver { vm, primary, frequency, recovery_points, lineage, retains } => {
                 let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
                 self.take_over_replica(entry, &request, retains.0)
             }
@@ -335,9 +335,9 @@ impl State {
                 let request = EnableRequest { vm, frequency, recovery_points, starts_at, limit, excluded, formats };
                 self.enable_replication(entry, to, request)
             }
-            Command::Measured { form: _, vm, epoch, bytes } => self.record_replica_size(*vm, *epoch, *bytes),
-            Command::Notified(_, notified) => self.record_notified(notified),
-            Command::RecordFormats { form: _, vm, formats } => self.record_formats(*vm, formats),
+            Command::Measured { vm, epoch, bytes } => self.record_replica_size(*vm, *epoch, *bytes),
+            Command::Notified(notified) => self.record_notified(notified),
+            Command::RecordFormats { vm, formats } => self.record_formats(*vm, formats),
             Command::Adjust { vm, frequency, recovery_points: n, limit } => {
                 self.adjust_replication(*vm, *frequency, *n, limit)
             }
@@ -349,9 +349,9 @@ impl State {
             Command::Resume(vm) => self.resume_replication(*vm),
             Command::Resync(vm) => self.request_resync(entry, *vm),
             Command::Failover { vm, step } => self.apply_standalone_step(entry, *vm, step),
-            Command::Site(_, change) => self.apply_site_change(entry, change),
+            Command::Site(change) => self.apply_site_change(entry, change),
             Command::Network(change) => self.change_network(change),
-            Command::RetainDefinition { form: _, vm, definition } => self.retain_definition(*vm, definition),
+            Command::RetainDefinition { vm, definition } => self.retain_definition(*vm, definition),
             Command::Yield(member) => self.release_cap(*member),
             Command::Drain { member, on } => self.set_drained(entry, *member, *on),
             Command::Mark(marks, Since(time)) => {

@@ -276,8 +276,7 @@ fn failover_addresses_and_subnet_rules_survive_snapshot() {
 fn definition_of_a_failed_over_vm_is_kept_only_at_its_original_site_until_replica_removal() {
     use landfall_proto::model::{HOME_DEFINITION_MAX, HomeDefinition};
     let of = |bytes| HomeDefinition { left_by: PromotionId(1), node: "r1".parse().unwrap(), xml: "x".repeat(bytes) };
-    let retain =
-        |bytes| Command::RetainDefinition { form: Default::default(), vm: vm(1).id, definition: Box::new(of(bytes)) };
+    let retain = |bytes| Command::RetainDefinition { vm: vm(1).id, definition: Box::new(of(bytes)) };
     let mut away = ready();
     away.ok(retain(9));
     assert_eq!(away.state.home_definition(vm(1).id), None);

@@ -1,5 +1,5 @@
 use landfall_proto::id::UnixMillis;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{Boot, Command, FailoverStep, HistoryStep, Loss, Rival, SiteChange};
 
 use super::super::fixture::{Bench, R1, cap, entry, peer};
@@ -7,11 +7,11 @@ use super::super::reversal_tests::{POINT, VM, id, step, vm_id};
 use super::*;
 
 fn site(change: SiteChange) -> Command {
-    Command::Site(Form, Box::new(change))
+    Command::Site(Box::new(change))
 }
 
 fn history(step: HistoryStep) -> Command {
-    site(SiteChange::History(Form, vm_id(), step))
+    site(SiteChange::History(vm_id(), step))
 }
 
 /// Paired with p and s.
@@ -82,7 +82,7 @@ fn vm_failed_over_twice_remembers_which_earlier_sites_still_have_its_stale_disks
     let old = OldCopy { site: cap('s'), back: Return { id: id(1), point: POINT, branch: true }, parent: None };
     let said = vec![Provenance { vm: vm_id(), home: Some(cap('s')), old_copies: vec![old] }];
     assert!(!bench.state.is_new_provenance(&cap('s'), &said[0]));
-    bench.ok(site(SiteChange::Provenances(Form, cap('p'), said)));
+    bench.ok(site(SiteChange::Provenances(cap('p'), said)));
     assert_eq!(bench.state.home_of(vm_id()), None);
     assert_eq!(old_sites(&bench), [cap('s')], "the site of the replica notifies the old copy too");
     fail_over(&mut bench, 2);
@@ -122,9 +122,9 @@ fn known_location_of_a_stale_vm_copy_is_kept_when_the_primary_site_omits_it() {
     bench.acknowledged(VM, R1, &[]);
     let old = OldCopy { site: cap('s'), back: Return { id: id(1), point: POINT, branch: true }, parent: None };
     let said = |old_copies| Provenance { vm: vm_id(), home: None, old_copies };
-    bench.ok(site(SiteChange::Provenances(Form, cap('p'), vec![said(vec![old])])));
+    bench.ok(site(SiteChange::Provenances(cap('p'), vec![said(vec![old])])));
     assert!(!bench.state.is_new_provenance(&cap('p'), &said(Vec::new())));
-    bench.ok(site(SiteChange::Provenances(Form, cap('p'), vec![said(Vec::new())])));
+    bench.ok(site(SiteChange::Provenances(cap('p'), vec![said(Vec::new())])));
     assert_eq!(old_sites(&bench), [cap('s')]);
 }
 

@@ -130,7 +130,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::VmId;
-    use landfall_proto::level::Form;
+
     use landfall_proto::model::{Command, Frequency, Primary, SiteChange};
 
     use super::super::fixture::{Bench, HOUR, cap, vm};
@@ -183,10 +183,10 @@ mod tests {
         let (mut bench, _) = Bench::ready();
         enable(&mut bench, None).unwrap();
         let id = vm(2).id;
-        let pause_for = |hours| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, hours * HOUR)));
+        let pause_for = |hours| Command::Site(Box::new(SiteChange::PauseFor(id, hours * HOUR)));
         let is_paused_after = |bench: &mut Bench, hours: u64| {
             bench.at += hours * HOUR;
-            bench.ok(Command::Site(Form, Box::new(SiteChange::EndPause(Form, id))));
+            bench.ok(Command::Site(Box::new(SiteChange::EndPause(id))));
             bench.state.paused_since(id).is_some()
         };
         bench.ok(pause_for(3));

@@ -43,7 +43,7 @@ impl State {
         let code = ticket.map(|(id, key)| self.usable_ticket(entry, id, &key, Purpose::Pair)).transpose()?;
         // Authorize only on first use, so that a peer cannot recreate an entry that an operator removed.
         let authorizes =
-            code.is_some_and(|code| code.used_by.is_none() && matches!(code.kind, TicketKind::PairAndAuthorize(_)));
+            code.is_some_and(|code| code.used_by.is_none() && matches!(code.kind, TicketKind::PairAndAuthorize));
         let cap = &peer.list.cap;
         check_member_list(&peer.list)?;
         if peer.ca.is_empty() || peer.ca.len() > limits::CA_CERTIFICATE {

@@ -1,7 +1,6 @@
 //! Pairing with other clusters, and their authorization.
 
 use landfall_proto::id::{Fingerprint, MemberId, Position, UnixMillis};
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, MemberList, TicketKind};
 
 use super::fixture::{Bench, HOUR, cap, entry, founding, member, name, peer};
@@ -46,7 +45,7 @@ fn pairing_code_that_grants_replication_does_so_once_and_keeps_existing_authoriz
     bench.ok(pair(1, 'o'));
     assert!(!bench.state.resolved_settings().replication_enabled);
     for id in [2, 3] {
-        bench.ticket(id, TicketKind::PairAndAuthorize(Form));
+        bench.ticket(id, TicketKind::PairAndAuthorize);
     }
     bench.ok(pair(2, 'p'));
     assert_eq!(bench.state.permit(&cap('p')).unwrap().storage.as_str(), "default");

@@ -1,7 +1,6 @@
 //! Primary VMs and the hosts that send them.
 
 use landfall_proto::id::{DiskTarget, SenderEpoch};
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, DiskSpec, Outcome, Stop};
 
 use super::fixture::{Bench, cap, peer, vm};
@@ -39,7 +38,7 @@ fn disk_format_is_recorded_once_and_removed_with_its_disk() {
     let target = |name: &str| -> DiskTarget { name.parse().unwrap() };
     let record = |formats: &[(&str, &str)]| {
         let formats = formats.iter().map(|(disk, format)| (target(disk), format.parse().unwrap())).collect();
-        Command::RecordFormats { form: Form, vm: vm(1).id, formats }
+        Command::RecordFormats { vm: vm(1).id, formats }
     };
     let formats = |bench: &Bench| -> Vec<(String, String)> {
         let formats = &bench.state.primaries.get(&vm(1).id).unwrap().formats.0;

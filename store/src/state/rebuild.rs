@@ -67,30 +67,30 @@ impl State {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::Root;
-    use landfall_proto::level::{Form, Level};
+    use landfall_proto::level::Level;
     use landfall_proto::model::{Command, SiteChange};
 
     use super::super::fixture::{Bench, vm};
     use super::*;
 
     fn site(change: SiteChange) -> Command {
-        Command::Site(Form, Box::new(change))
+        Command::Site(Box::new(change))
     }
 
     #[test]
     fn replica_rebuild_lists_long_term_recovery_points_as_lost_until_they_expire() {
         let (mut bench, [r1, r2, _]) = Bench::ready();
-        bench.ok(Command::Raise(Form, Level::OWN));
+        bench.ok(Command::Raise(Level::OWN));
         let epoch = bench.acknowledged(1, r1, &[r2]);
         let vm = vm(1).id;
         let point = |sequence, content| PointName { sequence, root: Root([content; 32]) };
         let keep = |epoch, point, drop| site(SiteChange::Arrived { vm, epoch, point, keep: true, drop });
         bench.ok(keep(epoch, point(3, 1), Vec::new()));
 
-        bench.ok(site(SiteChange::Rebuild(Form, vm, epoch)));
+        bench.ok(site(SiteChange::Rebuild(vm, epoch)));
         let replica = bench.replica(1).clone();
         assert!(is_rebuilding(&bench.state, &replica) && replica.in_sync.is_empty() && replica.epoch > epoch);
-        assert_eq!(bench.refused(site(SiteChange::Rebuild(Form, vm, epoch))), "stale_epoch");
+        assert_eq!(bench.refused(site(SiteChange::Rebuild(vm, epoch))), "stale_epoch");
 
         bench.ok(Command::Acknowledged { vm, epoch: replica.epoch });
         assert!(!is_rebuilding(&bench.state, bench.replica(1)));

@@ -92,14 +92,14 @@ mod tests {
 
     fn with_replica() -> Bench {
         let (mut bench, [r1, r2, _]) = Bench::ready();
-        bench.ok(Command::Raise(Form, Level::OWN));
+        bench.ok(Command::Raise(Level::OWN));
         bench.acknowledged(1, r1, &[r2]);
         bench.at = 100 * DAY_MS;
         bench
     }
 
     fn commit(bench: &mut Bench, change: SiteChange) {
-        bench.ok(Command::Site(Form, Box::new(change)));
+        bench.ok(Command::Site(Box::new(change)));
     }
 
     fn replace(bench: &mut Bench, sequence: u64, emptied: &[&str]) {
@@ -109,7 +109,7 @@ mod tests {
             next: Some(sequence + 1),
             emptied: emptied.iter().map(|disk| disk.parse().unwrap()).collect(),
         };
-        commit(bench, SiteChange::Changes(Form, vm(1).id, ChangeStep::Replace(Form, replacement)));
+        commit(bench, SiteChange::Changes(vm(1).id, ChangeStep::Replace(Form, replacement)));
     }
 
     /// Announces that `point` has these disks, each with the number of its image.
@@ -119,7 +119,7 @@ mod tests {
             image: Some(ImageName([*image; 8])),
             keeps_data: true,
         };
-        commit(bench, SiteChange::Disks(Form, vm(1).id, point, disks.iter().map(seen).collect()));
+        commit(bench, SiteChange::Disks { vm: vm(1).id, since: point, disks: disks.iter().map(seen).collect() });
     }
 
     fn held(bench: &Bench) -> Vec<u64> {
@@ -165,7 +165,7 @@ mod tests {
         assert!(!bench.state.replicas.contains(&vm(1).id) && warning(&bench).is_none());
         assert_eq!(held(&bench), [3]);
         bench.at += REPLACED_POINT_MS;
-        commit(&mut bench, SiteChange::Changes(Form, vm(1).id, ChangeStep::Acknowledge));
+        commit(&mut bench, SiteChange::Changes(vm(1).id, ChangeStep::Acknowledge));
         assert!(!bench.state.replaced.contains(&vm(1).id));
     }
 
@@ -176,7 +176,7 @@ mod tests {
         replace(&mut bench, 7, &["vda"]);
         bench.at += 60 * DAY_MS;
         assert_eq!(warning(&bench).map(|loss| loss.point.sequence), Some(3), "the warning names the last good point");
-        commit(&mut bench, SiteChange::Changes(Form, vm(1).id, ChangeStep::Acknowledge));
+        commit(&mut bench, SiteChange::Changes(vm(1).id, ChangeStep::Acknowledge));
         bench.at += REPLACED_POINT_MS - DAY_MS;
         assert_eq!((warning(&bench), held_for_losses(&bench)), (None, vec![3, 7]));
         bench.at += 2 * DAY_MS;
@@ -190,7 +190,7 @@ mod tests {
             for point in 1..=6 {
                 replace(&mut bench, point, &["vdb"]);
                 if acknowledges {
-                    commit(&mut bench, SiteChange::Changes(Form, vm(1).id, ChangeStep::Acknowledge));
+                    commit(&mut bench, SiteChange::Changes(vm(1).id, ChangeStep::Acknowledge));
                 }
             }
             replace(&mut bench, 9, &["vda"]);

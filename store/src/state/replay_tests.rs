@@ -155,8 +155,8 @@ fn recorded_logs_have_every_command_of_the_last_release_and_refusals_at_every_le
                 (command, Ok(_)) => {
                     commands.remove(&variant(command));
                     match command {
-                        Command::Site(_, change) => _ = changes.remove(&variant(change)),
-                        Command::Raise(_, raised) => level = level.max(*raised),
+                        Command::Site(change) => _ = changes.remove(&variant(change)),
+                        Command::Raise(raised) => level = level.max(*raised),
                         _ => {}
                     }
                 }

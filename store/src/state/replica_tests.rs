@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{Epoch, MemberId};
-use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{Adapter, AdapterKind, Command, DiskSpec, Frequency, Outcome, Stop};
 
 use super::fixture::{Bench, cap, entry, name, peer, vm};
@@ -138,7 +138,7 @@ fn two_primaries() -> (Bench, [MemberId; 3]) {
 fn in_an_upgraded_cluster_a_replica_changes_primary_site_only_by_explicit_takeover() {
     let (mut bench, [r1, r2, _]) = two_primaries();
     let mut older = bench.clone();
-    bench.ok(Command::Raise(Form, Level(2)));
+    bench.ok(Command::Raise(Level(2)));
     let epoch = bench.replica(1).epoch;
     for wish in [place_again(1, 'q', r2, None), place_again(1, 'q', r2, Some(epoch))] {
         let refusal = bench.run(wish).unwrap_err();
@@ -156,10 +156,9 @@ fn in_an_upgraded_cluster_a_replica_changes_primary_site_only_by_explicit_takeov
 
     // Alternatively, the new primary takes the replica over explicitly.
     let mut moved = older.clone();
-    moved.ok(Command::Raise(Form, Level(2)));
+    moved.ok(Command::Raise(Level(2)));
     let (before, kept) = (moved.replica(1).clone(), moved.replica(1).recovery_points);
     let takes_over = |recovery_points| Command::TakeOver {
-        form: Form,
         vm: Box::new(vm(1)),
         primary: cap('q'),
         frequency: Frequency::HalfMinute,
@@ -399,7 +398,7 @@ fn replica_size_uses_primarys_estimate_until_replica_host_measures_it() {
     bench.ok(allocates(None));
     assert_eq!(bench.replica(1).allocated, Since(Some(7)));
     let epoch = bench.replica(1).epoch;
-    let measured = |epoch, bytes| Command::Measured { form: Form, vm: vm(1).id, epoch, bytes };
+    let measured = |epoch, bytes| Command::Measured { vm: vm(1).id, epoch, bytes };
     bench.ok(Command::Acknowledged { vm: vm(1).id, epoch });
     bench.ok(measured(epoch, 9));
     bench.copied(1, r2);

@@ -68,7 +68,7 @@ impl State {
             RecoveryStep::ForgetImages(branch) => self.forget_last_images(vm, branch),
             // Ignore full label slots: they must not block a restore (invariant R22), nor be evicted by it (R17).
             RecoveryStep::KeepPrevious(point, until) => drop(self.label_previous_point(entry, vm, point, until)),
-            RecoveryStep::Restore(_, restore) => self.site.reported_restores.set(vm, restore),
+            RecoveryStep::Restore(restore) => self.site.reported_restores.set(vm, restore),
         }
         Ok(())
     }

@@ -1,7 +1,6 @@
 //! What a primary's restore can and cannot do to the points at the replica site.
 
 use landfall_proto::id::Root;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, SiteChange};
 
 use super::super::fixture::{Bench, HOUR, vm};
@@ -28,7 +27,7 @@ fn pin(sequence: u64) -> Command {
 
 fn label(sequence: u64, undoes: bool) -> Command {
     let label = Label { point: point(sequence), text: "other".to_owned(), until: SOON, undoes };
-    Command::Site(Form, Box::new(SiteChange::Label(Form, vm(1).id, label)))
+    Command::Site(Box::new(SiteChange::Label(vm(1).id, label)))
 }
 
 fn relist(bench: &Bench, from: u64, previous: u64) -> Command {
@@ -76,7 +75,7 @@ fn replica_site_admin_can_unprotect_a_recovery_point_reserved_for_a_restore() {
     bench.ok(pin(2));
     bench.ok(pin(3));
     // `point remove` commits this.
-    bench.ok(Command::Site(Form, Box::new(SiteChange::Unlabel(Form, vm(1).id, vec![point(2)]))));
+    bench.ok(Command::Site(Box::new(SiteChange::Unlabel(vm(1).id, vec![point(2)]))));
     assert_eq!(Vec::from_iter(pinned_points(&bench.state, vm(1).id)), [point(3)]);
     assert_eq!(bench.refused(relist(&bench, 2, 5)), "run_moved_on");
 }

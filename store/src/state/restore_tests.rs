@@ -1,12 +1,12 @@
 use landfall_proto::id::{Root, SenderEpoch, UnixMillis};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{Boot, Command, FailoverStep, Label, PointName, PromotionId, SiteChange};
 
 use super::super::fixture::{Bench, site_run, vm};
 use super::*;
 
 fn site(change: SiteChange) -> Command {
-    Command::Site(Form, Box::new(change))
+    Command::Site(Box::new(change))
 }
 
 fn begin(goal: Goal, token: u128, number: u128, progress: &Progress) -> Command {
@@ -24,7 +24,7 @@ fn restore_is_cancellable_until_the_first_disk_write_and_a_half_restored_vm_cann
     bench.acknowledged(2, other, &[]);
     let first = Progress { node: bench.state.members.get(&sender).map(|one| one.node.clone()), ..Progress::default() };
     let step = |by, run, from, step| {
-        site(SiteChange::Restored(Form, by, run, from, Progress { step, ..first.clone() }.into()))
+        site(SiteChange::Restored { host: by, run, from, progress: Progress { step, ..first.clone() }.into() })
     };
     assert!(bench.run(begin(Goal::Restore, 9, 2, &first)).is_err(), "the site of a replica restores it");
 
@@ -60,7 +60,7 @@ fn user_labelled_and_undo_recovery_points_have_separate_limits_and_are_never_evi
         (bench.replica(1).created_at, |sequence| PointName { sequence, root: Root([sequence as u8; 32]) });
     let label = |sequence, days: u64, undoes| {
         let until = UnixMillis(now.0 + days * 86_400_000);
-        site(SiteChange::Label(Form, id, Label { point: point(sequence), text: "a".to_owned(), until, undoes }))
+        site(SiteChange::Label(id, Label { point: point(sequence), text: "a".to_owned(), until, undoes }))
     };
     assert_eq!(bench.refused(label(1, 92, false)), "invalid_value");
     (1..=5).for_each(|sequence| _ = bench.ok(label(sequence, 7, false)));
@@ -70,7 +70,7 @@ fn user_labelled_and_undo_recovery_points_have_separate_limits_and_are_never_evi
     // A primary cannot shorten one by repeating it.
     bench.ok(label(5, 0, false));
     assert_eq!(bench.state.site.labels_of(id, UnixMillis(now.0 + 2 * 86_400_000)).count(), 5);
-    bench.ok(site(SiteChange::Unlabel(Form, id, vec![point(2)])));
+    bench.ok(site(SiteChange::Unlabel(id, vec![point(2)])));
     bench.ok(label(9, 7, false));
 }
 
@@ -84,11 +84,11 @@ fn half_restored_vm_stays_blocked_from_starting_after_host_loss_and_disabling_re
     bench.ok(begin(Goal::Restore, 1, 1, &first));
     // The survivor lacks the commit that allowed the first write.
     let fetching = Progress { step: RunStep::Stopped, ..first };
-    bench.ok(site(SiteChange::Restored(Form, sender, 1, RunStep::Waiting, fetching.into())));
+    bench.ok(site(SiteChange::Restored { host: sender, run: 1, from: RunStep::Waiting, progress: fetching.into() }));
     bench.recover(bench.state.clone(), survivor, &[]);
     _ = bench.run(site(SiteChange::Cancel(1, None)));
     _ = bench.run(Command::Disable(id));
     assert!(bench.state.is_locked(id) && bench.state.site.is_being_restored(id));
-    bench.ok(site(SiteChange::Unbar(Form, id)));
+    bench.ok(site(SiteChange::Unbar(id)));
     assert!(!bench.state.site.is_being_restored(id));
 }

@@ -1,6 +1,6 @@
 //! What each site still knows of a VM that is away, after `vm disable`.
 
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{Command, FailoverStep, SiteChange};
 
 use super::State;
@@ -35,7 +35,7 @@ fn original_site_remembers_a_failed_over_vm_after_its_replica_is_removed() {
 
 #[test]
 fn original_images_of_a_failed_over_vm_can_be_unlocked_only_after_its_replica_is_removed() {
-    let unbar = || Command::Site(Form, Box::new(SiteChange::Unbar(Form, vm_id())));
+    let unbar = || Command::Site(Box::new(SiteChange::Unbar(vm_id())));
     let mut home = home();
     assert_eq!(home.refused(unbar()), "vm_is_replica");
     end_replica(&mut home);

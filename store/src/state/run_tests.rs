@@ -1,5 +1,5 @@
 use landfall_proto::id::{Root, UnixMillis};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{Boot, Command, PointName, RunOptions, SiteChange};
 
 use super::super::fixture::{Bench, cap, vm};
@@ -8,7 +8,7 @@ use super::*;
 const POINT: PointName = PointName { sequence: 3, root: Root([9; 32]) };
 
 fn site(change: SiteChange) -> Command {
-    Command::Site(Form, Box::new(change))
+    Command::Site(Box::new(change))
 }
 
 fn begin(goal: Goal, token: u128) -> Command {

@@ -1,5 +1,5 @@
 use landfall_proto::id::{Epoch, Position, Root, SenderEpoch, UnixMillis};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{
     Boot, Command, FailoverStep, Frequency, Goal, PointName, Progress, PromotionId, RunOptions, RunStep, RunVm,
     SiteChange,
@@ -16,7 +16,7 @@ fn selftest(number: u32) -> VmSpec {
 }
 
 fn site(change: SiteChange) -> Command {
-    Command::Site(Form, Box::new(change))
+    Command::Site(Box::new(change))
 }
 
 fn step(step: FailoverStep) -> Command {
@@ -235,7 +235,7 @@ fn disabling_a_selftest_vm_at_its_original_site_works_in_every_phase_and_notifie
         departed.ok(step(next));
     }
     let mut failing_back = departed.clone();
-    let Command::Site(_, change) = begin(1, Goal::Failback, true, &[selftest(1)]) else { unreachable!() };
+    let Command::Site(change) = begin(1, Goal::Failback, true, &[selftest(1)]) else { unreachable!() };
     let SiteChange::Begin(mut run) = *change else { unreachable!() };
     run.vms[0].progress.point = Some(POINT);
     failing_back.ok(site(SiteChange::Begin(run)));

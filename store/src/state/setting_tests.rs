@@ -2,7 +2,7 @@
 
 use landfall_proto::feature;
 use landfall_proto::id::Revision;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{Command, Outcome};
 
 use super::fixture::Bench;
@@ -40,7 +40,7 @@ fn settings_history_is_bounded_and_tracks_last_pruned_revision() {
 }
 
 fn raise(bench: &mut Bench, level: Level) {
-    bench.ok(Command::Raise(Form, level));
+    bench.ok(Command::Raise(level));
 }
 
 fn defaults(bench: &Bench) -> (u64, String, bool) {

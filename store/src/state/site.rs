@@ -38,129 +38,129 @@ use crate::state::introduced;
 // Each table has a permanent tag for its snapshot rows, and the format level that introduced it.
 site_tables! {
     /// The protection rule, which replicates every VM automatically.
-    0, level 4: pub protection: Option<Protection>,
+    0: pub protection: Option<Protection>,
     /// VMs exempt from the protection rule because an operator disabled their replication.
-    1, level 4: pub exempt: Table<VmId, ()>,
+    1: pub exempt: Table<VmId, ()>,
     /// The boot plan of each replicated VM, stored at both sites.
-    2, level 4: pub plans: Table<VmId, VmPlan>,
+    2: pub plans: Table<VmId, VmPlan>,
     /// When each VM last booted in a drill.
-    3, level 4: pub proven: Table<VmId, Proven>,
+    3: pub proven: Table<VmId, Proven>,
     /// The names of each peer's VMs that have no replica.
-    4, level 4: pub unprotected: Table<Fqdn, Vec<VmName>>,
+    4: pub unprotected: Table<Fqdn, Vec<VmName>>,
     /// The replication options that each VM had before it left this site.
-    5, level 4: pub(super) sent_as: Table<VmId, SavedSendOptions>,
+    5: pub(super) sent_as: Table<VmId, SavedSendOptions>,
     /// The latest runs, by number.
-    6, level 4: pub runs: Table<u64, SiteRun>,
+    6: pub runs: Table<u64, SiteRun>,
     /// The daily and weekly points that `keep_days` retains, by VM and sequence number.
-    7, level 4: pub(super) kept: Table<(VmId, u64), KeptPoint>,
+    7: pub(super) kept: Table<(VmId, u64), KeptPoint>,
     /// Periodic samples of each replica's newest point number, with the local time, oldest first.
-    8, level 4: pub(super) arrivals: Table<VmId, Vec<(u64, UnixMillis)>>,
+    8: pub(super) arrivals: Table<VmId, Vec<(u64, UnixMillis)>>,
     /// Replicas that remain only for their retained points, and when their primary disabled replication.
-    9, level 4: pub ended: Table<VmId, UnixMillis>,
+    9: pub ended: Table<VmId, UnixMillis>,
     /// The arrival time of each recovery point. Replaces `arrivals` from level 5.
-    10, level 5: pub(super) dates: Table<VmId, Vec<(PointName, UnixMillis)>>,
+    10: pub(super) dates: Table<VmId, Vec<(PointName, UnixMillis)>>,
     /// Failovers from a possibly compromised site, in addition to those recorded in `runs`.
-    11, level 5: pub(super) recovered: Table<VmId, PromotionId>,
+    11: pub(super) recovered: Table<VmId, PromotionId>,
     /// VMs that are being rewound to an older point, until they are primaries again.
-    12, level 5: pub(super) rewinds: Table<VmId, PendingRewind>,
+    12: pub(super) rewinds: Table<VmId, PendingRewind>,
     /// The home site and old copies of each VM whose replication record does not imply them.
-    13, level 5: pub(super) origins: Table<VmId, Origin>,
+    13: pub(super) origins: Table<VmId, Origin>,
     /// The options of VMs whose replication has ended.
-    14, level 5: pub(super) options: Table<VmId, FormerOptions>,
+    14: pub(super) options: Table<VmId, FormerOptions>,
     /// VMs that no longer exist at their primary site, and since when.
-    15, level 5: pub(super) gone: Table<VmId, UnixMillis>,
+    15: pub(super) gone: Table<VmId, UnixMillis>,
     /// Transient primaries, which are undefined whenever they stop.
-    16, level 5: pub transient: Table<VmId, ()>,
+    16: pub transient: Table<VmId, ()>,
     /// VMs that cannot be replicated until an operator fixes them.
-    19, level 5: pub stuck: Table<VmId, ()>,
+    19: pub stuck: Table<VmId, ()>,
     /// Start blocks on the volumes that a failback or restore is writing, or has left half written.
-    20, level 5: pub bars: Table<VmId, VolumeBar>,
+    20: pub bars: Table<VmId, VolumeBar>,
     /// The number of each peer's VMs that are neither replicated nor exempt. Peers report it from level 5.
-    17, level 5: pub unexempt: Table<Fqdn, u32>,
+    17: pub unexempt: Table<Fqdn, u32>,
     /// For each peer, the first rows of a large run that has not begun yet.
-    18, level 5: pub(super) beginning: RunsByPeer,
+    18: pub(super) beginning: RunsByPeer,
     /// The network configuration that each guest reported at its home site.
-    21, level 5: pub guest_networks: Table<VmId, GuestNetwork>,
+    21: pub guest_networks: Table<VmId, GuestNetwork>,
     /// The gateways and DNS servers of each subnet mapping rule.
-    22, level 5: pub rule_servers: Table<(Fqdn, Subnet), RuleServers>,
+    22: pub rule_servers: Table<(Fqdn, Subnet), RuleServers>,
     /// The results of hook scripts, by run number and event.
-    23, level 5: pub(super) steps: Table<(u64, Moment), Vec<StepOutcome>>,
+    23: pub(super) steps: Table<(u64, Moment), Vec<StepOutcome>>,
     /// The labelled points of each VM, oldest first.
-    24, level 5: pub(super) labels: Table<VmId, Vec<Label>>,
+    24: pub(super) labels: Table<VmId, Vec<Label>>,
     /// The disk identities of each VM, keyed by the first point to which they apply.
-    25, level 6: pub(super) disks: Table<(VmId, u64), Vec<KnownDisk>>,
+    25: pub(super) disks: Table<(VmId, u64), Vec<KnownDisk>>,
     /// When each VM has run at this site, oldest first.
-    26, level 6: pub(super) stays: Table<VmId, Vec<Stay>>,
+    26: pub(super) stays: Table<VmId, Vec<Stay>>,
     /// VMs that Landfall has shut down and must start again.
-    27, level 6: pub debts: Table<VmId, Debt>,
+    27: pub debts: Table<VmId, Debt>,
     /// VMs whose images are half written by a restore or failback, even if its run has ended.
-    28, level 6: pub half_restored: Table<VmId, ()>,
+    28: pub half_restored: Table<VmId, ()>,
     /// Whether each peer has subnet mapping rules for this site's VMs. Peers report it from level 6.
-    29, level 6: pub has_rules: Table<Fqdn, bool>,
+    29: pub has_rules: Table<Fqdn, bool>,
     /// The latest fork of each replica that has been failed over.
-    30, level 6: pub(super) forks: Table<VmId, Fork>,
+    30: pub(super) forks: Table<VmId, Fork>,
     /// The ranges of points created during cancelled failovers, oldest first.
-    31, level 6: pub(super) cancelled: Table<VmId, Vec<CancelledPoints>>,
+    31: pub(super) cancelled: Table<VmId, Vec<CancelledPoints>>,
     /// The current run of each failed-over VM that was restarted.
-    32, level 6: pub(super) restarts: Table<VmId, Running>,
+    32: pub(super) restarts: Table<VmId, Running>,
     /// Planned moves of failed-over VMs to another host.
-    33, level 6: pub(super) planned_restarts: Table<VmId, PlannedRestart>,
+    33: pub(super) planned_restarts: Table<VmId, PlannedRestart>,
     /// The replication records of failed-over VMs.
-    34, level 7: pub(super) failed_over: Table<VmId, FailedOver>,
+    34: pub(super) failed_over: Table<VmId, FailedOver>,
     /// Instances of failed-over VMs that their hosts still have to stop.
-    35, level 7: pub(super) ended_runs: Table<(VmId, NodeName), EndedRun>,
+    35: pub(super) ended_runs: Table<(VmId, NodeName), EndedRun>,
     /// The latest planned failover of each VM that was begun with `--overcommit`.
-    36, level 7: pub overcommitted: Table<VmId, PromotionId>,
+    36: pub overcommitted: Table<VmId, PromotionId>,
     /// Outgoing failbacks that copy the disks in rounds, as live migration does.
-    37, level 7: pub(super) outbound: Table<VmId, Outbound>,
+    37: pub(super) outbound: Table<VmId, Outbound>,
     /// Failed-over VMs whose old copy a failback has overwritten, with the branch that preserves that copy.
-    38, level 7: pub(super) overwritten: Table<VmId, PromotionId>,
+    38: pub(super) overwritten: Table<VmId, PromotionId>,
     /// Incoming failbacks in rounds.
-    39, level 7: pub inbound: Table<VmId, Inbound>,
+    39: pub inbound: Table<VmId, Inbound>,
     /// The failbacks that may overwrite a VM's disks directly (`--in-place`), by their run tokens.
-    40, level 7: pub in_place: Table<PromotionId, ()>,
+    40: pub in_place: Table<PromotionId, ()>,
     /// Replication pauses with an expiry time.
-    41, level 7: pub(super) timed_pauses: Table<VmId, TimedPause>,
+    41: pub(super) timed_pauses: Table<VmId, TimedPause>,
     /// The VMs that this site, their home, has started during a failback, and when.
-    42, level 8: pub(super) takeovers: Table<VmId, UnixMillis>,
+    42: pub(super) takeovers: Table<VmId, UnixMillis>,
     /// Failed-over VMs that their home site has also started, with the local run's ID and the takeover time.
-    43, level 8: pub(super) taken_over: Table<VmId, (PromotionId, UnixMillis)>,
+    43: pub(super) taken_over: Table<VmId, (PromotionId, UnixMillis)>,
     /// The consents that operators have given for each VM's return to this site, its home.
-    44, level 8: pub(super) consents: Table<VmId, BTreeSet<Consent>>,
+    44: pub(super) consents: Table<VmId, BTreeSet<Consent>>,
     /// The options of the runs that are under way, by their numbers.
-    45, level 8: pub(super) choices: Table<u64, RunChoices>,
+    45: pub(super) choices: Table<u64, RunChoices>,
     /// When each VM of a run was asked to shut down, by the number of the run.
-    46, level 8: pub(super) shutdowns: Table<(u64, VmId), UnixMillis>,
+    46: pub(super) shutdowns: Table<(u64, VmId), UnixMillis>,
     /// Failbacks that read a VM's disks directly: the run's token and the replica's newest point number.
-    47, level 8: pub(super) served_disks: Table<VmId, (PromotionId, u64)>,
+    47: pub(super) served_disks: Table<VmId, (PromotionId, u64)>,
     /// The images left behind by failbacks that read a VM's disks directly.
-    48, level 8: pub(super) last_images: Table<VmId, LastImages>,
+    48: pub(super) last_images: Table<VmId, LastImages>,
     /// The new images of restored disks, for each host whose definition of the VM may not use them yet.
-    49, level 9: pub(super) new_images: Table<(MemberId, VmId, DiskTarget), LaunchImage>,
+    49: pub(super) new_images: Table<(MemberId, VmId, DiskTarget), LaunchImage>,
     /// What is known about the versions that unplanned failovers have left behind, here or at the other site.
-    50, level 9: pub(super) diverged: Table<VmId, Divergence>,
+    50: pub(super) diverged: Table<VmId, Divergence>,
     /// The identities of each primary's excluded disks.
-    51, level 9: pub(super) exclusions: Table<VmId, Exclusions>,
+    51: pub(super) exclusions: Table<VmId, Exclusions>,
     /// Replicas whose primary has reported that it has gone back in time.
-    52, level 9: pub(super) behind: Table<VmId, BehindReport>,
+    52: pub(super) behind: Table<VmId, BehindReport>,
     /// The latest restore of each replica's VM, until the primary site has replicated its result.
-    53, level 9: pub(super) reported_restores: Table<VmId, ReportedRestore>,
+    53: pub(super) reported_restores: Table<VmId, ReportedRestore>,
     /// The last resync of each VM that an operator has requested.
-    54, level 9: pub(super) ordered_resyncs: Table<VmId, Position>,
+    54: pub(super) ordered_resyncs: Table<VmId, Position>,
     /// Replicas that are moving to another storage location.
-    56, level 9: pub(super) storage_moves: Table<VmId, StorageMove>,
+    56: pub(super) storage_moves: Table<VmId, StorageMove>,
     /// The latest rebuild of each replica whose storage was lost.
-    57, level 9: pub(super) rebuilds: Table<VmId, Rebuild>,
+    57: pub(super) rebuilds: Table<VmId, Rebuild>,
     /// The replicas that were imported from the storage of another installation.
-    55, level 9: pub(super) imports: Table<VmId, Imported>,
+    55: pub(super) imports: Table<VmId, Imported>,
     /// The storage location to which each replica was last moved. The row outlasts the replica, as its files do.
-    58, level 9: pub(super) chosen_locations: Table<VmId, StorageName>,
+    58: pub(super) chosen_locations: Table<VmId, StorageName>,
     /// How much each replica's VM usually changes, and the points that are held because it changed much more.
-    59, level 9: pub(super) changes: Table<VmId, ChangeHistory>,
+    59: pub(super) changes: Table<VmId, ChangeHistory>,
     /// The three sites of each VM that has a third one, and this site's part in protecting its versions.
-    60, level 9: pub(super) extensions: Table<VmId, Extension>,
+    60: pub(super) extensions: Table<VmId, Extension>,
     /// The third site of the protection rule.
-    61, level 9: pub(super) extension_rule: Option<Fqdn>,
+    61: pub(super) extension_rule: Option<Fqdn>,
     /// The leader's retention time at its last disk probe.
     66, level 10: pub retention_time: Option<UnixMillis>,
 }
@@ -245,7 +245,7 @@ impl State {
             SiteChange::Unprotected(from, names) => self.record_unprotected(from, names)?,
             SiteChange::Proofs(from, proofs) => self.record_drill_results(from, proofs),
             SiteChange::Begin(run) => self.begin_run(entry, run, None)?,
-            SiteChange::BeginWith(_, part, before, all, choices) => {
+            SiteChange::BeginWith { run: part, offset: before, total: all, choices } => {
                 self.add_run_batch(entry, part, *before as usize, *all as usize, Some(choices))?
             }
             SiteChange::Advance { run, vm, from, progress, step } => {
@@ -258,55 +258,67 @@ impl State {
             SiteChange::Arrived { vm, epoch, point, keep, drop } => {
                 self.record_arrival(entry, (*vm, *epoch), *point, *keep, drop)?;
             }
-            SiteChange::ExcludedAgain(_, vm, id, disks) => self.record_excluded_again(*vm, *id, disks),
-            SiteChange::Dated(_, holder, all) => all.iter().for_each(|dating| self.record_point_dates(*holder, dating)),
-            SiteChange::History(_, vm, step) => return self.apply_history_step(entry, *vm, step),
-            SiteChange::GoBack(_, run, vm, progress, to) => self.rewind_in_run(entry, *run, *vm, progress, to)?,
-            SiteChange::BeginPart(_, part, before, all) => {
+            SiteChange::ExcludedAgain { vm, failover: id, disks } => self.record_excluded_again(*vm, *id, disks),
+            SiteChange::Dated(holder, all) => all.iter().for_each(|dating| self.record_point_dates(*holder, dating)),
+            SiteChange::History(vm, step) => return self.apply_history_step(entry, *vm, step),
+            SiteChange::GoBack { run, vm, progress, rewind: to } => {
+                self.rewind_in_run(entry, *run, *vm, progress, to)?
+            }
+            SiteChange::BeginPart { run: part, offset: before, total: all } => {
                 self.add_run_batch(entry, part, *before as usize, *all as usize, None)?;
             }
-            SiteChange::Gone(_, site, vms) => self.record_missing_vms(entry, site, vms),
-            SiteChange::Transient(_, vm, true) if self.primaries.contains(vm) => self.site.transient.put(*vm, ()),
-            SiteChange::Transient(_, vm, _) => _ = self.site.transient.take(vm),
-            SiteChange::Stuck(_, vm, true) if self.replicated(*vm).is_some() => self.site.stuck.put(*vm, ()),
-            SiteChange::Stuck(_, vm, _) => _ = self.site.stuck.take(vm),
-            SiteChange::Bar(_, by, vm, left_by, volumes) => self.bar_volumes((*by, *vm, *left_by), volumes)?,
-            SiteChange::Barred(_, by, vm, volumes, why) => self.record_bar_answer(*by, *vm, volumes, why.as_ref()),
-            SiteChange::Provenances(_, from, all) => all.iter().for_each(|report| self.record_provenance(from, report)),
-            SiteChange::Unexempt(_, from, count) => self.site_mut_if_paired(from)?.unexempt.put(from.clone(), *count),
-            SiteChange::HasRules(_, from, has) => self.site_mut_if_paired(from)?.has_rules.put(from.clone(), *has),
-            SiteChange::GuestNetworks(_, site, all) => self.record_guest_networks(site, all),
-            SiteChange::AddRule(_, rule, servers) => return self.add_rule_with_servers(rule, servers),
-            SiteChange::Steps(_, run, moment, outcomes) => self.record_hook_results(*run, *moment, outcomes),
-            SiteChange::Label(_, vm, label) => self.add_label(entry, *vm, label)?,
-            SiteChange::Unlabel(_, vm, points) => self.site.remove_labels(*vm, points),
-            SiteChange::Restored(_, by, run, from, to) => self.advance_restore(entry, (*by, *run, *from), to)?,
-            SiteChange::Disks(_, vm, point, seen) => self.record_primary_disks(entry, *vm, *point, seen)?,
-            SiteChange::Owe(_, host, vm, by) => self.record_pending_start(entry, *host, *vm, *by)?,
-            SiteChange::Settle(_, vm, by) => self.clear_pending_start(*vm, *by),
-            SiteChange::Unbar(_, vm) => self.lift_start_block(entry, *vm)?,
-            SiteChange::TakenOver(_, vm, run, at) => self.record_takeover(*vm, *run, *at)?,
-            SiteChange::Recovery(_, vm, step) => self.apply_recovery_step(entry, *vm, *step)?,
-            SiteChange::Exclude(_, vm, disks) => self.set_excluded(*vm, disks)?,
-            SiteChange::Diverged(_, vm, report) => self.record_divergence(*vm, *report),
-            SiteChange::ImageReplaced(_, by, vm, image) => self.record_new_image(*by, *vm, image)?,
-            SiteChange::ImageFollowed(_, host, vm, image) => self.confirm_new_image(*host, *vm, image),
-            SiteChange::FollowExclusions(_, vm, before, now) => self.follow_exclusions(*vm, before, now)?,
-            SiteChange::Behind(_, vm, report) => self.record_behind(*vm, *report)?,
-            SiteChange::Storage(_, vm, step) => self.apply_storage_step(*vm, step)?,
-            SiteChange::Rebuild(_, vm, epoch) => self.rebuild_replica(entry, *vm, *epoch)?,
-            SiteChange::Import(_, vm, step) => self.apply_import_step(entry, *vm, step)?,
-            SiteChange::Changes(_, vm, step) => self.apply_change_step(entry, *vm, step)?,
-            SiteChange::Extension(_, vm, step) => self.apply_extension_step(entry, *vm, step)?,
-            SiteChange::ExtendAll(_, far) => self.set_rule_extension(far.as_ref())?,
+            SiteChange::Gone(site, vms) => self.record_missing_vms(entry, site, vms),
+            SiteChange::Transient(vm, true) if self.primaries.contains(vm) => self.site.transient.put(*vm, ()),
+            SiteChange::Transient(vm, _) => _ = self.site.transient.take(vm),
+            SiteChange::Stuck(vm, true) if self.replicated(*vm).is_some() => self.site.stuck.put(*vm, ()),
+            SiteChange::Stuck(vm, _) => _ = self.site.stuck.take(vm),
+            SiteChange::Bar { host: by, vm, failover: left_by, volumes } => {
+                self.bar_volumes((*by, *vm, *left_by), volumes)?
+            }
+            SiteChange::Barred { host: by, vm, volumes, failure: why } => {
+                self.record_bar_answer(*by, *vm, volumes, why.as_ref())
+            }
+            SiteChange::Provenances(from, all) => all.iter().for_each(|report| self.record_provenance(from, report)),
+            SiteChange::Unexempt(from, count) => self.site_mut_if_paired(from)?.unexempt.put(from.clone(), *count),
+            SiteChange::HasRules(from, has) => self.site_mut_if_paired(from)?.has_rules.put(from.clone(), *has),
+            SiteChange::GuestNetworks(site, all) => self.record_guest_networks(site, all),
+            SiteChange::AddRule(rule, servers) => return self.add_rule_with_servers(rule, servers),
+            SiteChange::Steps { run, moment, outcomes } => self.record_hook_results(*run, *moment, outcomes),
+            SiteChange::Label(vm, label) => self.add_label(entry, *vm, label)?,
+            SiteChange::Unlabel(vm, points) => self.site.remove_labels(*vm, points),
+            SiteChange::Restored { host: by, run, from, progress: to } => {
+                self.advance_restore(entry, (*by, *run, *from), to)?
+            }
+            SiteChange::Disks { vm, since: point, disks: seen } => {
+                self.record_primary_disks(entry, *vm, *point, seen)?
+            }
+            SiteChange::Owe { host, vm, operation: by } => self.record_pending_start(entry, *host, *vm, *by)?,
+            SiteChange::Settle(vm, by) => self.clear_pending_start(*vm, *by),
+            SiteChange::Unbar(vm) => self.lift_start_block(entry, *vm)?,
+            SiteChange::TakenOver { vm, failover: run, at } => self.record_takeover(*vm, *run, *at)?,
+            SiteChange::Recovery(vm, step) => self.apply_recovery_step(entry, *vm, *step)?,
+            SiteChange::Exclude(vm, disks) => self.set_excluded(*vm, disks)?,
+            SiteChange::Diverged(vm, report) => self.record_divergence(*vm, *report),
+            SiteChange::ImageReplaced { host: by, vm, image } => self.record_new_image(*by, *vm, image)?,
+            SiteChange::ImageFollowed { host, vm, image } => self.confirm_new_image(*host, *vm, image),
+            SiteChange::FollowExclusions { vm, expected: before, exclusions: now } => {
+                self.follow_exclusions(*vm, before, now)?
+            }
+            SiteChange::Behind(vm, report) => self.record_behind(*vm, *report)?,
+            SiteChange::Storage(vm, step) => self.apply_storage_step(*vm, step)?,
+            SiteChange::Rebuild(vm, epoch) => self.rebuild_replica(entry, *vm, *epoch)?,
+            SiteChange::Import(vm, step) => self.apply_import_step(entry, *vm, step)?,
+            SiteChange::Changes(vm, step) => self.apply_change_step(entry, *vm, step)?,
+            SiteChange::Extension(vm, step) => self.apply_extension_step(entry, *vm, step)?,
+            SiteChange::ExtendAll(far) => self.set_rule_extension(far.as_ref())?,
             SiteChange::RetentionExpired(_, vm) if self.site.ended.contains(vm) => {
                 return self.remove_replica(entry, *vm, None);
             }
             SiteChange::RetentionExpired(..) => {}
-            SiteChange::Allow(_, vm, consent) => self.grant_consent(*vm, *consent)?,
-            SiteChange::InPlace(_, run) => self.allow_in_place(*run)?,
-            SiteChange::PauseFor(_, vm, millis) => return self.pause_for(entry, *vm, *millis),
-            SiteChange::EndPause(_, vm) => return self.end_timed_pause(entry, *vm),
+            SiteChange::Allow(vm, consent) => self.grant_consent(*vm, *consent)?,
+            SiteChange::InPlace(run) => self.allow_in_place(*run)?,
+            SiteChange::PauseFor(vm, millis) => return self.pause_for(entry, *vm, *millis),
+            SiteChange::EndPause(vm) => return self.end_timed_pause(entry, *vm),
             _ => return Err(Refusal::invalid("change", "", "upgrade Landfall on this host")),
         }
         Ok(Outcome::Done)

@@ -53,8 +53,9 @@ impl Rows for RunsByPeer {
     }
 }
 
+/// Declares each table with its number in snapshots. A table that the oldest live version lacks also names its level.
 macro_rules! site_tables {
-    ($($(#[$doc:meta])* $number:literal, level $level:literal: $visibility:vis $name:ident: $table:ty,)*) => {
+    ($($(#[$doc:meta])* $number:literal $(, level $level:literal)?: $visibility:vis $name:ident: $table:ty,)*) => {
         /// The site-wide tables of the committed state.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct SiteState {
@@ -85,7 +86,7 @@ macro_rules! site_tables {
             fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
                 match self {
                     $(Self::$name(row) => {
-                        to.serialize_newtype_variant("SiteRow", $number, stringify!($name), &(Form::<$level>, row))
+                        to.serialize_newtype_variant("SiteRow", $number, stringify!($name), &(Form::<{ 0 $(+ $level)? }>, row))
                     })*
                 }
             }
@@ -105,7 +106,7 @@ macro_rules! site_tables {
                 use serde::de::VariantAccess;
                 let (number, rest) = row.variant::<u32>()?;
                 match number {
-                    $($number => rest.newtype_variant().map(|(Form::<$level>, row)| SiteRow::$name(row)),)*
+                    $($number => rest.newtype_variant().map(|(Form::<{ 0 $(+ $level)? }>, row)| SiteRow::$name(row)),)*
                     _ => Err(serde::de::Error::custom(format!("no table has the number {number}"))),
                 }
             }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use landfall_proto::id::{Fqdn, MemberId, Position, PrimaryPattern, Revision, UnixMillis, VmId};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
     Adapter, Addresses, Allowance, Answer, AuthorizationEntry, Departure, Found, HomeDefinition, LogMark, LossIfDied,
@@ -78,14 +78,14 @@ pub(super) enum Row {
     Restored(MemberId, Position),
     Farewell(VmId, Fqdn, Farewell),
     Home(VmId, Vec<Adapter>),
-    Level(Form<2>, Level),
-    Notified(Form<3>, Notified),
-    Trusted(Form<4>, PrimaryPattern),
-    LossIfDied(Form<4>, VmId, LossIfDied),
-    HomeDefinition(Form<4>, VmId, Box<HomeDefinition>),
-    Allowance(Form<4>, PrimaryPattern, Allowance),
-    Replaced(Form<4>, VmId, Vec<(u64, UnixMillis)>),
-    Site(Form<4>, Box<SiteRow>),
+    Level(Level),
+    Notified(Notified),
+    Trusted(PrimaryPattern),
+    LossIfDied(VmId, LossIfDied),
+    HomeDefinition(VmId, Box<HomeDefinition>),
+    Allowance(PrimaryPattern, Allowance),
+    Replaced(VmId, Vec<(u64, UnixMillis)>),
+    Site(Box<SiteRow>),
 }
 
 impl State {
@@ -110,8 +110,8 @@ impl State {
     /// Writes every table, in a fixed order.
     fn write_rows(&self, rows: &mut RowWriter) -> Result<(), RowError> {
         // Omit the row at the first level, whose oldest members cannot decode it.
-        rows.push_all((self.level > Level::FIRST).then_some(Row::Level(Form, self.level)))?;
-        rows.push_all((*self.notified != Notified::default()).then(|| Row::Notified(Form, (*self.notified).clone())))?;
+        rows.push_all((self.level > Level::FIRST).then_some(Row::Level(self.level)))?;
+        rows.push_all((*self.notified != Notified::default()).then(|| Row::Notified((*self.notified).clone())))?;
         rows.push_all(self.members.values().map(|row| Row::Member(Box::new(row.clone()))))?;
         rows.push_all(self.drained.iter().map(|member| Row::Drained(*member)))?;
         rows.push_all(self.marks.iter().map(|(member, mark)| Row::Mark(*member, *mark)))?;
@@ -120,16 +120,16 @@ impl State {
         rows.push_all(self.settings.values.iter().map(|(key, value)| Row::Value(key.clone(), value.clone())))?;
         rows.push_all(self.settings.history.iter().map(|row| Row::Change(Box::new(SettingsChange::clone(row)))))?;
         rows.push_all(self.authorization.values().map(|row| Row::Authorization(Box::new(row.clone()))))?;
-        rows.push_all(self.trusted.keys().map(|primary| Row::Trusted(Form, primary.clone())))?;
-        rows.push_all(self.allowances.iter().map(|(key, row)| Row::Allowance(Form, key.clone(), row.clone())))?;
+        rows.push_all(self.trusted.keys().map(|primary| Row::Trusted(primary.clone())))?;
+        rows.push_all(self.allowances.iter().map(|(key, row)| Row::Allowance(key.clone(), row.clone())))?;
         rows.push_all(self.peers.values().map(|row| Row::Peer(Box::new(row.clone()))))?;
         rows.push_all(self.replicas.values().map(|row| Row::Replica(Box::new(row.clone()))))?;
         rows.push_all(self.primaries.values().map(|row| Row::Primary(Box::new(row.clone()))))?;
         rows.push_all(self.farewells.iter().map(|((vm, cap), row)| Row::Farewell(*vm, cap.clone(), row.clone())))?;
         rows.push_all(self.homes.iter().map(|(vm, adapters)| Row::Home(*vm, adapters.clone())))?;
         let definitions = self.home_definitions.iter();
-        rows.push_all(definitions.map(|(vm, row)| Row::HomeDefinition(Form, *vm, row.clone().into())))?;
-        rows.push_all(self.replaced.iter().map(|(vm, points)| Row::Replaced(Form, *vm, points.clone())))?;
+        rows.push_all(definitions.map(|(vm, row)| Row::HomeDefinition(*vm, row.clone().into())))?;
+        rows.push_all(self.replaced.iter().map(|(vm, points)| Row::Replaced(*vm, points.clone())))?;
         for (id, session) in self.sessions.iter() {
             rows.push(&Row::Session { id: *id, forgotten: session.forgotten, used: session.used })?;
             for (sequence, answer) in &session.answers {
@@ -137,7 +137,7 @@ impl State {
             }
         }
         rows.push_all(self.promotions.iter().map(|(vm, row)| Row::Promotion(*vm, Box::new(row.clone()))))?;
-        rows.push_all(self.losses_if_died.iter().map(|(vm, row)| Row::LossIfDied(Form, *vm, *row)))?;
+        rows.push_all(self.losses_if_died.iter().map(|(vm, row)| Row::LossIfDied(*vm, *row)))?;
         rows.push_all(self.tests.iter().map(|(vm, row)| Row::Test(*vm, Box::new(row.clone()))))?;
         rows.push_all(self.departures.iter().map(|(vm, row)| Row::Departure(*vm, Box::new(row.clone()))))?;
         rows.push_all(self.hand_off_floors.iter().map(|((vm, from), at)| Row::Floor(*vm, from.clone(), *at)))?;
@@ -152,7 +152,7 @@ impl State {
         for ((peer, from), to) in self.network_rules.iter() {
             rows.push(&Row::NetworkRule(Box::new(NetworkRule { peer: peer.clone(), from: *from, to: *to })))?;
         }
-        rows.push_all(self.site.rows().map(|row| Row::Site(Form, Box::new(row))))
+        rows.push_all(self.site.rows().map(|row| Row::Site(Box::new(row))))
     }
 
     /// Deserializes a state from a snapshot.
@@ -188,11 +188,11 @@ impl State {
             Row::Value(key, value) => drop(self.settings.values.insert(key, value)),
             Row::Change(row) => self.settings.history.push_back(Arc::new(*row)),
             Row::Authorization(row) => self.authorization.put(row.primary.clone(), *row),
-            Row::Trusted(_, primary) => self.trusted.put(primary, ()),
-            Row::Allowance(_, primary, row) => self.allowances.put(primary, row),
-            Row::Replaced(_, vm, points) => self.replaced.put(vm, points),
-            Row::LossIfDied(_, vm, loss) => self.losses_if_died.put(vm, loss),
-            Row::Site(_, row) => self.site.take_row(*row),
+            Row::Trusted(primary) => self.trusted.put(primary, ()),
+            Row::Allowance(primary, row) => self.allowances.put(primary, row),
+            Row::Replaced(vm, points) => self.replaced.put(vm, points),
+            Row::LossIfDied(vm, loss) => self.losses_if_died.put(vm, loss),
+            Row::Site(row) => self.site.take_row(*row),
             Row::Peer(row) => self.peers.put(row.list.cap.clone(), *row),
             Row::Replica(row) => self.replicas.put(row.vm.id, *row),
             Row::Primary(row) => self.primaries.put(row.vm.id, *row),
@@ -209,10 +209,10 @@ impl State {
             Row::Drained(member) => drop(self.drained.insert(member)),
             Row::Restored(member, at) => self.restored.put(member, at),
             Row::Farewell(vm, cap, row) => self.farewells.put((vm, cap), row),
-            Row::Notified(_, notified) => self.notified = notified.into(),
-            Row::Level(_, level) => self.level = level.max(Level::FIRST),
+            Row::Notified(notified) => self.notified = notified.into(),
+            Row::Level(level) => self.level = level.max(Level::FIRST),
             Row::Home(vm, adapters) => self.homes.put(vm, adapters),
-            Row::HomeDefinition(_, vm, row) => self.home_definitions.put(vm, *row),
+            Row::HomeDefinition(vm, row) => self.home_definitions.put(vm, *row),
             Row::Mark(member, mark) => self.marks.put(member, mark),
             Row::UnknownRight(vm, mark) => self.unknown_rights.put(vm, mark),
             Row::Session { id, forgotten, used } => {

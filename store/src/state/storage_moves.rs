@@ -92,7 +92,7 @@ impl State {
                 row.locations.insert(*host, location.clone());
                 row.failures.remove(host);
             }
-            StorageStep::Failed(host, to, why) => {
+            StorageStep::Failed { host, location: to, reason: why } => {
                 self.require_member(*host)?;
                 if *to == row.to {
                     row.failures.insert(*host, why.chars().take(REASON_CHARS_MAX).collect());
@@ -126,7 +126,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::level::{Form, Level};
+    use landfall_proto::level::Level;
     use landfall_proto::model::Command;
 
     use super::super::fixture::{Bench, name, vm};
@@ -135,7 +135,7 @@ mod tests {
     /// A site that is moving the copies of VM 1 on its first two hosts to `large`.
     fn moving() -> (Bench, [MemberId; 3]) {
         let (mut bench, [r1, r2, r3]) = Bench::ready();
-        bench.ok(Command::Raise(Form, Level::OWN));
+        bench.ok(Command::Raise(Level::OWN));
         bench.acknowledged(1, r1, &[r2]);
         apply(&mut bench, StorageStep::Request(name("large")));
         (bench, [r1, r2, r3])

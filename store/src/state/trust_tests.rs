@@ -1,6 +1,5 @@
 //! Trust in a primary site's VM definitions, and its resource limits.
 
-use landfall_proto::level::Form;
 use landfall_proto::model::{Allowance, Amendment, Command, Networks, Outcome, Quota};
 
 use super::State;
@@ -13,7 +12,7 @@ fn trust(primary: &str, trusted: bool, storage: Option<&str>) -> Command {
 }
 
 fn amend(primary: &str, amendment: Amendment) -> Command {
-    Command::Amend(Form, name(primary), Box::new(amendment))
+    Command::Amend(name(primary), Box::new(amendment))
 }
 
 fn is_trusted(bench: &Bench, letter: char) -> bool {

@@ -170,7 +170,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::Root;
-    use landfall_proto::level::Form;
+
     use landfall_proto::model::{Command, PointName, SiteChange};
 
     use super::super::fixture::{Bench, vm};
@@ -184,7 +184,7 @@ mod tests {
     }
 
     fn step(bench: &mut Bench, step: ChangeStep) {
-        bench.ok(Command::Site(Form, Box::new(SiteChange::Changes(Form, vm(1).id, step))));
+        bench.ok(Command::Site(Box::new(SiteChange::Changes(vm(1).id, step))));
     }
 
     fn warn(bench: &mut Bench, sequence: u64) {
@@ -198,7 +198,7 @@ mod tests {
 
     fn with_replica() -> Bench {
         let (mut bench, [r1, r2, _]) = Bench::ready();
-        bench.ok(Command::Raise(Form, Level::OWN));
+        bench.ok(Command::Raise(Level::OWN));
         bench.acknowledged(1, r1, &[r2]);
         bench
     }
@@ -238,11 +238,11 @@ mod tests {
     #[test]
     fn write_volume_history_of_a_removed_vm_is_deleted_once_its_retention_holds_expire() {
         let (mut bench, [r1, ..]) = Bench::ready();
-        bench.ok(Command::Raise(Form, Level::OWN));
+        bench.ok(Command::Raise(Level::OWN));
         [1, 2].into_iter().for_each(|number| _ = bench.acknowledged(number, r1, &[]));
         warn(&mut bench, 3);
         let remove = |number| Command::RemoveReplica { vm: vm(number).id, primary: None };
-        let changes = |number, step| Command::Site(Form, Box::new(SiteChange::Changes(Form, vm(number).id, step)));
+        let changes = |number, step| Command::Site(Box::new(SiteChange::Changes(vm(number).id, step)));
         let measure = changes(2, ChangeStep::Measure { since: UnixMillis(9), day: 0, bytes: 1 });
         let has_row_after = |mut bench: Bench, at: u64, command: Command| {
             bench.at = at;

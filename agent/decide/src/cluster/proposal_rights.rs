@@ -35,24 +35,24 @@ pub enum AllowedProposer {
 fn site_change_proposer(change: &SiteChange) -> AllowedProposer {
     match *change {
         SiteChange::Advance { .. }
-        | SiteChange::GoBack(..)
+        | SiteChange::GoBack { .. }
         | SiteChange::Release(_)
         | SiteChange::End(_)
-        | SiteChange::Steps(..) => AllowedProposer::Owner,
-        SiteChange::Profile(vm, _) | SiteChange::Transient(_, vm, _) | SiteChange::FollowExclusions(_, vm, ..) => {
+        | SiteChange::Steps { .. } => AllowedProposer::Owner,
+        SiteChange::Profile(vm, _) | SiteChange::Transient(vm, _) | SiteChange::FollowExclusions { vm, .. } => {
             AllowedProposer::Sender(vm)
         }
         SiteChange::Arrived { vm, .. }
-        | SiteChange::Label(_, vm, _)
-        | SiteChange::ExcludedAgain(_, vm, ..)
-        | SiteChange::Bar(_, _, vm, ..) => AllowedProposer::Receiver(vm),
-        SiteChange::Dated(_, member, _)
-        | SiteChange::Restored(_, member, ..)
-        | SiteChange::Owe(_, member, ..)
-        | SiteChange::ImageReplaced(_, member, ..)
-        | SiteChange::ImageFollowed(_, member, ..)
-        | SiteChange::Storage(_, _, StorageStep::Arrived(member, _) | StorageStep::Failed(member, ..))
-        | SiteChange::Barred(_, member, ..) => AllowedProposer::Itself(member),
+        | SiteChange::Label(vm, _)
+        | SiteChange::ExcludedAgain { vm, .. }
+        | SiteChange::Bar { vm, .. } => AllowedProposer::Receiver(vm),
+        SiteChange::Dated(member, _)
+        | SiteChange::Restored { host: member, .. }
+        | SiteChange::Owe { host: member, .. }
+        | SiteChange::ImageReplaced { host: member, .. }
+        | SiteChange::ImageFollowed { host: member, .. }
+        | SiteChange::Storage(_, StorageStep::Arrived(member, _) | StorageStep::Failed { host: member, .. })
+        | SiteChange::Barred { host: member, .. } => AllowedProposer::Itself(member),
         _ => AllowedProposer::Anyone,
     }
 }
@@ -83,7 +83,7 @@ pub fn allowed_proposer(command: &Command) -> AllowedProposer {
         Command::Leave { vm, member, .. } => AllowedProposer::ReceiverOr(*vm, *member),
         Command::Reshape(vm) => AllowedProposer::Sender(vm.id),
         Command::RecordFormats { vm, .. } => AllowedProposer::Sender(*vm),
-        Command::Site(_, change) => site_change_proposer(change),
+        Command::Site(change) => site_change_proposer(change),
         Command::Probe
         | Command::AddTicket(_)
         | Command::RevokeTicket(_)
@@ -279,7 +279,7 @@ mod tests {
         let mut seen = std::collections::BTreeSet::new();
         for command in &commands {
             let shown = match command {
-                Command::Site(_, change) => format!("Site.{change:?}"),
+                Command::Site(change) => format!("Site.{change:?}"),
                 _ => format!("{command:?}"),
             };
             let name = shown.split(|c: char| !c.is_alphanumeric() && c != '.').next().unwrap();

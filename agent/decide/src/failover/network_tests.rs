@@ -1,4 +1,3 @@
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, GuestNetwork, NetworkChange, NetworkRule, SiteChange};
 use proptest::prelude::*;
 
@@ -152,8 +151,8 @@ fn reported(kind: AdapterKind, fixed: Addresses, leased: &[&str]) -> (State, Rep
     commit(&mut state, Command::Network(Box::new(NetworkChange::AddRule(rule)))).unwrap();
     let said = GuestAdapter { mac: replica.vm.adapters[0].mac.clone(), fixed, leased: network(leased, &[], &[]) };
     let said = vec![(VM, GuestNetwork { readdressing: Readdressing::ByAgent, adapters: vec![said] })];
-    let change = SiteChange::GuestNetworks(Form, replica.primary.clone(), said);
-    commit(&mut state, Command::Site(Form, Box::new(change))).unwrap();
+    let change = SiteChange::GuestNetworks(replica.primary.clone(), said);
+    commit(&mut state, Command::Site(Box::new(change))).unwrap();
     (state, replica)
 }
 

@@ -1,5 +1,4 @@
 use landfall_proto::id::Root;
-use landfall_proto::level::Form;
 use landfall_proto::message::point::Consistency;
 use landfall_proto::model::{Command, SiteChange};
 
@@ -31,7 +30,7 @@ fn away() -> State {
 fn date(state: &mut State, seen: &[SeenPoint], now: u64) -> bool {
     let replica = state.replicas.get(&VM).unwrap().clone();
     let Some(dating) = dates_to_commit(state, &replica, seen, UnixMillis(now), MINUTE) else { return false };
-    commit(state, Command::Site(Form, Box::new(SiteChange::Dated(Form, replica.holder, vec![dating])))).unwrap();
+    commit(state, Command::Site(Box::new(SiteChange::Dated(replica.holder, vec![dating])))).unwrap();
     true
 }
 

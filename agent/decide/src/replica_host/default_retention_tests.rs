@@ -78,10 +78,7 @@ fn nothing_is_pruned_for_a_chosen_retention_an_unusual_change_or_the_outage_of_a
 
     let change = UnusualChange { since: NOW, bytes: 9, previous_maximum: 1, point: None, until: UnixMillis(9 * DAY) };
     for vm in [VM, OTHER] {
-        assert!(!may_prune(&after(Command::Site(
-            Form,
-            Box::new(SiteChange::Changes(Form, vm, ChangeStep::Warn(change)))
-        ))));
+        assert!(!may_prune(&after(Command::Site(Box::new(SiteChange::Changes(vm, ChangeStep::Warn(change)))))));
     }
 
     let (epoch, loss) = (site().replicas.get(&OTHER).unwrap().epoch, Loss::default());
@@ -100,7 +97,7 @@ fn nothing_is_pruned_for_a_chosen_retention_an_unusual_change_or_the_outage_of_a
 #[test]
 fn expiry_removes_a_disabled_replica_but_not_one_that_is_replicated() {
     let mut state = site();
-    let expired = || Command::Site(Form, Box::new(SiteChange::RetentionExpired(Form, VM)));
+    let expired = || Command::Site(Box::new(SiteChange::RetentionExpired(Form, VM)));
     commit(&mut state, expired()).unwrap();
     assert!(state.replicas.contains(&VM) && !state.is_expiring(VM, NOW));
     commit(&mut state, Command::RemoveReplica { vm: VM, primary: Some(name("home.test")) }).unwrap();

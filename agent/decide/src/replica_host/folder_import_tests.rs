@@ -1,7 +1,7 @@
 //! Plans the import of folders with and without a record.
 
 use landfall_proto::id::Root;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::message::point::Consistency;
 use landfall_proto::model::{Command, FailoverStep, Found, Label, SiteChange};
 use landfall_proto::replica_record::{ForkRecord, ImportStep, KeptRecord, StayRecord};
@@ -114,7 +114,7 @@ fn replica_import_without_metadata_is_accepted_by_the_cluster_state_machine() {
     commit(&mut away, Command::RemoveReplica { vm: VM, primary: None }).unwrap();
     away.level = Level(9);
     let step = ImportStep::Import(Box::new(plan(&folder(None, &[stored_run()])).0));
-    commit(&mut away, Command::Site(Form, Box::new(SiteChange::Import(Form, VM, step)))).unwrap();
+    commit(&mut away, Command::Site(Box::new(SiteChange::Import(VM, step)))).unwrap();
     assert_eq!(imported_until(&away, VM, 4, UnixMillis(NOW)), Some(UnixMillis(NOW + 35 * DAY)));
     assert_eq!(away.runs_from(VM), Some(POINT));
 }
@@ -315,6 +315,6 @@ fn oversized_imported_metadata_drops_oldest_vm_definitions_until_it_fits_a_raft_
     let has_spec = Vec::from_iter(import.record.points.kept.iter().map(|kept| kept.vm.is_some()));
     assert!(has_spec.len() == 24 && has_spec.is_sorted() && has_spec[23], "{has_spec:?}");
     assert!(mentions(&notes, "too large"), "{notes:?}");
-    let command = Command::Site(Form, Box::new(SiteChange::Import(Form, VM, ImportStep::Import(Box::new(import)))));
+    let command = Command::Site(Box::new(SiteChange::Import(VM, ImportStep::Import(Box::new(import)))));
     assert!(codec::encode(&command).unwrap().len() <= PROPOSAL_BYTES);
 }

@@ -1,7 +1,7 @@
 //! Judges folders by their records and by the committed state.
 
 use landfall_proto::id::{Epoch, UnixMillis};
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::{Command, FailoverStep, Found, Loss, PromotionId, SiteChange};
 use landfall_proto::replica_record::{FolderImport, ImportStep};
 use landfall_store::state::replica_record::replica_record;
@@ -134,7 +134,7 @@ fn after_import_only_newer_or_unrelated_replica_folders_still_count_as_not_impor
         resumption: None,
         next_run: PromotionId(2),
     }));
-    commit(&mut state, Command::Site(Form, Box::new(SiteChange::Import(Form, VM, step)))).unwrap();
+    commit(&mut state, Command::Site(Box::new(SiteChange::Import(VM, step)))).unwrap();
     let at_epoch = |number| ReplicaRecord { epoch: Epoch::from_number(number), ..record.clone() };
     assert_eq!([4, 5, 6].map(|newest| is_foreign(&state, &record, Some(newest))), [false, false, true]);
     assert!(!is_foreign(&state, &at_epoch(9), Some(6)));

@@ -303,7 +303,7 @@ pub fn findings(state: &State, now: UnixMillis) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::Root;
-    use landfall_proto::level::Form;
+
     use landfall_proto::model::{Command, FailoverStep, HoldReason, Loss, PromotionId, SiteChange};
 
     use super::*;
@@ -448,8 +448,8 @@ mod tests {
         let held = PointName { sequence: POINT.sequence - 1, ..POINT };
         let change =
             UnusualChange { since: now, bytes: 9 * GIB, previous_maximum: GIB, point: Some((held, now)), until };
-        let warn = SiteChange::Changes(Form, VM, ChangeStep::Warn(change));
-        commit(&mut away, Command::Site(Form, Box::new(warn))).unwrap();
+        let warn = SiteChange::Changes(VM, ChangeStep::Warn(change));
+        commit(&mut away, Command::Site(Box::new(warn))).unwrap();
         let before = finding(&away, VM, now).unwrap();
         assert!(before.remedy.contains(&format!("failover test {VM} --point 2`")), "{before:?}");
 

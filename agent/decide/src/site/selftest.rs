@@ -32,7 +32,7 @@ pub fn leftover_advice(state: &State, vm: VmId, name: &str) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::level::{Form, Level};
+    use landfall_proto::level::Level;
     use landfall_proto::model::{
         Boot, Command, DiskSpec, Found, Frequency, Goal, Progress, PromotionId, RunOptions, RunVm, SiteChange, SiteRun,
         VmSpec,
@@ -86,7 +86,7 @@ mod tests {
     }
 
     fn change(state: &mut State, change: SiteChange) {
-        commit(state, Command::Site(Form, Box::new(change))).unwrap();
+        commit(state, Command::Site(Box::new(change))).unwrap();
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use landfall_proto::extension::FailoverReport;
 use landfall_proto::id::Position;
-use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{CaLine, Command, Peer};
 
 use super::*;
@@ -13,13 +13,13 @@ const NEAR: &str = "away.test";
 const FAR: &str = "far.test";
 
 fn apply(state: &mut State, step: ExtensionStep) {
-    commit(state, Command::Site(Form, Box::new(step.change(VM)))).unwrap();
+    commit(state, Command::Site(Box::new(step.change(VM)))).unwrap();
 }
 
 /// Returns the state of `home.test`, whose VM replicates to `away.test` and is extended to `far.test`.
 pub(crate) fn extended_home() -> State {
     let [mut home, _] = Sites::new().states;
-    commit(&mut home, Command::Raise(Form, Level(9))).unwrap();
+    commit(&mut home, Command::Raise(Level(9))).unwrap();
     let mut near = home.peers.get(&name(NEAR)).unwrap().clone();
     (near.list.position, near.list.level) = (Position::new(0, 1000), Since(Level(9)));
     let ca = vec![b'f'; 200];

@@ -126,7 +126,7 @@ mod tests {
     use landfall_api::shapes::next::Action;
     use landfall_api::shapes::vm::ReplicationState;
     use landfall_proto::id::Position;
-    use landfall_proto::level::Form;
+
     use landfall_proto::model::{Command, Found, Proposal, SiteChange};
 
     use super::*;
@@ -188,7 +188,7 @@ mod tests {
     fn unreplicated_vm_with_same_name_does_not_suppress_failover_advice() {
         let [_, mut away] = Sites::new().states;
         let report = SiteChange::Unprotected(name("home.test"), vec![name("web")]);
-        commit(&mut away, Command::Site(Form, Box::new(report))).unwrap();
+        commit(&mut away, Command::Site(Box::new(report))).unwrap();
         assert_eq!(view(&away, VM, down()).next.unwrap().action, None);
 
         let reports = Reports { seen: down(), silent_since: Some(UnixMillis(1)), ..Reports::default() };

@@ -3,7 +3,7 @@
 
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Epoch, VmId};
-use landfall_proto::level::{Form, Since};
+use landfall_proto::level::Since;
 use landfall_proto::model::{
     Command, FailbackStep, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, PromotionId, PromotionState, Right,
     Side, SiteChange, StayChange, StayStep,
@@ -16,18 +16,18 @@ use crate::codes;
 
 /// Returns the command that commits a history `step` of `vm`.
 pub fn history_command(vm: VmId, step: HistoryStep) -> Command {
-    Command::Site(Form, Box::new(SiteChange::History(Form, vm, step)))
+    Command::Site(Box::new(SiteChange::History(vm, step)))
 }
 
 /// Returns the command that commits a `step` in the failed-over period (stay) of `vm`.
 pub fn stay_command(vm: VmId, step: StayStep) -> Command {
-    history_command(vm, HistoryStep::Stay(Form, step))
+    history_command(vm, HistoryStep::Stay(step))
 }
 
 /// Returns the command that commits a `change` of the failed-over `vm`, provided that `run` still identifies its
 /// running instance.
 pub fn change_command(vm: VmId, run: PromotionId, change: StayChange) -> Command {
-    stay_command(vm, StayStep::Change(Form, run, change))
+    stay_command(vm, StayStep::Change(run, change))
 }
 
 /// The parameters of a failover step, in addition to the VM's record.
@@ -155,5 +155,5 @@ pub fn is_misplaced(vm: &VmRecord<'_>, action: FailoverAction, refusal: &Refusal
 
 /// Returns the command that commits a `step` of the failback of `vm`.
 pub fn failback_command(vm: VmId, step: FailbackStep) -> Command {
-    history_command(vm, HistoryStep::Failback(Form, step))
+    history_command(vm, HistoryStep::Failback(step))
 }

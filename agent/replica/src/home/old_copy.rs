@@ -3,7 +3,6 @@
 //! Only data that the other site lacks is uploaded.
 
 use landfall_proto::id::DiskTarget;
-use landfall_proto::level::Form;
 use landfall_proto::message::data::{Content, DataRequest, Extent};
 use landfall_proto::message::rounds::{OldCopyBranch, RoundAnswer, RoundRequest};
 use landfall_proto::model::DiskSpec;
@@ -44,7 +43,7 @@ impl HomeDisks {
         };
         if !branch.is_whole {
             let bytes = to_save.iter().map(|disk| self.upload_bytes(&disk.image, holder)).sum::<Result<_, _>>()?;
-            holder.ask_one(RoundRequest::Reserve(Form, bytes))?;
+            holder.ask_one(RoundRequest::Reserve(bytes))?;
         }
         let mut position =
             self.uploaded.take().filter(|(id, _)| *id == branch.id).map(|(_, position)| position).unwrap_or_default();

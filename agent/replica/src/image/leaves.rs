@@ -19,9 +19,7 @@ use landfall_proto::id::Root;
 
 use super::durable::{self, fault};
 use super::hash_log::Patches;
-use super::index::{
-    BUFFER_BYTES, HASH_BYTES, HashIndex, TABLE_OFFSET, UNKNOWN, V1_PLAIN, V4_THIN, all_unknown, encode_header,
-};
+use super::index::{BUFFER_BYTES, HASH_BYTES, HashIndex, TABLE_OFFSET, UNKNOWN, V4_THIN, all_unknown, encode_header};
 use super::index_writer::publish;
 use super::regions::{self, REGION_BYTES};
 use super::tree::{self, Hash, LEAF_BYTES, Merger};
@@ -192,8 +190,7 @@ impl LeafWriter {
             .and_then(|()| file.set_len(file_bytes(self.disk_bytes)))
             .map_err(|error| fault("write", &self.path, &error))?;
         let root = Root(self.merger.finish(true).unwrap_or_default());
-        let version = V4_THIN;
-        publish(&file, &path, &encode_header(version, LEAF_BYTES, self.disk_bytes, Some(root)))?;
+        publish(&file, &path, &encode_header(V4_THIN, LEAF_BYTES, self.disk_bytes, Some(root)))?;
         Ok(root)
     }
 }

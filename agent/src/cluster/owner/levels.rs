@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::model::Command;
 
 use crate::decide::cluster::levels;
@@ -30,7 +30,7 @@ async fn raise_level(node: &Node) -> Result<(), Refusal> {
         false => Some(node.calls.open_link(&control_target(&state, *member)?, Alpn::Raft)?.level()),
     });
     let Some(level) = levels::raised_level(state.level, member_levels) else { return Ok(()) };
-    node.proposer.commit(Command::Raise(Form, level)).await?;
+    node.proposer.commit(Command::Raise(level)).await?;
     let message = format!("the site uses compatibility level {level} from now on");
     node.events.record(Happening::info("level_raised", message).with("level", &level));
     Ok(())

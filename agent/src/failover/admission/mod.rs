@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::admission::{Admission, Demand, Freshness, Verdict};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use tokio::time::{Instant, timeout_at};
@@ -143,9 +142,9 @@ impl Admissions {
         if host == self.node.me {
             return Some(self.check_local_start(vm, freshness).await);
         }
-        let request = rpc::member(MemberRequest::Verdict(Form, vm, freshness));
+        let request = rpc::member(MemberRequest::Verdict(vm, freshness));
         match request.try_ask_member(&self.node, host, PREFLIGHT_TIMEOUT).await? {
-            MemberAnswer::Verdict(_, verdict) => Some(*verdict),
+            MemberAnswer::Verdict(verdict) => Some(*verdict),
             _ => None,
         }
     }

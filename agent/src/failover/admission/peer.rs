@@ -2,7 +2,6 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::admission::Admission;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Peer, Primary, Replica};
@@ -32,10 +31,10 @@ pub(super) const NO_RESPONSE_REASON: &str = "it does not answer";
 fn admission_request(state: &State, primary: &Primary, overcommit: bool) -> SiteRequest {
     let mut earlier = earlier_departures(state, primary);
     if overcommit || earlier.is_empty() {
-        return SiteRequest::Admit { form: Form, vm: primary.vm.id, overcommit };
+        return SiteRequest::Admit { vm: primary.vm.id, overcommit };
     }
     earlier.truncate(count_fitting(&earlier));
-    SiteRequest::AdmitAfter(Form, primary.vm.id, earlier)
+    SiteRequest::AdmitAfter(primary.vm.id, earlier)
 }
 
 async fn request_fresh_check(node: &Node, peer: &Peer, request: SiteRequest) -> Result<Admission, String> {
@@ -45,7 +44,7 @@ async fn request_fresh_check(node: &Node, peer: &Peer, request: SiteRequest) -> 
     let reply = peers::ask_peer_within(node, peer, &request, PREFLIGHT_TIMEOUT + CACHED_RESULT_TIMEOUT)
         .await
         .map_err(|_| NO_RESPONSE_REASON)?;
-    let SiteAnswer::Admission(_, mut admission) = reply.map_err(|why| why.message)? else {
+    let SiteAnswer::Admission(mut admission) = reply.map_err(|why| why.message)? else {
         return Err(NO_RESPONSE_REASON.to_owned());
     };
     let refusals = admission.obstacles.iter_mut().chain(&mut admission.pending).map(|why| &mut why.message);

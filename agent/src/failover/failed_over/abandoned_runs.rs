@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, PromotionId, StayStep};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::closing::End;
@@ -78,7 +77,7 @@ impl FailedOverVms {
             self.close_failovers(&self.replicas.find_replica(vm).await?, End::GaveWay, file_uses(&self.node, vm).await)
                 .await?;
         }
-        let vacated = StayStep::Vacated(Form, ended.id, self.node.name.clone());
+        let vacated = StayStep::Vacated(ended.id, self.node.name.clone());
         self.node.proposer.commit(stay_command(vm, vacated)).await.map(drop)
     }
 

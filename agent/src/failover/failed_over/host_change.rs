@@ -6,7 +6,6 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, FailbackStep, PointName, PromotionId, Replica, StayChange, StayStep};
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::PlannedRestart;
@@ -56,7 +55,7 @@ impl FailedOverVms {
         let vm = run.replica.vm.id;
         let why = match self.prepare_handover(run).await? {
             Ok(()) => {
-                let step = StayStep::Change(Form, run.id, StayChange::HandOver(planned.id));
+                let step = StayStep::Change(run.id, StayChange::HandOver(planned.id));
                 let Err(why) = self.node.proposer.commit(stay_command(vm, step)).await else { return Ok(()) };
                 why
             }

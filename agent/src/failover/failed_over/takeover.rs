@@ -3,7 +3,6 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::SiteChange;
 use landfall_store::State;
@@ -19,8 +18,8 @@ pub(in crate::failover) async fn query_home_site(node: &Node, vm: VmId) -> Resul
         return Ok(());
     };
     let is_known = takeover_at_home(&state, vm).is_some();
-    match peers::ask_peer(node, home, &rpc::site(SiteRequest::Takeover(Form, vm, is_known))).await {
-        Ok(Ok(SiteAnswer::Takeover(_, at))) if at.is_some() != is_known => commit_takeover(node, &state, vm, at).await,
+    match peers::ask_peer(node, home, &rpc::site(SiteRequest::Takeover { vm, is_believed: is_known })).await {
+        Ok(Ok(SiteAnswer::Takeover(at))) if at.is_some() != is_known => commit_takeover(node, &state, vm, at).await,
         _ => Ok(()),
     }
 }
@@ -33,7 +32,7 @@ pub(crate) async fn commit_takeover(
     at: Option<UnixMillis>,
 ) -> Result<(), Refusal> {
     let Some(run) = state.running(vm) else { return Ok(()) };
-    node.proposer.commit_change(SiteChange::TakenOver(Form, vm, run.id, at)).await
+    node.proposer.commit_change(SiteChange::TakenOver { vm, failover: run.id, at }).await
 }
 
 /// Handles a takeover query from the site `from`. If that site has recorded a takeover (`is_known`), a denial makes it
@@ -43,5 +42,5 @@ pub(crate) async fn handle_query(node: &Node, from: &Fqdn, vm: VmId, is_known: b
         confirm::catch_up(node).await?;
     }
     let state = node.state();
-    Ok(SiteAnswer::Takeover(Form, takeover_here(&state, vm).filter(|_| state.vm(vm).peer() == Some(from))))
+    Ok(SiteAnswer::Takeover(takeover_here(&state, vm).filter(|_| state.vm(vm).peer() == Some(from))))
 }

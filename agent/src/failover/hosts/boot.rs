@@ -14,7 +14,6 @@ use landfall_proto::atomic_file::{self, AfterPowerCut};
 use landfall_proto::calls::Calls;
 use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Command, FailoverStep, Peer, PointName, PromotionId, Rival};
@@ -111,9 +110,9 @@ impl BootCheck<'_> {
     /// Bars `vm` if its third site has an outage mark. Only the `silent` site could tell that this failover is over.
     async fn ask_for_mark(&self, vm: VmId, silent: &Fqdn) -> Option<()> {
         let far = Some(&extension(self.state, vm)?.chain.far).filter(|far| *far != silent)?;
-        let question = rpc::site(SiteRequest::Extension(Form, ExtensionRequest::Claims(vec![(vm, None)])));
+        let question = rpc::site(SiteRequest::Extension(ExtensionRequest::Claims(vec![(vm, None)])));
         let answer = peers::try_ask_peer(&self.calls, self.state.peers.get(far)?, &question, THIRD_SITE_TIMEOUT).await;
-        if let SiteAnswer::Extension(_, ExtensionAnswer::Claims(reports)) = answer.ok()?.ok()?
+        if let SiteAnswer::Extension(ExtensionAnswer::Claims(reports)) = answer.ok()?.ok()?
             && let Some(report) = reports.iter().find(|report| report.vm == vm)
             && let BarChange::Set(FailoverStep::Branch(rival)) = bar_change(self.state, self.state, far, report)?
         {

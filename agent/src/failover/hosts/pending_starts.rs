@@ -10,7 +10,6 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, SiteChange};
 use landfall_store::State;
 use landfall_store::state::Debt;
@@ -44,7 +43,7 @@ pub(crate) fn now(node: &Node) -> DeadlineClock {
 /// Clears the pending start of `vm`, if it has one.
 pub(crate) async fn clear_pending_start(node: &Node, vm: VmId) -> Result<(), Refusal> {
     let Some(operation) = node.state().site.debts.get(&vm).map(|pending| pending.by) else { return Ok(()) };
-    node.proposer.commit_change(SiteChange::Settle(Form, vm, operation)).await
+    node.proposer.commit_change(SiteChange::Settle(vm, operation)).await
 }
 
 impl LocalVms {
@@ -65,7 +64,7 @@ impl LocalVms {
             self.shutdown_requests.lock().insert(vm, ShutdownRequest { run: report.run, failure: None });
         }
         if recorded != Some(operation) && (running.is_some() || recorded.is_some()) {
-            let change = SiteChange::Owe(Form, self.node.me, vm, operation);
+            let change = SiteChange::Owe { host: self.node.me, vm, operation };
             self.node.proposer.commit_change(change).await?;
         }
         Ok(true)

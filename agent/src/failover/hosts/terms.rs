@@ -3,7 +3,6 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, HOME_DEFINITION_MAX, HomeDefinition, Replica};
 use landfall_store::state::imports::{is_definition_trusted, untrusted_sender};
 use landfall_vm::launching::Starter;
@@ -39,7 +38,7 @@ impl LocalVms {
         };
         let fits = |archived: &HomeDefinition| archived.xml.len() <= HOME_DEFINITION_MAX;
         let Some(definition) = archived.filter(is_new).filter(fits).map(Box::new) else { return Ok(()) };
-        self.node.proposer.commit(Command::RetainDefinition { form: Form, vm, definition }).await.map(drop)
+        self.node.proposer.commit(Command::RetainDefinition { vm, definition }).await.map(drop)
     }
 
     /// Returns the definition that this host's VM service archived when `vm` last left its home site.

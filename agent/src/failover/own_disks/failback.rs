@@ -12,7 +12,6 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::site::{Signs, SiteAnswer};
 use landfall_proto::model::{DiskSpec, PointName, PromotionId, Replica, RunStep, SiteChange};
@@ -203,7 +202,7 @@ impl Failbacks {
             let reason = "a planned failover starts the VM from its replica's files";
             admission.obstacles.extend(check_plaintext_vm(&state, vm, reason).err());
         }
-        Ok(SiteAnswer::Admission(Form, admission))
+        Ok(SiteAnswer::Admission(admission))
     }
 
     /// Decides, once per failover, which disks use the VM's original images, and writes the final changes to them.
@@ -231,7 +230,7 @@ impl Failbacks {
             self.admissions.retain_arrivals(|other| *other != vm);
         }
         if !own_disks.excluded.is_empty() {
-            let change = SiteChange::ExcludedAgain(Form, vm, run.failover, own_disks.excluded.clone());
+            let change = SiteChange::ExcludedAgain { vm, failover: run.failover, disks: own_disks.excluded.clone() };
             self.node.proposer.commit_change(change).await?;
         }
         Ok(())

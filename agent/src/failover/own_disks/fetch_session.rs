@@ -6,7 +6,6 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Target;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::Fqdn;
-use landfall_proto::level::Form;
 use landfall_proto::message::data::Hello;
 use landfall_proto::message::rounds::{RoundAnswer, RoundRequest};
 use landfall_proto::model::Primary;
@@ -75,7 +74,7 @@ impl OwnImages {
         let vm = primary.vm.id;
         let site = primary.to.clone();
         let mut session = self.connect_to_replica_host(primary).await?;
-        let hello = Hello::Rounds(Form, vm);
+        let hello = Hello::Rounds(vm);
         frame::send(&mut session.send, &hello, Alpn::Data.frame_max())
             .await
             .map_err(|error| connection_lost_error(&site, &error))?;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, LaunchImage, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::{Image, ImageFormat};
@@ -33,7 +32,7 @@ impl OwnImages {
         self.node.vms.service()?.replace_image(vm, image).await?;
         let (path, raw) = (image.path.to_string_lossy().into_owned(), image.format == ImageFormat::Raw);
         let image = LaunchImage { target: image.target.clone(), path, raw };
-        let change = SiteChange::ImageReplaced(Form, self.node.me, vm, image);
+        let change = SiteChange::ImageReplaced { host: self.node.me, vm, image };
         self.node.proposer.commit_change(change).await
     }
 
@@ -82,7 +81,7 @@ impl OwnImages {
             if !self.update_definition(vm, &image).await? {
                 continue;
             }
-            let change = SiteChange::ImageFollowed(Form, self.node.me, vm, new);
+            let change = SiteChange::ImageFollowed { host: self.node.me, vm, image: new };
             self.node.proposer.commit_change(change).await?;
         }
         Ok(())

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SharedFile};
 use landfall_proto::model::{Consent, Member};
 use landfall_proto::{Class, Refusal};
@@ -123,12 +122,12 @@ impl OwnImages {
         })
         .await?;
         let live = member_view::liveness(node);
-        let question = rpc::member(MemberRequest::ImageUsers(Form, vm, files));
+        let question = rpc::member(MemberRequest::ImageUsers(vm, files));
         let ask = async |host: MemberId| {
             let target = control_target(&state, host).filter(|_| live.get(&host) == Some(&true) && !paths.is_empty());
             let Some(target) = target else { return Err(None) };
             match question.ask(&node.calls, &target, QUERY_TIMEOUT).await {
-                Ok(Ok(MemberAnswer::ImageUsers(_, users))) => Ok(users),
+                Ok(Ok(MemberAnswer::ImageUsers(users))) => Ok(users),
                 Ok(Err(why)) if why.code == USE_UNKNOWN => Err(Some(why.message)),
                 _ => Err(None),
             }
@@ -156,7 +155,7 @@ impl OwnImages {
         let users = blocking(move || find_users(vm, &files, &uses)).await?;
         match unreadable.filter(|_| users.iter().all(Option::is_none)) {
             Some(reason) => Err(Refusal::new(Class::Failed, USE_UNKNOWN, reason)),
-            None => Ok(MemberAnswer::ImageUsers(Form, users)),
+            None => Ok(MemberAnswer::ImageUsers(users)),
         }
     }
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::model::{DiskSpec, LaunchImage, Member, PromotionId, SiteChange};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -118,7 +117,12 @@ impl OwnImages {
         };
         let images = volumes.to_vec();
         let volumes = blocking(move || links::with_data_files(&images)).await?;
-        let change = SiteChange::Bar(Form, self.node.me, vm, left_by, volumes.iter().map(to_launch_image).collect());
+        let change = SiteChange::Bar {
+            host: self.node.me,
+            vm,
+            failover: left_by,
+            volumes: volumes.iter().map(to_launch_image).collect(),
+        };
         self.node.proposer.commit_change(change).await
     }
 
@@ -170,7 +174,7 @@ impl OwnImages {
         terms.for_other_node = true;
         let reservation = Reservation { images: volumes.iter().map(image).collect(), terms };
         let objection = self.node.vms.service()?.reserve_images(vm, &reservation).await.err();
-        let change = SiteChange::Barred(Form, self.node.me, vm, volumes, objection);
+        let change = SiteChange::Barred { host: self.node.me, vm, volumes, failure: objection };
         self.node.proposer.commit_change(change).await
     }
 

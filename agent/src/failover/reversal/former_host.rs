@@ -12,7 +12,6 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, DiskSpec, FailoverStep, HistoryStep, Replica, Return, TakenIn};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -131,7 +130,7 @@ impl Reversals {
         self.node.vms.wait_until_not_primary(vm).await;
         match point {
             Some(point) => {
-                _ = self.node.proposer.commit(history_command(vm, HistoryStep::TakenIn(Form, back.id, point))).await?
+                _ = self.node.proposer.commit(history_command(vm, HistoryStep::TakenIn(back.id, point))).await?
             }
             None => _ = self.tasks.commit_step(vm, FailoverStep::Returned { id: back.id }).await?,
         }
@@ -162,7 +161,7 @@ impl Reversals {
         let disk_usage =
             move |disk: &DiskSpec| Ok(estimate_data_bytes(find_image(&images, disk)?).unwrap_or(disk.bytes));
         let bytes = blocking(move || disks.iter().map(disk_usage).sum()).await?;
-        self.node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await.map(drop)
+        self.node.proposer.commit(Command::Measured { vm, epoch, bytes }).await.map(drop)
     }
 
     async fn import_as_point(

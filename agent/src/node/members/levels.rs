@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use landfall_proto::Refusal;
 use landfall_proto::endpoint::Link;
 use landfall_proto::id::{Fqdn, MemberId};
 use landfall_proto::level::Level;
 use landfall_proto::trust::Caller;
-use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use parking_lot::Mutex;
 
-use crate::codes;
-use crate::decide::cluster::levels::{MemberVersion, describe_outdated};
+use crate::decide::cluster::levels::MemberVersion;
 use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::network::{admission, peer_contact};
@@ -61,17 +60,4 @@ pub(crate) fn member_versions(node: &Node) -> Vec<MemberVersion> {
         versions.push(MemberVersion { node: member.node.clone(), version: "<0.7.0".to_owned(), level: *level });
     }
     versions
-}
-
-/// Fails if the site's compatibility level is below `needed`. `what` names the feature in the error.
-pub(crate) fn require_level(node: &Node, what: &str, needed: Level) -> Result<(), Refusal> {
-    let level = node.state().level;
-    if level.max(Level::OLDEST_LIVE) >= needed {
-        return Ok(());
-    }
-    let reason = describe_outdated(&member_versions(node), needed);
-    let reason = if reason.is_empty() { format!("the site uses compatibility level {level}") } else { reason };
-    let message = format!("{reason}, but {what} needs level {needed} on every host");
-    Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
-        .remedy("run `landfall cluster status` to find the hosts with an older version of Landfall, and upgrade them"))
 }

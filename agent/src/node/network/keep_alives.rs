@@ -7,7 +7,6 @@ use futures_util::future::{join, join_all};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::{Direction, Link};
 use landfall_proto::id::{Fqdn, MemberId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::trust::Caller;
 use quinn::ConnectionError;
@@ -21,12 +20,14 @@ const REPORT_TIMEOUT: Duration = WATCH_TIME.saturating_add(Duration::from_millis
 
 /// Watches the connections from `peer` on all live members, and returns their reports.
 pub(super) async fn watch_in_cluster(node: &Node, peer: &Fqdn) -> Vec<KeepAlives> {
-    let question = &rpc::member(MemberRequest::Listen(Form, peer.clone()));
+    let question = &rpc::member(MemberRequest::Listen(peer.clone()));
     let mut others = member_view::liveness(node);
     others.retain(|member, live| *live && *member != node.me);
     let queries = others.into_keys().map(|member| async move {
         match question.try_ask_member(node, member, REPORT_TIMEOUT).await? {
-            MemberAnswer::Listened(_, is_heard, watched_hosts) => Some(KeepAlives { is_heard, watched_hosts }),
+            MemberAnswer::Listened { heard: is_heard, covered: watched_hosts } => {
+                Some(KeepAlives { is_heard, watched_hosts })
+            }
             _ => None,
         }
     });
@@ -38,7 +39,7 @@ pub(super) async fn watch_in_cluster(node: &Node, peer: &Fqdn) -> Vec<KeepAlives
 /// Answers another member's request to watch the connections from `peer`.
 pub async fn answer_query(node: &Node, peer: &Fqdn) -> MemberAnswer {
     let KeepAlives { is_heard, watched_hosts } = watch_on_node(node, peer).await;
-    MemberAnswer::Listened(Form, is_heard, watched_hosts)
+    MemberAnswer::Listened { heard: is_heard, covered: watched_hosts }
 }
 
 /// Data connections are left out, because a router may deliver queued bulk data long after its sender has died.

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all, try_join};
 use landfall_proto::id::{Fqdn, MemberId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::seam::Time;
 use parking_lot::{Mutex, MutexGuard};
@@ -44,7 +43,7 @@ pub fn record(node: &Node, peer: &Fqdn) {
 
 /// Answers another member's query for the time since this node last heard from `peer`.
 pub fn answer_query(node: &Node, peer: &Fqdn) -> ControlAnswer {
-    ControlAnswer::Heard(Form, elapsed_on_node(node, peer).and_then(|ago| ago.as_millis().try_into().ok()))
+    ControlAnswer::Heard(elapsed_on_node(node, peer).and_then(|ago| ago.as_millis().try_into().ok()))
 }
 
 fn elapsed_on_node(node: &Node, peer: &Fqdn) -> Option<Duration> {

@@ -8,7 +8,6 @@ use landfall_proto::endpoint::Target;
 use landfall_proto::id::{
     Epoch, Fingerprint, Fqdn, MemberId, NodeName, Position, RequestId, Revision, Root, Term, UnixMillis, VmId,
 };
-use landfall_proto::level::Form;
 use landfall_proto::message::broker::{BrokerAnswer, Location, Place};
 use landfall_proto::message::control::{
     CaKey, ControlAnswer, ControlRequest, DiskDifference, Figures, HandOffRequest, LocalVm, News, ProofFigures, Reach,
@@ -105,7 +104,7 @@ questions! {
     probe() -> StagingFaults: Q::Probe, A::Alive { faults } => faults;
     probe_for(member: MemberId) -> bool: Q::ProbeFor(member), A::Reached(reached) => reached;
     hears() -> bool: Q::Hears, A::Hears(hears) => hears;
-    heard(peer: Fqdn) -> Option<u64>: Q::Heard(Form, peer), A::Heard(_, ago_ms) => ago_ms;
+    heard(peer: Fqdn) -> Option<u64>: Q::Heard(peer), A::Heard(ago_ms) => ago_ms;
     could_hold_address() -> (): Q::CouldHoldAddress, A::Done => ();
     recall() -> (Option<LogMark>, Option<LogMark>): Q::Recall, A::Recalled { noted, led } => (noted, led);
     renew(public_key: Vec<u8>) -> Vec<u8>: Q::Renew { public_key }, A::Renewed(certificate) => certificate;
@@ -114,11 +113,11 @@ questions! {
     await_settings(revision: Revision) -> (): Q::AwaitSettings(revision), A::Done => ();
     vms() -> Vec<LocalVm>: Q::Vms, A::Vms(vms) => vms;
     vms_after(after: Option<VmId>) -> (Vec<LocalVm>, bool):
-        Q::VmsAfter(Form, after), A::VmsAfter(_, part, more) => (part, more);
-    member(asked: MemberRequest) -> MemberAnswer: Q::Job(Form, Box::new(asked)), A::Job(_, answer) => *answer;
-    member_done(asked: MemberRequest) -> (): Q::Job(Form, Box::new(asked)), A::Done => ();
+        Q::VmsAfter(after), A::VmsAfter(part, more) => (part, more);
+    member(asked: MemberRequest) -> MemberAnswer: Q::Job(Box::new(asked)), A::Job(answer) => *answer;
+    member_done(asked: MemberRequest) -> (): Q::Job(Box::new(asked)), A::Done => ();
     stored(after: Option<VmId>) -> (Vec<StoredFiles>, bool):
-        Q::Stored(Form, after), A::Stored(_, part, more) => (part, more);
+        Q::Stored(after), A::Stored(part, more) => (part, more);
 }
 
 // Requests to a member about a VM.
@@ -127,10 +126,10 @@ questions! {
         Q::AwaitRegistered { term, vm, epoch, position }, A::Done => ();
     figures(vm: VmId) -> Figures: Q::Figures(vm), A::Figures(figures) => *figures;
     run(vm: VmId) -> Option<RunFigures>: Q::Run(vm), A::Run(figures) => figures.map(|figures| *figures);
-    files(vm: VmId) -> VmFiles: Q::Files(Form, vm), A::Files(_, files) => *files;
-    notes(vm: Option<VmId>) -> Vec<Note>: Q::Notes(Form, vm), A::Notes(_, notes) => notes;
-    index(vm: VmId, asked: IndexRequest) -> IndexAnswer: Q::Index(Form, vm, asked), A::Index(_, answer) => answer;
-    power(vm: VmId, on: bool) -> (): Q::Power(Form, vm, on), A::Done => ();
+    files(vm: VmId) -> VmFiles: Q::Files(vm), A::Files(files) => *files;
+    notes(vm: Option<VmId>) -> Vec<Note>: Q::Notes(vm), A::Notes(notes) => notes;
+    index(vm: VmId, asked: IndexRequest) -> IndexAnswer: Q::Index(vm, asked), A::Index(answer) => answer;
+    power(vm: VmId, on: bool) -> (): Q::Power(vm, on), A::Done => ();
     reset_statistics(vm: VmId) -> (): Q::ResetStatistics(vm), A::Done => ();
     export(vm: VmId, point: u64, folder: String) -> Disks:
         Q::Export { vm, point: Some(point), folder }, A::Exported { files, .. } => files;
@@ -148,12 +147,12 @@ questions! {
     clock() -> UnixMillis: Q::Clock, A::Clock(now) => now;
     reach_back() -> (Reach, Reach): Q::ReachBack, A::ReachedBack { control, data } => (control, data);
     members(own: News) -> News: Q::Members(Box::new(own)), A::Members(theirs) => *theirs;
-    site(asked: SiteRequest) -> SiteAnswer: Q::Site(Form, Box::new(asked)), A::Site(_, answer) => *answer;
-    site_done(asked: SiteRequest) -> (): Q::Site(Form, Box::new(asked)), A::Done => ();
+    site(asked: SiteRequest) -> SiteAnswer: Q::Site(Box::new(asked)), A::Site(answer) => *answer;
+    site_done(asked: SiteRequest) -> (): Q::Site(Box::new(asked)), A::Done => ();
     moved(vm: VmId, to: Location) -> (): Q::Moved { vm, to }, A::Done => ();
     resumed(vm: VmId) -> (): Q::Resumed(vm), A::Done => ();
     runs(vm: VmId) -> Option<bool>: Q::Runs(vm), A::Runs(runs) => runs;
-    rehearsal(vm: VmId) -> Vec<Note>: Q::Rehearsal(Form, vm), A::Notes(_, notes) => notes;
+    rehearsal(vm: VmId) -> Vec<Note>: Q::Rehearsal(vm), A::Notes(notes) => notes;
     release(vm: VmId, id: PromotionId, order: Position, point: PointName, wish: HandOffRequest) -> HandOff:
         Q::HandOff { vm, id, order, point, wish }, A::HandOff(answer) => answer;
     reverse(vm: VmId, back: Return, parent: Option<PromotionId>, check: bool) -> Vec<Refusal>:

@@ -10,7 +10,7 @@ use std::time::Duration;
 use landfall_proto::calls::{CallError, Calls};
 use landfall_proto::endpoint::DialError;
 use landfall_proto::id::{MemberId, Position, RequestId, Term};
-use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{Answer, Command, Outcome, Proposal, SiteChange, TicketKind};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::{Clock, Outside, Random};
@@ -99,7 +99,7 @@ impl Proposer {
 
     /// Commits a change to the site-wide state.
     pub async fn commit_change(&self, change: SiteChange) -> Result<(), Refusal> {
-        self.commit(Command::Site(Form, Box::new(change))).await.map(drop)
+        self.commit(Command::Site(Box::new(change))).await.map(drop)
     }
 
     /// Commits `command` under a client's `request` ID, so that it is applied at most once.

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::Root;
-use landfall_proto::level::Form;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RestoreRequest, RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
@@ -25,13 +24,13 @@ pub type BuiltPoint = (Point, Vec<(DiskSpec, Root)>);
 pub async fn ask_replica_site(node: &Node, primary: &Primary, request: RewindRequest) -> Result<RewindAnswer, Refusal> {
     let (state, to) = (node.state(), &primary.to);
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
-    let question = rpc::site(SiteRequest::Rewind(Form, primary.vm.id, request));
+    let question = rpc::site(SiteRequest::Rewind(primary.vm.id, request));
     let unreachable_error = |why: Refusal| {
         let message = format!("{to}, which stores the VM's recovery points, does not answer: {}", why.message);
         Refusal { message, ..why }.remedy("try again once `landfall status` shows that the site is reachable")
     };
     match peers::ask_peer_within(node, peer, &question, REQUEST_TIMEOUT).await.map_err(unreachable_error)?? {
-        SiteAnswer::Rewind(_, answer) => Ok(answer),
+        SiteAnswer::Rewind(answer) => Ok(answer),
         _ => Err(unexpected_response_error(to.as_str())),
     }
 }
@@ -55,5 +54,5 @@ where
 
 /// Notifies the replica site of a step in the VM's restore.
 pub async fn notify_restore_step(node: &Node, primary: &Primary, step: RestoreRequest) -> Result<(), Refusal> {
-    ask_replica_site(node, primary, RewindRequest::Restore(Form, step)).await.map(drop)
+    ask_replica_site(node, primary, RewindRequest::Restore(step)).await.map(drop)
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use landfall_proto::id::{DiskFormat, DiskTarget, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_vm::attach::status::VmServiceStatus;
@@ -103,7 +102,7 @@ async fn apply_updates(node: &Node, updates: FormatUpdates) {
         }
     }
     for (vm, formats) in updates.to_commit {
-        if let Err(refusal) = node.proposer.commit(Command::RecordFormats { form: Form, vm, formats }).await {
+        if let Err(refusal) = node.proposer.commit(Command::RecordFormats { vm, formats }).await {
             tracing::debug!(%vm, %refusal, "the formats of the disks are not committed yet");
         }
     }

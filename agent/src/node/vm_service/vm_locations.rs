@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{MemberId, UnixMillis, VmId, VmName};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::Member;
 use landfall_proto::{Class, Code, Refusal};
@@ -150,14 +149,14 @@ async fn survey_hosts(node: &Node) -> HostSurvey {
 /// while libvirt is down, is asked about this one.
 pub async fn observe(node: &Node, vm: VmId, max_age: Duration) -> (ObservedHosts, Vec<MemberId>) {
     let (survey, live) = (recent_survey(node, max_age).await, member_view::liveness(node));
-    let question = rpc::member(MemberRequest::LastRun(Form, vm));
+    let question = rpc::member(MemberRequest::LastRun(vm));
     let is_running = async |host: MemberId| {
         if host == node.me {
             return timeout(UNLISTED_TIMEOUT, node.vms.service().ok()?.is_running(vm)).await.ok()?.ok();
         }
         live.get(&host).filter(|is_live| **is_live)?;
         match question.try_ask_member(node, host, UNLISTED_TIMEOUT).await? {
-            MemberAnswer::LastRun(_, is_running, _) => Some(is_running),
+            MemberAnswer::LastRun { is_running, .. } => Some(is_running),
             _ => None,
         }
     };

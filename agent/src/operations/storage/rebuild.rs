@@ -8,7 +8,6 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::rebuild::{RebuildAction, RebuiltVm, StorageRebuild, StorageRebuilt};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::model::{Command, Replica, SiteChange};
 use landfall_proto::{Class, Refusal};
@@ -118,7 +117,7 @@ async fn rebuild_replica(context: &AgentContext, state: &State, replica: &Replic
             let is_disabled = state.site.ended.contains(&vm);
             let condition = if is_disabled { " once you run `landfall vm enable` there" } else { "" };
             let detail = format!("it is missing on {holder}; {} sends its disks again{condition}", replica.primary);
-            (RebuildAction::Resend, detail, Command::Site(Form, Box::new(SiteChange::Rebuild(Form, vm, epoch))))
+            (RebuildAction::Resend, detail, Command::Site(Box::new(SiteChange::Rebuild(vm, epoch))))
         }
     };
     if dry_run {
@@ -151,10 +150,10 @@ async fn inspect_copy(context: &AgentContext, member: MemberId, vm: VmId) -> Cop
     if member != context.node.me && member_view::liveness(&context.node).get(&member) == Some(&false) {
         return no_response();
     }
-    let request = Box::pin(send_to_member(context, member, vm, RewindRequest::Holds(Form)));
+    let request = Box::pin(send_to_member(context, member, vm, RewindRequest::Holds));
     let Ok(answer) = timeout(OPEN_TIMEOUT, request).await else { return no_response() };
     CopyState::from_count(answer.and_then(|answer| match answer {
-        RewindAnswer::Holds(_, points) => Ok(points.len()),
+        RewindAnswer::Holds(points) => Ok(points.len()),
         _ => Err(unexpected_response_error("the replica host")),
     }))
 }

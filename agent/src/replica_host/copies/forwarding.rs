@@ -12,7 +12,6 @@ use landfall_proto::calls::Session;
 use landfall_proto::display::format_duration;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::data::{ChangeSet, Extent, Hello, Tip};
 use landfall_proto::message::pass::{PassAnswer, PassHello, PassRequest};
 use landfall_proto::{Class, Code, Refusal};
@@ -213,7 +212,7 @@ impl Forwarder {
         let Some(at) = store.date_of(tip).filter(|_| may_have_journal(&self.node.state(), store.manifest().vm)) else {
             return Ok(());
         };
-        stream.send(&PassRequest::Dated(Form, tip, at)).await
+        stream.send(&PassRequest::Dated(tip, at)).await
     }
 
     /// Opens a stream, retrying while the second copy reports progress on applying an earlier change set.

@@ -203,7 +203,7 @@ impl CopySession<'_> {
                     meter.lock().reset(guard.partly_staged_bytes().unwrap_or_default(), guard.growth_by(&set));
                     None
                 }),
-                PassRequest::Dated(_, tip, at) => {
+                PassRequest::Dated(tip, at) => {
                     guard.date(tip, at);
                     Ok(None)
                 }

@@ -22,7 +22,6 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 use landfall_proto::frame::receive_reusing;
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, SenderEpoch, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::limits::DATA_STREAMS;
 use landfall_proto::message::control::{Point, Traffic};
 use landfall_proto::message::data::{DataAnswer, DataRequest, Hello, POINTS_TOLD, Welcome};
@@ -172,10 +171,10 @@ impl Receiver {
                 let Some(site) = self.node.state().cap().cloned() else { return Ok(()) };
                 self.serve_sender((vm, &site), admitting, send, receive).await
             }
-            (Hello::Rounds(_, vm), Caller::PeerNode { cap, member }) if is_allowed => {
+            (Hello::Rounds(vm), Caller::PeerNode { cap, member }) if is_allowed => {
                 Box::pin(self.serve_rounds(rounds::HomeCaller { site: cap, key: member.key, vm }, send, receive)).await
             }
-            (Hello::Branch(_, vm), Caller::Member { member }) if is_allowed => {
+            (Hello::Branch(vm), Caller::Member { member }) if is_allowed => {
                 Box::pin(self.serve_branch(member.id, vm, send, receive)).await
             }
             (Hello::Copy { vm, epoch }, Caller::Member { member }) if is_allowed => {
@@ -209,7 +208,7 @@ impl Receiver {
         let admitted = loop {
             tokio::select! {
                 admitted = &mut admitting => break admitted,
-                () = keepalive.wait_until_due() => frame::send(&mut send, &Welcome::Working(Form), frame_max).await?,
+                () = keepalive.wait_until_due() => frame::send(&mut send, &Welcome::Working, frame_max).await?,
             }
         };
         match admitted {
@@ -364,7 +363,7 @@ impl Receiver {
         let writing = async {
             while let Some(answer) = tokio::select! {
                 answer = answers.recv() => answer,
-                () = keepalive.wait_until_due() => Some(DataAnswer::Working(Form)),
+                () = keepalive.wait_until_due() => Some(DataAnswer::Working),
             } {
                 let is_last = matches!(answer, DataAnswer::Refused(_) | DataAnswer::Moved(_));
                 let frame = frame::encode(&answer, frame_max)?;

@@ -10,7 +10,6 @@ use landfall_api::events::Happening;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{MemberId, Root, UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::data::{DataRequest, Hello};
 use landfall_proto::message::rounds::{NO_BRANCH, RoundAnswer, RoundRequest};
 use landfall_proto::model::{DiskSpec, FailbackStep, PromotionId, Replica};
@@ -87,7 +86,7 @@ impl BranchForwarder {
                 _ if branch.is_whole || branch.was_sent => {}
                 Some(copy_host) => {
                     let session = self.0.insert(node.calls.open(&copy_host, Alpn::Data, COPY_DEADLINE).await?);
-                    frame::send(&mut session.send, &Hello::Branch(Form, replica.vm.id), frame_max)
+                    frame::send(&mut session.send, &Hello::Branch(replica.vm.id), frame_max)
                         .await
                         .map_err(stream_error)?;
                 }
@@ -219,7 +218,7 @@ impl Receiver {
     ) -> Result<(), Refusal> {
         let upload = session.upload.as_mut().ok_or_else(out_of_order_error)?;
         match request {
-            RoundRequest::Reserve(_, bytes) => {
+            RoundRequest::Reserve(bytes) => {
                 let branches = described_in(&self.replicas.folder(&replica.storage, replica.vm.id)?);
                 let partial = branches.iter().find(|branch| branch.id == upload.branch.id);
                 self.replicas

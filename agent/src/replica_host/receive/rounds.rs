@@ -9,7 +9,6 @@ use std::time::Duration;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{Fingerprint, Fqdn, Root, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
 use landfall_proto::model::{FailbackStep, PointName, Replica, Round, RunChoices};
@@ -202,14 +201,14 @@ impl Receiver {
         request: RoundRequest,
     ) -> Result<RoundAnswer, Refusal> {
         let replica = self.authorize_restore(home)?;
-        let RoundRequest::OpenTarget(_, point, names) = request else {
+        let RoundRequest::OpenTarget(point, names) = request else {
             return self.read_open_point(home.vm, session, request).await;
         };
         let state = self.node.state();
         pinned_points(&state, home.vm).find(|pinned| *pinned == point).ok_or_else(out_of_order_error)?;
         let pinned = self.replicas.store(&replica).await?.lock().await.pin(Some(point.sequence))?;
         session.lock().offer = Some(offer_renamed(pinned, &names)?);
-        Ok(RoundAnswer::Target(Form, has_all_copies(&state, &replica)))
+        Ok(RoundAnswer::Target(has_all_copies(&state, &replica)))
     }
 
     async fn answer_failback(

@@ -13,7 +13,6 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Session;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::data::{
     CopyAnswer, CopyListing, CopyRequest, DIGEST_BYTES, DIGESTS_MAX, EXTENT_MAX, Hello, RUNS_MAX,
 };
@@ -293,8 +292,8 @@ impl CopyClient {
         for (file, bytes) in import.large_files() {
             let (mut data, mut next) = (Ranges::new(bytes), Some(0));
             while let Some(offset) = next {
-                let runs = match self.request(&CopyRequest::Runs { form: Form, file: file.clone(), offset }).await? {
-                    CopyAnswer::Runs(_, runs)
+                let runs = match self.request(&CopyRequest::Runs { file: file.clone(), offset }).await? {
+                    CopyAnswer::Runs(runs)
                         if runs.iter().all(|(start, end)| start < end && offset < *end && *end <= bytes) =>
                     {
                         runs

@@ -198,7 +198,7 @@ async fn relocate(replicas: &Replicas, replica: &Replica, to: &StorageName) -> R
              --storage {to}`",
             replica.vm.name
         );
-        commit(node, vm, StorageStep::Failed(node.me, to.clone(), reason)).await?;
+        commit(node, vm, StorageStep::Failed { host: node.me, location: to.clone(), reason }).await?;
         node.events.record(Happening::warning("storage_move_failed", message).vm(vm).node(&node.name));
     }
     cleaned

@@ -3,7 +3,6 @@
 use landfall_proto::alpn::Alpn;
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{Epoch, MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::data::{CopyAnswer, CopyRequest};
 use landfall_proto::model::{Command, Outcome, Replica};
 use landfall_proto::{Class, Code, Refusal};
@@ -90,8 +89,7 @@ impl SourceSession<'_> {
                 self.read_source(move |source| source.digests(&file, offset, count).map(CopyAnswer::Digests)).await
             }
             CopyRequest::Runs { file, offset, .. } => {
-                self.read_source(move |source| source.runs(&file, offset).map(|runs| CopyAnswer::Runs(Form, runs)))
-                    .await
+                self.read_source(move |source| source.runs(&file, offset).map(|runs| CopyAnswer::Runs(runs))).await
             }
             CopyRequest::Complete => {
                 let replica = self.check_assignment()?;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::model::{DiskSpec, Primary, SiteChange};
 use landfall_proto::seam::Time;
 use landfall_store::State;
@@ -78,7 +77,7 @@ impl Senders {
         if after == before {
             return Ok(());
         }
-        let change = SiteChange::FollowExclusions(Form, vm, primary.excluded.clone(), after.clone());
+        let change = SiteChange::FollowExclusions { vm, expected: primary.excluded.clone(), exclusions: after.clone() };
         node.proposer.commit_change(change).await?;
         for name in after.reused.iter().filter(|name| !before.reused.contains(name)) {
             let message = format!("{name} of {} is no longer the excluded disk, so it is replicated", primary.vm.name);

@@ -2,7 +2,6 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 
@@ -27,6 +26,6 @@ impl Senders {
                 folder.indexes()?.find(&disk, &root)?.ok_or_else(not_found)?.part(first).map(IndexAnswer::Regions)
             }
         });
-        answer.await.map_or_else(ControlAnswer::Refused, |answer| ControlAnswer::Index(Form, answer))
+        answer.await.map_or_else(ControlAnswer::Refused, |answer| ControlAnswer::Index(answer))
     }
 }

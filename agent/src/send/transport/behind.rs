@@ -4,7 +4,6 @@
 //! The wait ends only when that restore has written the disks. See `decide::send::behind` for the detection.
 
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RestoreRequest, RewindRequest};
 use landfall_proto::model::{BehindReport, Label, PointName, RunStep};
@@ -92,13 +91,13 @@ impl Transport {
             if listed.iter().any(|point| point_name(point) == newer) {
                 rewind::notify_restore_step(&self.node, &self.primary, RestoreRequest::Pin(newer)).await?;
             }
-            RewindRequest::Restore(Form, RestoreRequest::Postpone(newer))
+            RewindRequest::Restore(RestoreRequest::Postpone(newer))
         };
         rewind::ask_replica_site(&self.node, &self.primary, request).await.map(drop)
     }
 
     /// Tells the replica site, so that it alerts too and knows which point has the newest data.
     async fn report_behind(&self, report: Option<BehindReport>) -> Result<(), Refusal> {
-        rewind::ask_replica_site(&self.node, &self.primary, RewindRequest::Behind(Form, report)).await.map(drop)
+        rewind::ask_replica_site(&self.node, &self.primary, RewindRequest::Behind(report)).await.map(drop)
     }
 }

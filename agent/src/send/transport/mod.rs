@@ -17,7 +17,6 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::client::BrokerClient;
 use landfall_proto::endpoint::Target;
 use landfall_proto::id::Epoch;
-use landfall_proto::level::Form;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::data::Hello;
 use landfall_proto::model::Primary;
@@ -171,10 +170,10 @@ impl Transport {
     pub(super) async fn open_session(&self, spool: &Spool, location: &Location) -> Result<Session, SessionError> {
         let (vm, epoch, disks) = (self.primary.vm.id, location.epoch, self.primary.vm.disks.clone());
         let hello = match self.destination {
-            Destination::LocalReplica => Hello::SendOwn { form: Form, vm, epoch, disks },
+            Destination::LocalReplica => Hello::SendOwn { vm, epoch, disks },
             Destination::ThirdSite(_, mark) => {
                 let (sender_epoch, failover) = (self.primary.sender_epoch, mark.map(|mark| mark.failover));
-                Hello::Forward { form: Form, vm, epoch, sender_epoch, disks, failover }
+                Hello::Forward { vm, epoch, sender_epoch, disks, failover }
             }
             Destination::Peer(_) => Hello::Send {
                 vm,

@@ -182,7 +182,7 @@ impl Session {
                 Welcome::Moved(to) => return Err(SessionError::Moved(Box::new(to))),
                 Welcome::NotHere => return Err(SessionError::NotHere),
                 Welcome::Refused(refusal) => return Err(SessionError::Refused(refusal)),
-                Welcome::Working(_) => {}
+                Welcome::Working => {}
             }
         };
         points.truncate(POINTS_TOLD);
@@ -192,7 +192,7 @@ impl Session {
             loop {
                 let answer = receive::<DataAnswer>(&mut recv, &counters).await;
                 let is_last = answer.is_err();
-                if matches!(answer, Ok(DataAnswer::Working(_))) {
+                if matches!(answer, Ok(DataAnswer::Working)) {
                     keepalive_tx.send_replace(());
                 } else if answer_tx.send(answer).await.is_err() || is_last {
                     return;
@@ -371,7 +371,7 @@ fn unexpected_answer_error(answer: DataAnswer) -> SessionError {
     match answer {
         DataAnswer::Moved(to) => SessionError::Moved(Box::new(to)),
         DataAnswer::Refused(refusal) => SessionError::Refused(refusal),
-        DataAnswer::Hashes(_) | DataAnswer::Go | DataAnswer::Acknowledged { .. } | DataAnswer::Working(_) => {
+        DataAnswer::Hashes(_) | DataAnswer::Go | DataAnswer::Acknowledged { .. } | DataAnswer::Working => {
             SessionError::Lost("the replica host sent an answer that was not requested (protocol error)".to_owned())
         }
     }

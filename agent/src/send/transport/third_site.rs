@@ -5,7 +5,6 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::extension::{ChainState, ExtensionRequest, ExtensionStep};
 use landfall_proto::id::Fqdn;
-use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::PromotionId;
 use landfall_proto::planted::{self, Bug};
@@ -25,7 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn ask_third_site(node: &Node, far: &Fqdn, request: ExtensionRequest) -> Result<(), SessionError> {
     let state = node.state();
     let peer = state.peers.get(far).ok_or_else(|| Refusal::not_found("peer", far.as_str()))?;
-    let question = rpc::site(SiteRequest::Extension(Form, request));
+    let question = rpc::site(SiteRequest::Extension(request));
     match peers::ask_peer_within(node, peer, &question, REQUEST_TIMEOUT).await {
         Ok(answer) => answer.map(drop).map_err(SessionError::Refused),
         Err(why) => Err(SessionError::Lost(format!("{far} does not answer: {}", why.message))),
@@ -44,7 +43,7 @@ impl Transport {
         // This forwarder may be about to be replaced, and must not report the next failover as ended.
         let current = self.node.state().vm(vm).promotion.map(|promotion| promotion.id);
         ended.retain(|id| ![failover, current].contains(&Some(*id)));
-        ask_third_site(&self.node, far, ExtensionRequest::Mark(vm, *mark, ended)).await
+        ask_third_site(&self.node, far, ExtensionRequest::Mark { vm, mark: *mark, ended }).await
     }
 
     /// Returns true if the replica must be placed even though it may exist. While another site was sending to it, or none,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
 use landfall_proto::model::{Command, DiskSpec, Goal, RunChoices, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
@@ -204,9 +203,9 @@ pub(in crate::site) async fn old_copy_notes(
     }
     let node = target_host(context, state, vm);
     if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home) {
-        let request = MemberRequest::OldImages(Form, vm.id, disks.unwrap_or(&spec.disks).clone());
+        let request = MemberRequest::OldImages(vm.id, disks.unwrap_or(&spec.disks).clone());
         match ask_node(context, node, request, PLAN_TIMEOUT / 2).await {
-            Ok(MemberAnswer::Notes(_, host_notes)) => notes.extend(host_notes),
+            Ok(MemberAnswer::Notes(host_notes)) => notes.extend(host_notes),
             Err(why) if why.code == codes::CONSENT_NEEDED => {
                 return Err(Refusal { message: format!("{}: {}", spec.name, why.message), ..why });
             }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{DiskSpec, Goal, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
@@ -55,7 +54,7 @@ pub(in crate::site) async fn confirm_rounds(
 ) {
     let ask = async |row: &mut RunVm| {
         let disks = disks.get(&row.vm).or(state.vm(row.vm).spec().map(|spec| &spec.disks))?.clone();
-        let request = MemberRequest::TakesRounds(Form, row.vm, disks);
+        let request = MemberRequest::TakesRounds(row.vm, disks);
         // An unreachable host does not rule out rounds, because the run waits for the host.
         let why = ask_node(context, state.inbound_host(row.vm)?, request, PLAN_TIMEOUT / 2)
             .await

@@ -6,7 +6,6 @@ use std::time::Duration;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
@@ -135,7 +134,7 @@ pub(in crate::site) async fn find_point(
     }
     points.retain(|point| up_to.is_none_or(|up_to| point.sequence <= up_to));
     let seen_sequence = async {
-        match ask_node(context, replica.holder, MemberRequest::SeenBy(Form, vm, before?), REQUEST_TIMEOUT).await {
+        match ask_node(context, replica.holder, MemberRequest::SeenBy(vm, before?), REQUEST_TIMEOUT).await {
             Ok(MemberAnswer::Chosen(sequence)) => Some(sequence),
             _ => None,
         }

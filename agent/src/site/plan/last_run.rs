@@ -5,7 +5,6 @@ use std::time::Duration;
 use landfall_api::shapes::Utc;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_store::State;
 use landfall_vm::service::VmState;
@@ -23,10 +22,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Returns whether `vm` is running on this host, and when its images were last written.
 pub(in crate::site) async fn local_last_run(node: &Node, vm: VmId) -> Result<MemberAnswer, Refusal> {
     let Some(report) = node.vms.vm(vm) else {
-        return Ok(MemberAnswer::LastRun(Form, node.vms.service()?.is_running(vm).await?, None));
+        return Ok(MemberAnswer::LastRun { is_running: node.vms.service()?.is_running(vm).await?, written_at: None });
     };
-    blocking(move || Ok(MemberAnswer::LastRun(Form, report.state == VmState::Running, last_written(&report.images))))
-        .await
+    blocking(move || {
+        Ok(MemberAnswer::LastRun {
+            is_running: report.state == VmState::Running,
+            written_at: last_written(&report.images),
+        })
+    })
+    .await
 }
 
 /// Appends the state of this site's version of the VM to each `TAKEN_OVER` blocker, whose `field` is the VM's ID.
@@ -43,9 +47,8 @@ pub(in crate::site) async fn describe_versions(context: &AgentContext, blockers:
 async fn describe_last_run(context: &AgentContext, state: &State, vm: VmId) -> String {
     let record = state.vm(vm);
     let host = record.promotion.map(|promotion| promotion.holder).or(record.primary.and_then(|primary| primary.sender));
-    let answer =
-        ask_node(context, host.unwrap_or(context.node.me), MemberRequest::LastRun(Form, vm), REQUEST_TIMEOUT).await;
-    let Ok(MemberAnswer::LastRun(_, is_running, written_at)) = answer else {
+    let answer = ask_node(context, host.unwrap_or(context.node.me), MemberRequest::LastRun(vm), REQUEST_TIMEOUT).await;
+    let Ok(MemberAnswer::LastRun { is_running, written_at }) = answer else {
         return "is on a host that does not report its state".to_owned();
     };
     // A volume has no modification time, so fall back to the recorded shutdown time.

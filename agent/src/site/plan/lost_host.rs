@@ -12,7 +12,6 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::restart::LostHost;
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{
@@ -66,7 +65,7 @@ async fn ask_to_release(context: &AgentContext, host: MemberId, vm: VmId, to: Op
     let state = context.node.state();
     let host_name = member_name(&state, host);
     let deadline = if to.is_some() { STOP_DEADLINE } else { CHECK_DEADLINE };
-    match ask_node(context, host, MemberRequest::GiveUpRun(Form, vm, to), deadline).await {
+    match ask_node(context, host, MemberRequest::GiveUpRun(vm, to), deadline).await {
         Err(why) if why.code != codes::NODE_ANSWERS => {
             let message = format!("{host_name} is reachable and may still be running its VMs: {}", why.message);
             Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, message).field("host").remedy(format!(

@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Goal, HistoryStep, Primary, RunChoices, RunStep, RunVm, SiteRun};
 use landfall_proto::selftest::is_selftest;
@@ -232,7 +231,7 @@ async fn fetch_remote_plan(
         let mut disks: Vec<_> = unsent.map(|(vm, (_, local))| (vm, local.vm.disks)).collect();
         // In a large run, the rows leave no space in the message for disk lists.
         disks.truncate(if known_run.vms.len() > SiteRun::VMS_MAX / 2 { 0 } else { count_fitting(&disks) });
-        let request = SiteRequest::Rehearse(Form, known_run, disks);
+        let request = SiteRequest::Rehearse(known_run, disks);
         let remote = ask_for_plan(context, &run.peer, request).await?;
         accepted.extend(remote.run.vms.iter().filter(|row| remote.run.plans_rounds(row)).map(|row| row.vm));
         plan = RunPlan { run: run.clone(), ..remote };
@@ -311,7 +310,7 @@ pub(in crate::site) fn failback_request(
     let home_vms = vms_shared_with(state, &run.peer).into_iter().filter(|vm| vm.is_home && selection.considers(vm.id));
     let vms = home_vms.filter_map(|vm| Some(selection.row(state, vm.spec()?))).collect();
     let run = compact_run(&SiteRun { vms, ..run.clone() });
-    SiteRequest::FailbackWith(Form, run, dry_run, choices)
+    SiteRequest::FailbackWith { run, dry_run, choices }
 }
 
 /// Handles a failback request from the VMs' home site.

@@ -10,7 +10,6 @@ use landfall_api::shapes::rewind::{PointChoice, VmRestore};
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::rewind::{RestoreRequest, RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::RunPlan;
@@ -175,7 +174,7 @@ async fn plan_remote_restore(
         )
         .remedy(format!("choose another recovery point from `landfall point list {vm}`")));
     }
-    let request = RewindRequest::Restore(Form, RestoreRequest::Plan(disks, choices.clone()));
+    let request = RewindRequest::Restore(RestoreRequest::Plan(disks, choices.clone()));
     let RewindAnswer::Notes(notes) = rewind_points::send_to_member(context, sender, vm, request).await? else {
         return Err(unexpected_response_error("the VM's host"));
     };

@@ -3,7 +3,6 @@
 use landfall_api::shapes::doctor::Finding;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::Primary;
@@ -24,7 +23,7 @@ pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let ask = async |primary: &Primary| {
         let vm = primary.vm.id;
         let host = primary.sender?;
-        let request = ask_node(context, host, MemberRequest::TakesRounds(Form, vm, Vec::new()), PLAN_TIMEOUT / 10);
+        let request = ask_node(context, host, MemberRequest::TakesRounds(vm, Vec::new()), PLAN_TIMEOUT / 10);
         let why = request.await.err().filter(|why| !why.is_retryable())?.message;
         let (_, needs) = measure_departure(context, host, vm, &primary.to, PLAN_TIMEOUT / 10).await?;
         Some(space_check::ReplicaFailback { name: primary.vm.name.clone(), why, needs })
@@ -52,12 +51,12 @@ pub(in crate::site) async fn local_needs(
         }
         let host = target_host(context, &state, &vm)
             .or_else(|| space_check::assume_host(&state, from, &load, &mut candidates));
-        let request = MemberRequest::Arrival(Form, load, from.clone());
+        let request = MemberRequest::Arrival(load, from.clone());
         requests.extend(host.map(|host| ask_node(context, host, request, PLAN_TIMEOUT / 4)));
     }
     let mut needs = Vec::new();
     for answer in join_bounded(requests).await {
-        let MemberAnswer::Arrival(_, host_needs) = answer? else { return Err(unexpected_response_error("a host")) };
+        let MemberAnswer::Arrival(host_needs) = answer? else { return Err(unexpected_response_error("a host")) };
         needs.extend(host_needs);
     }
     Ok(space_check::merge_by_file_system(needs))

@@ -8,7 +8,6 @@ use landfall_api::shapes::point::{PointRemove, PointsRemoved};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::extension::ExtensionStep;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{PointName, SiteChange};
@@ -112,9 +111,9 @@ pub async fn remove(
     };
     for (member, points) in selected.into_iter().filter(|(_, points)| !points.is_empty() && !request.dry_run) {
         let node = member_name(&state, member);
-        let answer = ask_node(context, member, MemberRequest::RemovePoints(Form, vm, points), MERGE_TIMEOUT).await;
+        let answer = ask_node(context, member, MemberRequest::RemovePoints(vm, points), MERGE_TIMEOUT).await;
         match answer.map_err(|refusal| Refusal { message: format!("on {node}: {}", refusal.message), ..refusal })? {
-            MemberAnswer::Freed(_, bytes) => drop(removed.freed_bytes.insert(node, bytes)),
+            MemberAnswer::Freed(bytes) => drop(removed.freed_bytes.insert(node, bytes)),
             _ => return Err(unexpected_response_error(node.as_str())),
         }
     }
@@ -134,10 +133,10 @@ pub(in crate::site) async fn remove_local(
     node.events.record(Happening::info("points_removed", message).vm(vm).node(&node.name));
     let state = node.state();
     if state.site.labels_of(vm, node.retention_clock.now()).any(|label| points.contains(&label.point)) {
-        node.proposer.commit_change(SiteChange::Unlabel(Form, vm, points.clone())).await?;
+        node.proposer.commit_change(SiteChange::Unlabel(vm, points.clone())).await?;
     }
     if change_holds(&state, vm, node.retention_clock.now()).iter().any(|hold| points.contains(&hold.point)) {
-        node.proposer.commit_change(SiteChange::Changes(Form, vm, ChangeStep::Release(points.clone()))).await?;
+        node.proposer.commit_change(SiteChange::Changes(vm, ChangeStep::Release(points.clone()))).await?;
     }
     if numbers.iter().any(|number| is_replaced(&state, vm, *number, node.retention_clock.now())) {
         node.proposer.commit_change(ExtensionStep::Release(numbers).change(vm)).await?;

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
 use landfall_store::State;
 use landfall_store::limits::CLOCK_STEP_MAX;
@@ -42,7 +41,7 @@ async fn record_arrivals(context: &AgentContext) -> Result<(), Refusal> {
         hosted_replicas.filter(|replica| replica.seeding.is_none()).filter_map(due_dates).collect();
     while !datings.is_empty() {
         let rest = datings.split_off(count_fitting(&datings).max(1));
-        node.proposer.commit_change(SiteChange::Dated(Form, node.me, datings)).await?;
+        node.proposer.commit_change(SiteChange::Dated(node.me, datings)).await?;
         datings = rest;
     }
     Ok(())

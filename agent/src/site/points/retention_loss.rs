@@ -4,7 +4,6 @@ use landfall_api::shapes::retention::{RetentionLoss, RetentionPreview};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
-use landfall_proto::level::Form;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest, Window};
 use landfall_proto::model::{HeldPoint, Replica};
 use landfall_store::{State, settings};
@@ -68,7 +67,7 @@ async fn loss_by_settings(context: &AgentContext, state: &State, changed: &State
     else {
         return Err(unexpected_response_error("the replica host"));
     };
-    let held = into_holds(send_to_member(context, replica.holder, vm, RewindRequest::Holds(Form)).await?)?;
+    let held = into_holds(send_to_member(context, replica.holder, vm, RewindRequest::Holds).await?)?;
     let hourly: Vec<u64> = listing.points.iter().filter(|point| point.stays).map(|point| point.sequence).collect();
     let ticks = listing.trail.rows.iter().filter(|_| shortens_journal).map(|row| row.ticks).sum();
     Ok((count_deleted(&held, &released, &hourly, replica.recovery_points), ticks))
@@ -79,8 +78,8 @@ async fn loss_by_count(context: &AgentContext, vm: &VmSelector, points: u8) -> R
     let (vm, state) = (resolve_including_former(context, vm).await?, context.node.state());
     let Some(sending) = state.sending(vm).filter(|sending| points < sending.recovery_points) else { return Ok(None) };
     let answer = match state.replicas.get(&vm) {
-        Some(replica) => send_to_member(context, replica.holder, vm, RewindRequest::Holds(Form)).await,
-        None => ask_replica_site(&context.node, &sending, RewindRequest::Holds(Form)).await,
+        Some(replica) => send_to_member(context, replica.holder, vm, RewindRequest::Holds).await,
+        None => ask_replica_site(&context.node, &sending, RewindRequest::Holds).await,
     };
     let loss = answer.and_then(into_holds).map(|held| (count_deleted(&held, &[], &[], points), 0));
     Ok(Some((sending.vm.name.to_string(), loss)))
@@ -88,7 +87,7 @@ async fn loss_by_count(context: &AgentContext, vm: &VmSelector, points: u8) -> R
 
 fn into_holds(answer: RewindAnswer) -> Result<Vec<HeldPoint>, Refusal> {
     match answer {
-        RewindAnswer::Holds(_, points) => Ok(points),
+        RewindAnswer::Holds(points) => Ok(points),
         _ => Err(unexpected_response_error("the replica host")),
     }
 }

@@ -8,7 +8,7 @@ use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, UnixMillis, VmId};
-use landfall_proto::level::{Form, Since};
+use landfall_proto::level::Since;
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::message::room::{HostRoom, SiteRoom, VmUsage, Writes};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
@@ -76,8 +76,8 @@ async fn estimate_vms(
     let fetch_usage = async |host: NodeName, local: LocalVm| {
         let id = local.vm.id;
         let host = state.member_named(&host)?.id;
-        let MemberAnswer::Usage(_, usage) =
-            ask_node(context, host, MemberRequest::Usage(Form, id), REQUEST_TIMEOUT).await.ok()?
+        let MemberAnswer::Usage(usage) =
+            ask_node(context, host, MemberRequest::Usage(id), REQUEST_TIMEOUT).await.ok()?
         else {
             return None;
         };
@@ -122,8 +122,8 @@ pub(super) fn average_limit(state: &State) -> Option<u64> {
 
 async fn fetch_peer_space(node: &Node, site: Option<&Fqdn>) -> Result<Option<SiteRoom>, String> {
     let Some(site) = site else { return Ok(None) };
-    match ask_peer(node, site, &rpc::site(SiteRequest::Room(Form)), REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
-        SiteAnswer::Room(_, room) => Ok(Some(room)),
+    match ask_peer(node, site, &rpc::site(SiteRequest::Room), REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
+        SiteAnswer::Room(room) => Ok(Some(room)),
         _ => Err("that site sent an unexpected response".to_owned()),
     }
 }

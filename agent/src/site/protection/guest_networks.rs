@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Primary, SiteChange};
 use landfall_vm::service::{VmReport, VmState};
 use tokio::time::Instant;
@@ -68,5 +67,5 @@ async fn query_guest(node: &Node, vm: VmId, poll: &mut GuestPoll) -> Option<()> 
         poll.unchanged_count = 0;
     }
     let ReportAction::Record(network) = action else { return None };
-    node.proposer.commit_change(SiteChange::GuestNetworks(Form, state.cap()?.clone(), vec![(vm, network)])).await.ok()
+    node.proposer.commit_change(SiteChange::GuestNetworks(state.cap()?.clone(), vec![(vm, network)])).await.ok()
 }

@@ -8,7 +8,6 @@ use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::MemberRequest;
 use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::{Class, Refusal};
@@ -39,13 +38,11 @@ pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) ->
         Some(_) => replication_control::sending_record(context, vm).await?.vm.id,
         None => replication_control::resolve_replicated(context, vm).await?,
     };
-    let timed =
-        |time: WaitSeconds| Command::Site(Form, Box::new(SiteChange::PauseFor(Form, id, u64::from(time) * 1000)));
+    let timed = |time: WaitSeconds| Command::Site(Box::new(SiteChange::PauseFor(id, u64::from(time) * 1000)));
     context.node.proposer.commit(request.for_seconds.map_or(Command::Pause(id), timed)).await?;
     record_event(context, id, "replication_paused", "had its replication paused at this site");
     if let Some(wait) = request.wait() {
-        let release =
-            if request.drop_bitmaps { MemberRequest::DropBitmaps(Form, id) } else { MemberRequest::IsFree(Form, id) };
+        let release = if request.drop_bitmaps { MemberRequest::DropBitmaps(id) } else { MemberRequest::IsFree(id) };
         retry_while_paused(context, id, release, wait).await?;
     }
     let mut detail = show(context, &id.into()).await?;
@@ -117,7 +114,7 @@ pub async fn disable(
     let can_ask = |host: &MemberId| *host == node.me || member_view::liveness(node).get(host) == Some(&true);
     if let Some((host, wait)) = sender.filter(can_ask).zip(wait) {
         let deadline = wait.duration().min(REMOVAL_DEADLINE);
-        let request = MemberRequest::DropBitmaps(Form, disabled.uuid);
+        let request = MemberRequest::DropBitmaps(disabled.uuid);
         let removal = async {
             while ask_node(context, host, request.clone(), deadline)
                 .await
@@ -166,7 +163,7 @@ async fn end_expired_pauses(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let state = node.state();
     for vm in Vec::from_iter(state.pauses_over(node.outside.clock.wall())) {
-        node.proposer.commit_change(SiteChange::EndPause(Form, vm)).await?;
+        node.proposer.commit_change(SiteChange::EndPause(vm)).await?;
         if state.paused_until(vm).is_some() && node.state().paused_since(vm).is_none() {
             record_event(context, vm, "replication_resumed", "resumed replication because the timed pause expired");
         }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use landfall_proto::id::{Fqdn, Position, VmId, VmName};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::Primary;
 use landfall_proto::model::{SiteChange, SiteRun, VmPlan};
@@ -54,7 +53,7 @@ async fn record_deleted_vms(node: &Node, state: &State) {
         && let Some(mut gone) = missing_vms(node, &candidates).await.filter(|gone| gone.iter().any(is_unrecorded))
     {
         gone.truncate(count_fitting(&gone));
-        drop(node.proposer.commit_change(SiteChange::Gone(Form, site.clone(), gone)).await);
+        drop(node.proposer.commit_change(SiteChange::Gone(site.clone(), gone)).await);
     }
 }
 
@@ -93,17 +92,17 @@ fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<S
             vms.truncate(count_fitting(&vms));
             vms
         };
-        updates.push(SiteRequest::Unexempt(Form, unprotected.non_exempt_count));
-        updates.push(SiteRequest::Gone(Form, sent_matching(&|vm| state.gone_since(vm).is_some())));
-        updates.push(SiteRequest::Stuck(Form, sent_matching(&|vm| state.site.stuck.contains(&vm))));
+        updates.push(SiteRequest::Unexempt(unprotected.non_exempt_count));
+        updates.push(SiteRequest::Gone(sent_matching(&|vm| state.gone_since(vm).is_some())));
+        updates.push(SiteRequest::Stuck(sent_matching(&|vm| state.site.stuck.contains(&vm))));
         let provenances = sent_vms().filter_map(|vm| state.provenance(vm)).collect();
-        updates.extend(split_requests(provenances, |batch| SiteRequest::Provenances(Form, batch)));
+        updates.extend(split_requests(provenances, |batch| SiteRequest::Provenances(batch)));
         let guests = sent_vms().filter_map(|vm| Some((vm, state.site.guest_networks.get(&vm)?.clone()))).collect();
-        updates.extend(split_requests(guests, |batch| SiteRequest::GuestNetworks(Form, batch)));
+        updates.extend(split_requests(guests, |batch| SiteRequest::GuestNetworks(batch)));
     }
     let receives = state.replicas.values().any(|replica| replica.primary == *peer);
     if receives {
-        updates.push(SiteRequest::HasRules(Form, !state.rules_for(peer).is_empty()));
+        updates.push(SiteRequest::HasRules(!state.rules_for(peer).is_empty()));
     }
     updates.extend(split_requests(plans, SiteRequest::Plans).chain(split_requests(proofs, SiteRequest::Proofs)));
     updates

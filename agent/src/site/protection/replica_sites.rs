@@ -3,7 +3,6 @@
 use landfall_api::shapes::site::UnprotectedVm;
 use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::model::SiteChange;
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
@@ -43,7 +42,7 @@ pub async fn protect(context: &AgentContext, request: ReplicaSites) -> Result<Re
     result.third_site = far.clone().unwrap_or_else(|| rule_extension(&state).filter(|far| **far != near).cloned());
     let Some(far) = far else { return Ok(result) };
     if !dry_run {
-        node.proposer.commit_change(SiteChange::ExtendAll(Form, far.clone())).await?;
+        node.proposer.commit_change(SiteChange::ExtendAll(far.clone())).await?;
     }
     let state = node.state();
     let replicated =

@@ -8,7 +8,6 @@ use landfall_api::shapes::site::{BootSet, VmBoot};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{Attachment, Boot, Profile, SiteChange};
 use landfall_store::State;
@@ -128,10 +127,10 @@ async fn update_profiles(context: &AgentContext, worker: &mut WorkerState) {
 /// Commits changes to two flags that only the VM's sender knows: whether replication is stuck until an operator acts,
 /// and whether the VM is transient (`None` if unknown). A failed commit is retried within a minute.
 async fn record_flags(node: &Node, state: &State, vm: VmId, is_stuck: bool, is_transient: Option<bool>) {
-    let stuck = (is_stuck != state.site.stuck.contains(&vm)).then_some(SiteChange::Stuck(Form, vm, is_stuck));
+    let stuck = (is_stuck != state.site.stuck.contains(&vm)).then_some(SiteChange::Stuck(vm, is_stuck));
     let transient = is_transient
         .filter(|flag| *flag != state.site.transient.contains(&vm))
-        .map(|flag| SiteChange::Transient(Form, vm, flag));
+        .map(|flag| SiteChange::Transient(vm, flag));
     for change in stuck.into_iter().chain(transient) {
         drop(node.proposer.commit_change(change).await);
     }

@@ -6,7 +6,6 @@ use futures_util::future::join_all;
 use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::storage::StorageSpace;
 use landfall_proto::id::MemberId;
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, StorageRoom};
 use tokio::time::timeout;
 
@@ -40,11 +39,11 @@ pub async fn list(context: &AgentContext) -> Vec<StorageSpace> {
 async fn measure(context: &AgentContext, is_wanted: impl Fn(MemberId) -> bool) -> Vec<(MemberId, StorageRoom)> {
     let query_host = async |member: MemberId| match timeout(
         REQUEST_TIMEOUT,
-        ask_node(context, member, MemberRequest::Room(Form), REQUEST_TIMEOUT),
+        ask_node(context, member, MemberRequest::Room, REQUEST_TIMEOUT),
     )
     .await
     {
-        Ok(Ok(MemberAnswer::Room(_, locations))) => locations.into_iter().map(|location| (member, location)).collect(),
+        Ok(Ok(MemberAnswer::Room(locations))) => locations.into_iter().map(|location| (member, location)).collect(),
         _ => Vec::new(),
     };
     let live =

@@ -7,7 +7,6 @@ use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::run::NodeMemory;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
 use landfall_proto::id::{ClusterName, Fqdn};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Peer, Replica};
 use landfall_proto::selftest::is_selftest;
@@ -51,20 +50,20 @@ pub async fn status_with_readiness(context: &AgentContext) -> SiteOverview {
 pub(in crate::site) async fn takeover_obstacles(context: &AgentContext, primary: &Fqdn) -> SiteAnswer {
     let overview = Box::pin(assess_readiness(context, async { PeerObstacles::new() })).await;
     let verdict = overview.readiness.into_iter().find(|verdict| verdict.from == *primary);
-    SiteAnswer::Readiness(Form, verdict.map(readiness::shared_obstacles).unwrap_or_default())
+    SiteAnswer::Readiness(verdict.map(readiness::shared_obstacles).unwrap_or_default())
 }
 
 /// Asks each reachable replica site why it could not take over from this site.
 pub async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     let state = context.node.state();
     let reports_readiness = |peer: &&Peer| state.primaries.values().any(|primary| primary.to == peer.list.cap);
-    let question = rpc::site(SiteRequest::Readiness(Form));
+    let question = rpc::site(SiteRequest::Readiness);
     let ask = async |site: Fqdn| {
         if context.monitor.is_cut_off(&site) {
             return (site, None);
         }
         match timeout(PEER_DEADLINE, crate::site::ask_peer(&context.node, &site, &question, PEER_DEADLINE)).await {
-            Ok(Ok(SiteAnswer::Readiness(_, obstacles))) => (site, Some(obstacles)),
+            Ok(Ok(SiteAnswer::Readiness(obstacles))) => (site, Some(obstacles)),
             _ => (site, None),
         }
     };

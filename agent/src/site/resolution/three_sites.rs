@@ -277,16 +277,16 @@ impl Choice {
         if let ExtensionStep::Overrule(Some((winner, report))) = &self.step {
             // An earlier choice may still be on its way to the winner, and must not end its failover.
             confirm::catch_up(node).await?;
-            let fence = ExtensionRequest::Fence(vm, report.id, node.state().applied);
+            let fence = ExtensionRequest::Fence { vm, failover: report.id, position: node.state().applied };
             ask_site(node, winner, fence, REQUEST_TIMEOUT).await.map_err(name_error)?;
         }
-        let command = landfall_proto::model::Command::Site(Default::default(), Box::new(self.step.clone().change(vm)));
+        let command = landfall_proto::model::Command::Site(Box::new(self.step.clone().change(vm)));
         let (_, order) = node.proposer.commit(command).await.map_err(name_error)?;
         let message = format!("{name}: an operator chose to keep the version at {keep}");
         node.events.record(Happening::info("failover", message).vm(vm).node(&node.name));
         let (mut warnings, mut ending) = (Vec::new(), Vec::new());
         for (site, id) in self.losers.iter().filter(|(site, _)| node.state().peers.contains(site)) {
-            match ask_site(node, site, ExtensionRequest::End(vm, *id, order), REQUEST_TIMEOUT).await {
+            match ask_site(node, site, ExtensionRequest::End { vm, failover: *id, position: order }, REQUEST_TIMEOUT).await {
                 Ok(_) => ending.push(site.clone()),
                 Err(why) => warnings.push(format!(
                     "{site} has not stopped its version of {name}: {}. Run `landfall site resolve --keep {keep}` there, \

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmName;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Progress, RunChoices, RunVm, SiteChange, SiteRun};
 use landfall_store::state::run_options::with_force;
 
@@ -31,8 +30,11 @@ pub(in crate::site) fn compact_run(run: &SiteRun) -> Box<SiteRun> {
 /// Commits a new run, splitting a large run across several log entries.
 pub(in crate::site) async fn commit_run(node: &Node, run: SiteRun, choices: &RunChoices) -> Result<(), Refusal> {
     let (choices, total) = (with_force(&run, choices.clone()), run.vms.len());
-    let change = |part: SiteRun, offset: usize| {
-        SiteChange::BeginWith(Form, Box::new(part), offset as u32, total as u32, choices.clone())
+    let change = |part: SiteRun, offset: usize| SiteChange::BeginWith {
+        run: Box::new(part),
+        offset: offset as u32,
+        total: total as u32,
+        choices: choices.clone(),
     };
     if total <= SiteRun::VMS_PER_MESSAGE {
         return node.proposer.commit_change(change(run, 0)).await;

@@ -6,7 +6,6 @@ use data_encoding::BASE64;
 use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus, PIECE_MAX};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{ConnectionNews, ConnectionVerb, MemberAnswer, MemberRequest};
 use landfall_proto::model::{Goal, PromotionId};
 use landfall_proto::{Class, Refusal};
@@ -51,15 +50,15 @@ pub async fn forward_request(
         ConnectionRequest::Send { connection, offset, data } => {
             let bytes = BASE64.decode(data.as_bytes()).ok().filter(|bytes| bytes.len() <= PIECE_MAX);
             let invalid_data = || Refusal::invalid("data", &data, "send at most 32 KiB, encoded as Base64");
-            ConnectionVerb::Send(connection, offset, bytes.ok_or_else(invalid_data)?)
+            ConnectionVerb::Send { connection, offset, data: bytes.ok_or_else(invalid_data)? }
         }
         ConnectionRequest::Receive { connection, offset } => ConnectionVerb::Receive(connection, offset),
         ConnectionRequest::Close { connection } => ConnectionVerb::Close(connection),
     };
     let uuid = resolve(&context.node, vm).await?;
     let (_, member) = find_test_copy(&context.node.state(), uuid)?;
-    let answer = ask_node(context, member, MemberRequest::Connection(Form, uuid, verb), REQUEST_TIMEOUT).await?;
-    let MemberAnswer::Connection(_, ConnectionNews { connection, sent, received, has_ended }) = answer else {
+    let answer = ask_node(context, member, MemberRequest::Connection(uuid, verb), REQUEST_TIMEOUT).await?;
+    let MemberAnswer::Connection(ConnectionNews { connection, sent, received, has_ended }) = answer else {
         return Err(unexpected_response_error("the VM's host"));
     };
     Ok(ConnectionStatus { uuid, connection, sent, data: BASE64.encode(&received), has_ended })

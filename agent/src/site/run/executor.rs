@@ -11,7 +11,6 @@ use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::run::RunState;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, Signs, SiteAnswer, SiteRequest};
 use landfall_proto::model::{
     Command, FailoverStep, Goal, HistoryStep, Moment, Progress, RunStep, RunVm, SiteChange, SiteRun,
@@ -337,7 +336,7 @@ impl<'p> RunExecutor<'p> {
         );
         let progress = Box::new(Progress { node: holder, taken_at, ..starting });
         Ok(match history_step {
-            Some(HistoryStep::Rewind(rewind)) => SiteChange::GoBack(Form, self.number, vm, progress, rewind),
+            Some(HistoryStep::Rewind(rewind)) => SiteChange::GoBack { run: self.number, vm, progress, rewind },
             _ => {
                 SiteChange::Advance { run: self.number, vm, from: row.progress.step, progress, step: Some(step.into()) }
             }
@@ -360,7 +359,8 @@ impl<'p> RunExecutor<'p> {
             row.vm
         );
         let progress = Progress { note: Some(note), ..row.progress.at(RunStep::Starting, node.outside.clock.wall()) };
-        let change = SiteChange::GoBack(Form, self.number, row.vm, Box::new(progress), Box::new(rewind));
+        let change =
+            SiteChange::GoBack { run: self.number, vm: row.vm, progress: Box::new(progress), rewind: Box::new(rewind) };
         node.proposer.commit_change(change).await
     }
 

@@ -8,7 +8,6 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::doctor::Finding;
 use landfall_proto::Refusal;
 use landfall_proto::id::MemberId;
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Moment, SiteChange, StepFile, StepOutcome};
 use landfall_vm::steps::StepCall;
@@ -55,7 +54,7 @@ pub(in crate::site) async fn run_all(node: &Node, number: u64, moment: Moment) -
         }
         outcomes.push(outcome);
     }
-    node.proposer.commit_change(SiteChange::Steps(Form, number, moment, outcomes)).await
+    node.proposer.commit_change(SiteChange::Steps { run: number, moment, outcomes }).await
 }
 
 /// Runs one hook script. Retries for up to a minute while the VM service is unavailable, as during a restart.
@@ -82,11 +81,11 @@ async fn run_script(node: &Node, call: StepCall) -> StepOutcome {
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
     let should_query = |member: MemberId| state.members.get(&member).is_some_and(|member| !member.witness);
-    let query_host =
-        async |member: MemberId| match ask_node(context, member, MemberRequest::Steps(Form), LIST_TIMEOUT).await {
-            Ok(MemberAnswer::Steps(_, steps)) => Some((member_name(&state, member), steps)),
-            _ => None,
-        };
+    let query_host = async |member: MemberId| match ask_node(context, member, MemberRequest::Steps, LIST_TIMEOUT).await
+    {
+        Ok(MemberAnswer::Steps(steps)) => Some((member_name(&state, member), steps)),
+        _ => None,
+    };
     let live =
         member_view::liveness(&context.node).into_iter().filter(|(member, is_live)| *is_live && should_query(*member));
     let requests: Vec<_> = live.map(|(member, _)| query_host(member)).collect();

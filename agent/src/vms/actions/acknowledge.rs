@@ -4,7 +4,6 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::unusual_change::VmAcknowledged;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
-use landfall_proto::level::Form;
 use landfall_proto::model::SiteChange;
 use landfall_proto::unusual_change::ChangeStep;
 use landfall_store::state::unusual_change::change_holds;
@@ -23,7 +22,7 @@ pub async fn acknowledge(context: &AgentContext, selector: &VmSelector) -> Resul
             "run `landfall doctor` to list this site's warnings; only the replica site warns of unusual changes";
         return Err(Refusal::not_found("warning for the VM", &selector.to_string()).field("vm").remedy(remedy));
     };
-    node.proposer.commit_change(SiteChange::Changes(Form, vm, ChangeStep::Acknowledge)).await?;
+    node.proposer.commit_change(SiteChange::Changes(vm, ChangeStep::Acknowledge)).await?;
     let message = format!("an operator acknowledged this warning: {}", warning.message);
     node.events.record(Happening::info("change_acknowledged", message).vm(vm));
     Ok(VmAcknowledged::new(vm, change_holds(&state, vm, now).iter().map(|hold| hold.point.sequence).collect()))

@@ -8,7 +8,6 @@ use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
@@ -53,9 +52,10 @@ pub async fn export(context: &AgentContext, vm: &VmSelector, request: BranchExpo
         if member == context.node.me {
             return context.replicas.export_branch(vm, id, dir).await;
         }
-        let query = rpc::member(MemberRequest::ExportBranch(Form, vm, id, dir.to_string_lossy().into_owned()));
+        let query =
+            rpc::member(MemberRequest::ExportBranch { vm, branch: id, folder: dir.to_string_lossy().into_owned() });
         match query.ask_member(&context.node, member, NO_DEADLINE, codes::NODE_UNREACHABLE).await? {
-            MemberAnswer::Notes(_, files) => Ok(files),
+            MemberAnswer::Notes(files) => Ok(files),
             _ => Err(unexpected_response_error("the host with the branch")),
         }
     };
@@ -114,7 +114,7 @@ impl StoredBranch {
         if self.member == context.node.me {
             return context.replicas.begin_run_from_branch(vm, self.id, run).await;
         }
-        let query = rpc::member(MemberRequest::BeginFrom(Form, vm, self.id, run));
+        let query = rpc::member(MemberRequest::BeginFrom { vm, branch: self.id, failover: run });
         query.ask_member(&context.node, self.member, BRANCH_CHECK_TIMEOUT, codes::NODE_UNREACHABLE).await.map(drop)
     }
 }

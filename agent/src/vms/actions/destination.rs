@@ -6,7 +6,6 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
 use landfall_proto::model::{Goal, Primary, SiteRun};
@@ -178,8 +177,8 @@ pub(crate) async fn measure_departure(
     if host == context.node.me {
         return context.failover.disks.space_for_departure(vm, to.clone()).await.ok();
     }
-    let request = rpc::member(MemberRequest::Departure(Form, vm, to.clone()));
-    let MemberAnswer::Departure(_, load, needs) = request.try_ask_member(&context.node, host, deadline).await? else {
+    let request = rpc::member(MemberRequest::Departure(vm, to.clone()));
+    let MemberAnswer::Departure(load, needs) = request.try_ask_member(&context.node, host, deadline).await? else {
         return None;
     };
     Some((load, needs))
@@ -209,9 +208,9 @@ async fn fetch_peer_needs(
     let mut needs = Vec::new();
     while !loads.is_empty() {
         let count = count_fitting(&loads).max(1);
-        let request = rpc::site(SiteRequest::Needs(Form, loads.drain(..count).collect()));
+        let request = rpc::site(SiteRequest::Needs(loads.drain(..count).collect()));
         match ask_peer(&context.node, peer, &request, 2 * MEASURE_TIMEOUT).await.map_err(|why| why.message)? {
-            SiteAnswer::Needs(_, batch) => needs.extend(batch),
+            SiteAnswer::Needs(batch) => needs.extend(batch),
             _ => return Err(unexpected_response_error(peer.as_str()).message),
         }
     }

@@ -7,7 +7,6 @@ use landfall_api::shapes::seed::{ExportStatus, VmExports};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{ExportFigures, MemberAnswer, MemberRequest};
 use landfall_proto::{Class, Refusal};
 use tokio::sync::oneshot;
@@ -62,9 +61,9 @@ pub async fn list(context: &AgentContext, vm: &VmSelector, stop: bool) -> Result
         if member == node.me {
             return Some(if stop { node.exports.stop(vm) } else { node.exports.progress(vm) });
         }
-        let request = if stop { MemberRequest::StopExports(Form, vm) } else { MemberRequest::Exports(Form, vm) };
+        let request = if stop { MemberRequest::StopExports(vm) } else { MemberRequest::Exports(vm) };
         match rpc::member(request).try_ask_member(node, member, LIST_DEADLINE).await? {
-            MemberAnswer::Exports(_, figures) => Some(figures),
+            MemberAnswer::Exports(figures) => Some(figures),
             _ => None,
         }
     };

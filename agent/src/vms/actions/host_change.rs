@@ -8,7 +8,6 @@ use landfall_api::shapes::restart::{Restart, RestartedVm};
 use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::model::{HistoryStep, PromotionId, Replica, StayStep};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -116,7 +115,7 @@ async fn plan_move(
         .remedy(format!("run `landfall node restore {host}` to return the host to service")));
     }
     let step = StayStep::PlanRestart { id: PromotionId(context.node.outside.random.u128()), to };
-    state.check_history(vm, &HistoryStep::Stay(Form, step.clone()))?;
+    state.check_history(vm, &HistoryStep::Stay(step.clone()))?;
     Ok(VmRestart { vm, to, step })
 }
 

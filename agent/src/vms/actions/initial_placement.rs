@@ -8,7 +8,6 @@ use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
 use landfall_proto::extension::Chain;
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalImage;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
@@ -71,7 +70,7 @@ async fn count_existing_points(context: &AgentContext, vm: VmId, to: &Fqdn) -> R
     let Some(peer) = state.peers.get(to) else {
         return Ok(RecoveryPoints::default());
     };
-    let query = rpc::site(SiteRequest::Rewind(Form, vm, RewindRequest::Holds(Form)));
+    let query = rpc::site(SiteRequest::Rewind(vm, RewindRequest::Holds));
     let mut answer = peers::ask_peer_within(node, peer, &query, LOCATE_DEADLINE).await;
     if answer.is_err() {
         // A timeout does not mean that there are no points. Wait longer if that site confirms that a replica exists.
@@ -82,7 +81,7 @@ async fn count_existing_points(context: &AgentContext, vm: VmId, to: &Fqdn) -> R
         }
     }
     match answer.flatten() {
-        Ok(SiteAnswer::Rewind(_, RewindAnswer::Holds(_, points))) => {
+        Ok(SiteAnswer::Rewind(RewindAnswer::Holds(points))) => {
             let is_older = |point: &&HeldPoint| point.holds.iter().any(|hold| hold.reason == HoldReason::RecoveryPoint);
             RecoveryPoints::try_from(points.iter().filter(is_older).take(RECOVERY_POINTS_MAX.into()).count() as u64)
         }

@@ -1,7 +1,6 @@
 //! The `network` commands: per-adapter failover addresses, subnet mapping rules, and a preview of their effect.
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::model::{Addresses, Command, Family, NetworkChange, NetworkRule, Replica, RuleServers, SiteChange};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -249,7 +248,7 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
     let command = if servers == RuleServers::default() {
         Command::Network(Box::new(NetworkChange::AddRule(rule.clone())))
     } else {
-        Command::Site(Form, Box::new(SiteChange::AddRule(Form, rule.clone(), servers)))
+        Command::Site(Box::new(SiteChange::AddRule(rule.clone(), servers)))
     };
     node.proposer.commit(command).await?;
     let message = format!("added a rule that maps subnet {from} of {} to {to}", rule.peer);

@@ -6,7 +6,6 @@ use landfall_api::shapes::disks::DiskSelection;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::vm_set::VmSet;
 use landfall_proto::id::DiskTarget;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_vm::launching::is_disk_of_guest;
@@ -75,7 +74,7 @@ pub async fn select_disks(
     if disks.iter().all(|disk| excluded.contains(disk)) {
         return Err(Refusal::invalid("exclude", &names, "leave at least one disk to replicate"));
     }
-    let change = SiteChange::Exclude(Form, id, excluded.into_iter().collect());
+    let change = SiteChange::Exclude(id, excluded.into_iter().collect());
     context.node.proposer.commit_change(change).await?;
     record_event(context, id, "replication_changed", "has a new list of excluded disks");
     show(context, &id.into()).await

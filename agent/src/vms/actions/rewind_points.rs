@@ -7,7 +7,6 @@ use landfall_api::shapes::point::PointStatus;
 use landfall_api::shapes::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{RestoreRequest, RewindAnswer, RewindRequest, TrailListing, Which, Window};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
@@ -49,15 +48,15 @@ pub(crate) async fn handle_member_request(
             RewindAnswer::Point(context.replicas.points.tick_before(vm, time).await?, Vec::new())
         }
         RewindRequest::Label(label) => label_newest_point(context, vm, label).await.map(|()| RewindAnswer::Done)?,
-        RewindRequest::SameDisks(_, root) => context.replicas.points.same_disks(vm, root).await?,
-        RewindRequest::Holds(_) => RewindAnswer::Holds(Form, context.replicas.points.list_holds(vm).await?),
+        RewindRequest::SameDisks(root) => context.replicas.points.same_disks(vm, root).await?,
+        RewindRequest::Holds => RewindAnswer::Holds(context.replicas.points.list_holds(vm).await?),
         RewindRequest::ForwardOlder(_) => {
             super::replication_control::forward_older_points(context, vm).await.map(|()| RewindAnswer::Done)?
         }
         RewindRequest::Plan(_) => {
             return Err(Refusal::outdated("the other site has a host that is older than 0.7.0"));
         }
-        RewindRequest::Restore(_, request) => {
+        RewindRequest::Restore(request) => {
             match request {
                 RestoreRequest::Plan(disks, choices) => {
                     return context
@@ -70,7 +69,7 @@ pub(crate) async fn handle_member_request(
                 RestoreRequest::Pin(point) => context.replicas.points.pin_target(vm, point).await?,
                 RestoreRequest::KeepNewest(target) => context.replicas.points.keep_newest(vm, target).await?,
                 RestoreRequest::Relist(point) => context.replicas.points.relist_target(vm, point).await?,
-                RestoreRequest::Finished(_, point) => context.replicas.points.record_finished(vm, point).await?,
+                RestoreRequest::Finished(point) => context.replicas.points.record_finished(vm, point).await?,
                 RestoreRequest::Release(point) => context.replicas.points.release_target(vm, point, None).await?,
                 RestoreRequest::Postpone(point) => {
                     context.replicas.points.release_target(vm, point, Some(Label::DAYS)).await?
@@ -98,7 +97,7 @@ pub(crate) async fn handle_member_request(
 
 /// Reports a point that is held after an unusual change as a kept point, which every version understands.
 fn with_released_reasons(mut answer: RewindAnswer) -> RewindAnswer {
-    if let RewindAnswer::Holds(_, points) = &mut answer {
+    if let RewindAnswer::Holds(points) = &mut answer {
         let holds = points.iter_mut().flat_map(|point| &mut point.holds);
         holds.filter(|hold| hold.reason == HoldReason::UnusualChange).for_each(|hold| hold.reason = HoldReason::Kept);
     }
@@ -116,7 +115,7 @@ pub(crate) async fn handle_primary_request(
     let state = context.node.state();
     let holder = match request {
         // A restore that a failover has ended must still be able to give up its pin.
-        RewindRequest::Restore(_, RestoreRequest::Postpone(_)) => assignment::replica_sent_by(&state, from, vm)?.holder,
+        RewindRequest::Restore(RestoreRequest::Postpone(_)) => assignment::replica_sent_by(&state, from, vm)?.holder,
         _ => assignment::replica_readable_by(&state, from, vm)?.holder,
     };
     match request {
@@ -127,15 +126,15 @@ pub(crate) async fn handle_primary_request(
             }
             Ok(answer)
         }
-        RewindRequest::Disks(_, point, disks) => {
+        RewindRequest::Disks(point, disks) => {
             if state.are_new_disks(vm, point, &disks) {
-                context.node.proposer.commit_change(SiteChange::Disks(Form, vm, point, disks)).await?;
+                context.node.proposer.commit_change(SiteChange::Disks { vm, since: point, disks }).await?;
             }
             Ok(RewindAnswer::Done)
         }
-        RewindRequest::Behind(_, report) => {
+        RewindRequest::Behind(report) => {
             if behind_report(&state, vm) != report {
-                context.node.proposer.commit_change(SiteChange::Behind(Form, vm, report)).await?;
+                context.node.proposer.commit_change(SiteChange::Behind(vm, report)).await?;
             }
             Ok(RewindAnswer::Done)
         }
@@ -144,7 +143,6 @@ pub(crate) async fn handle_primary_request(
         | RewindRequest::Label(_)
         | RewindRequest::SameDisks(..)
         | RewindRequest::Restore(
-            _,
             RestoreRequest::Pin(_)
             | RestoreRequest::KeepNewest(_)
             | RestoreRequest::Relist(_)
@@ -152,7 +150,7 @@ pub(crate) async fn handle_primary_request(
             | RestoreRequest::Release(_)
             | RestoreRequest::Postpone(_),
         ) => send_to_member(context, holder, vm, request).await,
-        RewindRequest::Holds(_) => send_to_member(context, holder, vm, request).await.map(with_released_reasons),
+        RewindRequest::Holds => send_to_member(context, holder, vm, request).await.map(with_released_reasons),
         _ => Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only members of the site may send this request")
             .remedy(Refusal::UPGRADE)),
     }
@@ -170,12 +168,12 @@ pub(crate) async fn send_to_member(
     }
     let deadline = match request {
         RewindRequest::Create(..) => POINT_DEADLINE,
-        RewindRequest::Restore(_, RestoreRequest::Plan(..)) => PLAN_DEADLINE,
+        RewindRequest::Restore(RestoreRequest::Plan(..)) => PLAN_DEADLINE,
         _ => rewind::REQUEST_TIMEOUT / 2,
     };
-    let question = rpc::member(MemberRequest::Rewind(Form, vm, request));
+    let question = rpc::member(MemberRequest::Rewind(vm, request));
     match question.ask_member(&context.node, member, deadline, codes::NODE_UNREACHABLE).await? {
-        MemberAnswer::Rewind(_, answer) => Ok(answer),
+        MemberAnswer::Rewind(answer) => Ok(answer),
         _ => Err(unexpected_response_error("the VM's host")),
     }
 }
@@ -188,7 +186,7 @@ async fn label_newest_point(context: &AgentContext, vm: VmId, label: Label) -> R
         return Err(Refusal::new(Class::Failed, codes::NOT_SENT, message).remedy("repeat the command"));
     }
     let until = context.node.retention_clock.after(label.until.0);
-    let change = SiteChange::Label(Form, vm, Label { until, ..label });
+    let change = SiteChange::Label(vm, Label { until, ..label });
     context.node.proposer.commit_change(change).await
 }
 
@@ -308,13 +306,13 @@ pub async fn list_holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<P
     let vm = resolve_including_former(context, vm).await?;
     let state = context.node.state();
     let to_holds = |site: Option<Fqdn>, answer: RewindAnswer| match answer {
-        RewindAnswer::Holds(_, points) => Ok(points.into_iter().map(move |point| PointHolds::of(site.clone(), point))),
+        RewindAnswer::Holds(points) => Ok(points.into_iter().map(move |point| PointHolds::of(site.clone(), point))),
         _ => Err(unexpected_response_error("the replica host")),
     };
     let mut rows = Vec::new();
     match find_points_host(context, vm).await {
         Ok((member, _)) => {
-            rows.extend(to_holds(None, send_to_member(context, member, vm, RewindRequest::Holds(Form)).await?)?)
+            rows.extend(to_holds(None, send_to_member(context, member, vm, RewindRequest::Holds).await?)?)
         }
         Err(_) if state.primaries.contains(&vm) => {}
         Err(why) => return Err(why),
@@ -322,7 +320,7 @@ pub async fn list_holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<P
     if let Some(primary) = state.primaries.get(&vm) {
         rows.extend(to_holds(
             Some(primary.to.clone()),
-            rewind::ask_replica_site(&context.node, primary, RewindRequest::Holds(Form)).await?,
+            rewind::ask_replica_site(&context.node, primary, RewindRequest::Holds).await?,
         )?);
     }
     Ok(rows)

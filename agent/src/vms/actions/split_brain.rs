@@ -2,7 +2,6 @@
 
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{FailoverStep, Peer, PointName, PromotionId, PromotionState, Side};
 use landfall_proto::{Class, Refusal};
@@ -171,7 +170,7 @@ fn with_way_to_follow(state: &State, vm: VmId, why: Refusal) -> Refusal {
 /// unreachable now, it rejects the choice later, and the operator must choose again.
 async fn refuse_if_suspected(context: &AgentContext, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
     let Some(peer) = state.peers.get(other) else { return Ok(()) };
-    match peers::ask_peer(&context.node, peer, &rpc::site_done(SiteRequest::Obeys(Form, vm))).await {
+    match peers::ask_peer(&context.node, peer, &rpc::site_done(SiteRequest::Obeys(vm))).await {
         Ok(Err(refusal)) if refusal.code == ONLY_FROM_AWAY => Err(refusal),
         _ => Ok(()),
     }

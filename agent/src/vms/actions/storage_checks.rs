@@ -5,7 +5,6 @@ use std::time::Duration;
 use landfall_api::shapes::Utc;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberRequest, SiteRequest};
 use landfall_store::State;
 use landfall_store::state::last_images::LastImages;
@@ -26,7 +25,7 @@ pub(crate) async fn host_storage_error(context: &AgentContext, vm: VmId, code: &
     let error = if host == node.me {
         Box::pin(context.failover.disks.check_storage(vm)).await.err()
     } else {
-        rpc::member(MemberRequest::CheckStorage(Form, vm))
+        rpc::member(MemberRequest::CheckStorage(vm))
             .ask_member(node, host, CHECK_TIMEOUT, codes::NODE_UNREACHABLE)
             .await
             .err()
@@ -43,7 +42,7 @@ pub(crate) async fn local_disk_damage(context: &AgentContext, vm: VmId) -> Optio
 pub(crate) async fn remote_disk_damage(node: &Node, site: &Fqdn, vm: VmId) -> Option<Refusal> {
     let state = node.state();
     let peer = state.peers.get(site)?;
-    let query = rpc::site_done(SiteRequest::CheckStorage(Form, vm));
+    let query = rpc::site_done(SiteRequest::CheckStorage(vm));
     peers::ask_peer_within(node, peer, &query, 2 * CHECK_TIMEOUT)
         .await
         .ok()?

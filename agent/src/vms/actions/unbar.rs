@@ -3,7 +3,6 @@
 use landfall_api::events::Happening;
 use landfall_api::shapes::rewind::{VmUnbar, VmUnbarred};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::level::Form;
 use landfall_proto::model::SiteChange;
 use landfall_proto::{Class, Refusal};
 
@@ -38,7 +37,7 @@ pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnb
         let message = format!("this command needs confirmation. Afterwards, VM {vm} {outcome}");
         return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).remedy("confirm with --yes"));
     }
-    node.proposer.commit_change(SiteChange::Unbar(Form, vm)).await?;
+    node.proposer.commit_change(SiteChange::Unbar(vm)).await?;
     context.failover.restores.abandon_restore(vm).await?;
     let summary = format!("VM {vm} {outcome}.");
     node.events.record(Happening::warning("image_abandoned", summary.clone()).vm(vm).node(&node.name));

@@ -8,7 +8,6 @@ use landfall_proto::extension::{
     Chain, ChainState, ClaimReport, ExtensionAnswer, ExtensionRequest, ExtensionStep, FailoverReport,
 };
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::SenderFigures;
 use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
@@ -57,20 +56,20 @@ pub(crate) async fn handle_request(
             let home = &chain_of(vm, |chain| &chain.far)?.home;
             return Ok(ExtensionAnswer::ReachesHome(reaches(node, home).await));
         }
-        ExtensionRequest::Fence(vm, id, order) => {
+        ExtensionRequest::Fence { vm, failover: id, position: order } => {
             chain_of(vm, |chain| &chain.home)?;
             node.proposer.commit_change(ExtensionStep::Fence(id, order).change(vm)).await?;
         }
-        ExtensionRequest::End(vm, id, order) => {
+        ExtensionRequest::End { vm, failover: id, position: order } => {
             chain_of(vm, |chain| &chain.home)?;
             node.proposer.commit_change(ExtensionStep::End(id, order).change(vm)).await?;
             let message = format!("an operator at {from} chose another version of VM {vm}, so its failover here ends");
             node.events.record(Happening::warning("failover", message).vm(vm).node(&node.name));
         }
-        ExtensionRequest::Mark(vm, mark, ended) => {
+        ExtensionRequest::Mark { vm, mark, ended } => {
             // The state must be current, because a mark that seems unchanged is not committed.
             confirm::catch_up(node).await?;
-            let (state, step) = (node.state(), ExtensionStep::Mark(from.clone(), mark, ended));
+            let (state, step) = (node.state(), ExtensionStep::Mark { site: from.clone(), mark, ended });
             check_extension_step(&state, vm, &step, node.outside.clock.wall())?;
             if extension(&state, vm).is_some_and(|row| row.mark != mark) {
                 node.proposer.commit_change(step.change(vm)).await?;
@@ -134,7 +133,7 @@ async fn prepare_for_point(
         node.events.record(Happening::warning("point_held", message).vm(vm).node(&node.name));
     }
     if state.are_new_disks(vm, point, &disks) {
-        node.proposer.commit_change(SiteChange::Disks(Form, vm, point, disks)).await?;
+        node.proposer.commit_change(SiteChange::Disks { vm, since: point, disks }).await?;
     }
     Ok(())
 }
@@ -265,9 +264,9 @@ pub(crate) async fn forwarder_status(context: &AgentContext, state: &State, vm: 
     if holder == context.node.me {
         return context.senders.forwarder_status(vm);
     }
-    let question = rpc::member(MemberRequest::Forwarder(Form, vm));
+    let question = rpc::member(MemberRequest::Forwarder(vm));
     match question.try_ask_member(&context.node, holder, FIGURES_TIMEOUT).await? {
-        MemberAnswer::Forwarder(_, status) => status.map(|status| *status),
+        MemberAnswer::Forwarder(status) => status.map(|status| *status),
         _ => None,
     }
 }

@@ -13,7 +13,6 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest};
 use landfall_proto::id::Fqdn;
-use landfall_proto::level::Form;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use tokio::time::timeout;
 
@@ -28,7 +27,7 @@ pub(crate) async fn ask_site(
     request: ExtensionRequest,
     deadline: Duration,
 ) -> Result<ExtensionAnswer, Refusal> {
-    let question = rpc::site(SiteRequest::Extension(Form, request));
+    let question = rpc::site(SiteRequest::Extension(request));
     let silent_error = |_| {
         Refusal::new(
             landfall_proto::Class::Unreachable,
@@ -37,7 +36,7 @@ pub(crate) async fn ask_site(
         )
     };
     match timeout(deadline, super::ask_peer(node, site, &question, deadline)).await.map_err(silent_error)?? {
-        SiteAnswer::Extension(_, answer) => Ok(answer),
+        SiteAnswer::Extension(answer) => Ok(answer),
         _ => Err(unexpected_response_error(site.as_str())),
     }
 }

@@ -7,7 +7,6 @@ use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, RunFigures};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{FailoverKind, PromotionId, Replica, Rival};
@@ -191,9 +190,9 @@ pub(crate) async fn test_leftovers(
         (node.vms.local(), context.failover.failed_over.has_test_files(vm, id).await != Ok(false))
     } else {
         let listed = vm_list::fetch_from_member(node, host, QUERY_TIMEOUT).await?;
-        let question = rpc::member(MemberRequest::HasTestFiles(Form, vm, id));
+        let question = rpc::member(MemberRequest::HasTestFiles(vm, id));
         let answer = question.ask(&node.calls, &control_target(&state, host)?, QUERY_TIMEOUT).await;
-        (listed, !matches!(answer, Ok(Ok(MemberAnswer::HasTestFiles(_, false)))))
+        (listed, !matches!(answer, Ok(Ok(MemberAnswer::HasTestFiles(false)))))
     };
     let host = member_name(&state, host);
     if listed.iter().any(|local| local.vm.id == test_vm_id(id)) {

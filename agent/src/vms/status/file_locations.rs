@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::id::{NodeName, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::{LocalImage, VmFiles};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::Member;
@@ -36,9 +35,9 @@ pub(crate) async fn images_on(context: &AgentContext, node: &NodeName, vm: VmId)
     if member.id == context.node.me {
         return context.replicas.inventory.estimate_images(vm).await.unwrap_or_default();
     }
-    let question = rpc::member(MemberRequest::EstimateImages(Form, vm));
+    let question = rpc::member(MemberRequest::EstimateImages(vm));
     match query_live_member(&context.node, member, &question, FILES_DEADLINE).await {
-        Ok(MemberAnswer::Images(_, images)) => images,
+        Ok(MemberAnswer::Images(images)) => images,
         // The node is too old or too slow for an estimate. The files' own sizes differ only if they are compressed.
         _ => fetch_files(context, member, vm).await.map(|files| files.images).unwrap_or_default(),
     }

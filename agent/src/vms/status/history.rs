@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use landfall_api::shapes::branch::BranchStatus;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Epoch, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::site::{KeptBranch, MemberAnswer, MemberRequest};
 use landfall_proto::model::{Member, Replica};
@@ -32,11 +31,11 @@ pub(crate) async fn former_replicas(context: &AgentContext, vm: VmId) -> Vec<(Re
         let (storage, mut points) = if member.id == node.me {
             context.replicas.points.former_points(vm).await.ok()?
         } else {
-            match query_live_member(node, member, &rpc::member(MemberRequest::Former(Form, vm)), POINTS_DEADLINE)
+            match query_live_member(node, member, &rpc::member(MemberRequest::Former(vm)), POINTS_DEADLINE)
                 .await
                 .ok()?
             {
-                MemberAnswer::Former(_, storage, points) => (storage, points),
+                MemberAnswer::Former(storage, points) => (storage, points),
                 _ => return None,
             }
         };
@@ -103,11 +102,11 @@ pub(crate) async fn list_branches(context: &AgentContext, vm: VmId) -> Vec<Branc
         let stored = if member.id == node.me {
             tokio::time::timeout(BRANCHES_DEADLINE, context.replicas.points.list_branches(vm)).await.ok()?.ok()?
         } else {
-            match query_live_member(node, member, &rpc::member(MemberRequest::Branches(Form, vm)), BRANCHES_DEADLINE)
+            match query_live_member(node, member, &rpc::member(MemberRequest::Branches(vm)), BRANCHES_DEADLINE)
                 .await
                 .ok()?
             {
-                MemberAnswer::Branches(_, stored) => stored,
+                MemberAnswer::Branches(stored) => stored,
                 _ => return None,
             }
         };

@@ -101,8 +101,7 @@ async fn check(context: &AgentContext, state: &State, key: (VmId, PromotionId)) 
 async fn compare_run_times(context: &AgentContext, vm: VmId, rival: &Rival) -> Option<()> {
     let (node, state) = (&context.node, context.node.state());
     let known = second_version(&state, vm).filter(|_| state.level_with(&rival.from) >= feature::RUN_TIMES)?;
-    let Ok(SiteAnswer::Activity(_, there, _)) = ask_site(node, &rival.from, SiteRequest::Activity(Form, vm)).await
-    else {
+    let Ok(SiteAnswer::Activity(there, _)) = ask_site(node, &rival.from, SiteRequest::Activity(vm)).await else {
         return None;
     };
     let (here, testing) = (assess(context, vm).await?.0, &node.config.testing);
@@ -118,12 +117,12 @@ async fn compare_run_times(context: &AgentContext, vm: VmId, rival: &Rival) -> O
 async fn collect_activity(context: &AgentContext, vm: VmId, failover: FailoverTime) -> VersionActivity {
     let node = &context.node;
     let (state, live) = (node.state(), member_view::liveness(node));
-    let question = rpc::member(MemberRequest::Activity(Form, vm, failover));
+    let question = rpc::member(MemberRequest::Activity(vm, failover));
     let ask = async |host: MemberId| match host {
         _ if host == node.me => Some(recording::local_activity(context, vm, failover).await),
         _ if live.get(&host) != Some(&true) => None,
         _ => match question.try_ask_member(node, host, HOST_TIMEOUT).await? {
-            MemberAnswer::Activity(_, activity) => Some(activity),
+            MemberAnswer::Activity(activity) => Some(activity),
             _ => None,
         },
     };
@@ -155,7 +154,7 @@ async fn assess(context: &AgentContext, vm: VmId) -> Option<(VersionActivity, Op
 }
 
 async fn commit(node: &Node, vm: VmId, report: Divergence) -> Result<(), Refusal> {
-    node.proposer.commit_change(SiteChange::Diverged(Form, vm, report)).await
+    node.proposer.commit_change(SiteChange::Diverged(vm, report)).await
 }
 
 /// Fails if this site's version of `vm`, which another site has failed over, may be in production.
@@ -177,8 +176,8 @@ async fn ask_site(node: &Node, site: &Fqdn, request: SiteRequest) -> Result<Site
 async fn report_failover(node: &Node, vm: VmId, promotion: &Promotion, home: &Fqdn) -> Result<(), Refusal> {
     // Send the age, because the clocks of the two sites may differ.
     let age = node.outside.clock.wall().0.saturating_sub(promotion.started_at.0);
-    match ask_site(node, home, SiteRequest::FailedOver(Form, vm, promotion.id, age)).await? {
-        SiteAnswer::SecondVersion(_, second) => copy_verdict(node, vm, promotion.id, second).await,
+    match ask_site(node, home, SiteRequest::FailedOver { vm, failover: promotion.id, age_ms: age }).await? {
+        SiteAnswer::SecondVersion(second) => copy_verdict(node, vm, promotion.id, second).await,
         _ => Err(unexpected_response_error(home.as_str())),
     }
 }
@@ -213,7 +212,7 @@ pub(crate) async fn handle_failed_over(
         commit(node, vm, Divergence { id, failed_over_at, second: None }).await?;
         assess(context, vm).await;
     }
-    Ok(SiteAnswer::SecondVersion(Form, second_version(&node.state(), vm)))
+    Ok(SiteAnswer::SecondVersion(second_version(&node.state(), vm)))
 }
 
 /// Answers the site `from` with what this site's version of `vm` has done since the failover between the two.
@@ -223,7 +222,7 @@ pub(crate) async fn handle_activity(context: &AgentContext, from: &Fqdn, vm: VmI
     let is_split = record.peer() == Some(from) && (record.rival.is_some() || record.is_failed_over());
     let assessed = if is_split { assess(context, vm).await } else { None };
     let (activity, second) = assessed.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-    Ok(SiteAnswer::Activity(Form, activity, second))
+    Ok(SiteAnswer::Activity(activity, second))
 }
 
 /// Makes sure that `other` knows of the failover of `vm`, and asks what its version has done since.
@@ -236,7 +235,7 @@ async fn query_other_version(node: &Node, state: &State, vm: VmId, other: &Fqdn)
     {
         report_failover(node, vm, promotion, other).await?;
     }
-    ask_site(node, other, SiteRequest::Activity(Form, vm)).await
+    ask_site(node, other, SiteRequest::Activity(vm)).await
 }
 
 /// Compares this site's version of `vm` with the one at `other`. Empty unless an unplanned failover has split them.
@@ -257,7 +256,7 @@ pub(crate) async fn compare(context: &AgentContext, vm: VmId, other: &Fqdn) -> C
         comparison.is_reported = has_left;
     }
     match there {
-        Ok(SiteAnswer::Activity(_, activity, second)) => {
+        Ok(SiteAnswer::Activity(activity, second)) => {
             comparison.lines.push(describe_activity(other, &activity));
             comparison.activities.push((other.clone(), activity));
             comparison.second = if has_left { comparison.second } else { second };

@@ -4,7 +4,6 @@ use landfall_proto::extension::ChainState::{Active, Inactive, Off};
 use landfall_proto::extension::ExtensionStep::{self, ClearMark, Follow, Hold, ReceiveDirectly, Release, WillMark};
 use landfall_proto::extension::{Chain, OutageMark};
 use landfall_proto::id::{Root, UnixMillis};
-use landfall_proto::level::Form;
 use landfall_proto::model::{Amendment, BehindReport, Command, FailoverStep, HistoryStep, PointName, SiteChange};
 use landfall_proto::replica_record::{FolderImport, ImportStep};
 
@@ -60,7 +59,7 @@ fn imported(lost: &Bench, at: char) -> Bench {
     let (storage, next_run) = (name("default"), id(9));
     let import = FolderImport { host: R1, storage, record, newest: 5, is_trusted: false, resumption: None, next_run };
     let mut new = site(at);
-    new.ok(change(SiteChange::Import(Form, vm_id(), ImportStep::Import(Box::new(import)))));
+    new.ok(change(SiteChange::Import(vm_id(), ImportStep::Import(Box::new(import)))));
     new
 }
 
@@ -69,7 +68,10 @@ fn far_accepts_only_near_while_the_chain_is_active_and_only_home_otherwise() {
     let mut far = replica_site(FAR);
     assert_eq!(forwarding_refusal(&far, NEAR, None), None);
     assert_eq!(forwarding_refusal(&far, OTHER, None).as_deref(), Some("not_extended"));
-    assert_eq!(far.reject(ExtensionStep::Mark(cap(OTHER), Some(outage(1)), Vec::new())), "not_extended");
+    assert_eq!(
+        far.reject(ExtensionStep::Mark { site: cap(OTHER), mark: Some(outage(1)), ended: Vec::new() }),
+        "not_extended"
+    );
     assert_eq!(direct_refusal(&far).as_deref(), Some("other_sender"));
     assert_eq!(far.reject(ReceiveDirectly(Some(5))), "other_sender");
     for state in [Inactive, Off] {
@@ -85,7 +87,10 @@ fn near_accepts_homes_points_but_nothing_that_far_forwards_or_marks() {
     let mut near = replica_site(NEAR);
     assert_eq!(direct_refusal(&near), None);
     assert_eq!(forwarding_refusal(&near, FAR, None).as_deref(), Some("not_extended"));
-    assert_eq!(near.reject(ExtensionStep::Mark(cap(FAR), Some(outage(1)), Vec::new())), "not_extended");
+    assert_eq!(
+        near.reject(ExtensionStep::Mark { site: cap(FAR), mark: Some(outage(1)), ended: Vec::new() }),
+        "not_extended"
+    );
 }
 
 #[test]
@@ -327,7 +332,7 @@ fn import_restores_a_marked_row_as_active_and_any_other_live_row_as_inactive() {
 fn far_trusts_a_forwarded_definition_only_if_it_trusts_both_other_sites() {
     let trust = |site: char| {
         let amendment = Amendment { trusted: Some(true), ..Amendment::default() };
-        Command::Amend(Form, name(cap(site).as_str()), Box::new(amendment))
+        Command::Amend(name(cap(site).as_str()), Box::new(amendment))
     };
     let is_trusted = |far: &Bench| is_definition_trusted(&far.state, far.replica(VM));
     for (first, second) in [(HOME, NEAR), (NEAR, HOME)] {
@@ -355,7 +360,7 @@ fn failover_at_far_inherits_nears_suspicion_of_home() {
     assert_eq!(suspicious, Some(OutageMark { is_home_suspect: true, ..outage(1) }));
     for (mark, is_suspect) in [(suspicious, true), (Some(outage(1)), false)] {
         let mut far = replica_site(FAR);
-        far.accept(ExtensionStep::Mark(cap(NEAR), mark, Vec::new()));
+        far.accept(ExtensionStep::Mark { site: cap(NEAR), mark, ended: Vec::new() });
         far.fail_over(2);
         assert_eq!(far.state.is_recovered(vm_id()), is_suspect);
     }

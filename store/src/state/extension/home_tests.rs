@@ -3,7 +3,7 @@
 use landfall_proto::extension::ChainState::{Active, Inactive, Off};
 use landfall_proto::extension::ExtensionStep::{self, Extend, Move, Over};
 use landfall_proto::extension::FailoverReport;
-use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{Command, FailoverStep, Frequency, Goal, Protection, Right, RunStep, Side, SiteChange};
 
 use super::home::{bar_of, other_bars};
@@ -19,7 +19,7 @@ fn protection(to: char) -> Command {
 }
 
 fn extend_all(far: char) -> Command {
-    change(SiteChange::ExtendAll(Form, Some(cap(far))))
+    change(SiteChange::ExtendAll(Some(cap(far))))
 }
 
 fn has_ended(home: &Bench, run: u64) -> bool {

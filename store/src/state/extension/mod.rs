@@ -198,7 +198,7 @@ impl State {
                 Ok(())
             }
             ExtensionStep::WillForward { point, base, breaks } => self.record_forwarded(vm, *point, *base, *breaks),
-            ExtensionStep::Mark(near, mark, ended) => self.set_mark(vm, near, *mark, ended),
+            ExtensionStep::Mark { site: near, mark, ended } => self.set_mark(vm, near, *mark, ended),
             ExtensionStep::ClearMark(newest) => self.clear_mark(entry, vm, *newest),
             ExtensionStep::Hold(point) => self.hold_replaced(entry, vm, Some(*point)),
             ExtensionStep::ReceiveDirectly(newest) => self.receive_directly(entry, vm, *newest),

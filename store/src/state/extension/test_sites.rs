@@ -3,7 +3,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::extension::{Chain, ChainState, ExtensionStep, FailoverReport, OutageMark};
 use landfall_proto::id::{Fqdn, Position, UnixMillis};
-use landfall_proto::level::{Form, Level, Since};
+use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{
     Boot, Command, FailbackStep, FailoverStep, Found, Frequency, Goal, HistoryStep, HomeContent, HomeStep, Loss,
     PointName, Progress, PromotionId, Rival, Round, RunStep, RunVm, SiteChange, SiteRun, StayStep,
@@ -28,7 +28,7 @@ pub(super) const WRITTEN: HomeContent = HomeContent::Written(Round { point: POIN
 pub(super) fn site(letter: char) -> Bench {
     let (cluster, ca) = (name(&format!("Cluster-{letter}")), vec![letter as u8; 300]);
     let mut site = Bench::founded_as(Found { cluster, cap: cap(letter), ca, ..founding() });
-    site.ok(Command::Raise(Form, Level(9)));
+    site.ok(Command::Raise(Level(9)));
     site.set(&[("replication_enabled", "true")]);
     for other in [HOME, NEAR, FAR, OTHER].into_iter().filter(|other| *other != letter) {
         let mut peer = peer(other, 5);
@@ -86,7 +86,7 @@ pub(super) fn outage(failover: u128) -> OutageMark {
 
 /// Returns Near's request to set or clear the mark, after it has `ended` some failovers.
 pub(super) fn mark(failover: Option<u128>, ended: &[u128]) -> ExtensionStep {
-    ExtensionStep::Mark(cap(NEAR), failover.map(outage), ended.iter().copied().map(id).collect())
+    ExtensionStep::Mark { site: cap(NEAR), mark: failover.map(outage), ended: ended.iter().copied().map(id).collect() }
 }
 
 pub(super) fn report(failover: u128) -> FailoverReport {
@@ -113,15 +113,15 @@ pub(super) fn order(number: u64) -> Position {
 }
 
 pub(super) fn change(change: SiteChange) -> Command {
-    Command::Site(Form, Box::new(change))
+    Command::Site(Box::new(change))
 }
 
 pub(super) fn history(step: HistoryStep) -> Command {
-    change(SiteChange::History(Form, vm_id(), step))
+    change(SiteChange::History(vm_id(), step))
 }
 
 pub(super) fn failback_step(step: FailbackStep) -> Command {
-    history(HistoryStep::Failback(Form, step))
+    history(HistoryStep::Failback(step))
 }
 
 /// Returns the token of the site run with this number.
@@ -195,7 +195,7 @@ impl Bench {
     /// Lists [`POINT`] again under `number`, for the points of `failover` or else Home's.
     pub(super) fn fork(&mut self, failover: Option<u128>, number: u64) {
         let fork = StayStep::Fork { epoch: self.replica(VM).epoch, run: failover.map(id), from: POINT, number };
-        self.ok(history(HistoryStep::Stay(Form, fork)));
+        self.ok(history(HistoryStep::Stay(fork)));
     }
 
     /// Begins a site run of the VM with the site `with`, and returns its number.

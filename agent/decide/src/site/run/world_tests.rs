@@ -2,7 +2,7 @@
 //!
 //! The states and the decisions are the real ones. This file simulates what `failover` and `site::run` do with them.
 
-use landfall_proto::level::{Form, Level};
+use landfall_proto::level::Level;
 use landfall_proto::message::control::HandOffRequest;
 use landfall_proto::model::{
     Boot, Command, DepartureState, Found, HandOff, HistoryStep, Loss, PromotionId, Rival, Side, SiteChange,
@@ -102,7 +102,7 @@ impl World {
     }
 
     pub fn change(&mut self, at: usize, change: SiteChange) -> Result<(), Refusal> {
-        self.commit(at, Command::Site(Form, Box::new(change)))
+        self.commit(at, Command::Site(Box::new(change)))
     }
 
     fn step(&mut self, at: usize, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
@@ -155,7 +155,7 @@ impl World {
         if guest.runs {
             (guest.runs, guest.done_for) = (self.troubles.is_stubborn && number == 1, None);
         } else {
-            self.change(at, SiteChange::History(Form, VMS[number], HistoryStep::MoveIn(POINT))).unwrap();
+            self.change(at, SiteChange::History(VMS[number], HistoryStep::MoveIn(POINT))).unwrap();
         }
     }
 

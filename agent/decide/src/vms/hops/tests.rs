@@ -5,7 +5,6 @@ use landfall_api::shapes::next::{Action, Need};
 use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_proto::Class;
 use landfall_proto::extension::{ExtensionStep, OutageMark};
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, FailoverStep, PromotionId, Rival};
 
 use super::*;
@@ -61,7 +60,7 @@ impl Site {
     }
 
     fn after(mut self, step: ExtensionStep) -> Self {
-        commit(&mut self.sites.states[self.at], Command::Site(Form, Box::new(step.change(VM)))).unwrap();
+        commit(&mut self.sites.states[self.at], Command::Site(Box::new(step.change(VM)))).unwrap();
         self
     }
 
@@ -163,7 +162,8 @@ fn far_cannot_call_a_failover_outdated_at_home_or_once_home_has_chosen_it() {
     assert_eq!(home.hops().near.verdict, ReplicaVerdict::FailedOver);
 
     let mark = OutageMark { failover: FAILOVER, is_home_suspect: false };
-    let far = Site::far(30).after(ExtensionStep::Mark(name("third.test"), Some(mark), Vec::new()));
+    let far =
+        Site::far(30).after(ExtensionStep::Mark { site: name("third.test"), mark: Some(mark), ended: Vec::new() });
     let far = far.after(ExtensionStep::ClearMark(None)).hears("third.test", claim.clone());
     assert_eq!(far.hops().near.verdict, ReplicaVerdict::Superseded);
     let far = far.hears("third.test", ClaimReport { is_chosen: true, ..claim });

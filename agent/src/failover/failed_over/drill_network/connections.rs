@@ -78,7 +78,9 @@ impl TestNetworks {
                 open_connection(&network, route, port, random)
                     .map(|connection| ConnectionNews { connection, ..ConnectionNews::default() })
             }
-            ConnectionVerb::Send(number, offset, bytes) => look_up(number)?.send(offset, &bytes).await,
+            ConnectionVerb::Send { connection: number, offset, data: bytes } => {
+                look_up(number)?.send(offset, &bytes).await
+            }
             ConnectionVerb::Receive(number, offset) => look_up(number)?.receive(offset).await,
             ConnectionVerb::Close(number) => {
                 look_up(number).into_iter().for_each(|_| network.lock().close(local_port(number)));

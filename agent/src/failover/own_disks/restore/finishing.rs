@@ -1,7 +1,6 @@
 //! The last steps of a restore: attaches any new images to the VM, and resumes replication from the restored state.
 
 use landfall_proto::Refusal;
-use landfall_proto::level::Form;
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::rewind::RestoreRequest;
 use landfall_proto::model::{PointName, Primary};
@@ -44,7 +43,7 @@ impl Restores {
 
     /// Tells the replica site that the VM's disks contain `target`, so that it does not rely on its newest point.
     async fn report_finished(&self, primary: &Primary, target: PointName) -> Result<(), Refusal> {
-        rewind::notify_restore_step(&self.node, primary, RestoreRequest::Finished(Form, target)).await
+        rewind::notify_restore_step(&self.node, primary, RestoreRequest::Finished(target)).await
     }
 
     /// Resets the sender to the restore's target. Drops its queued changes, which would bring back the replaced state.

@@ -24,7 +24,6 @@ use std::sync::Arc;
 
 use landfall_api::shapes::words::Step;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rewind::Which;
 use landfall_proto::model::{Command, Label, PointName, Primary, Progress, PromotionId, RunChoices, SiteChange};
@@ -156,7 +155,12 @@ impl Restores {
             // The leader monitors the guest's boot.
             RestoreStep::Booting | RestoreStep::Booted => return Ok(()),
         };
-        let change = SiteChange::Restored(Form, self.node.me, restore.number, progress.step, Box::new(next));
+        let change = SiteChange::Restored {
+            host: self.node.me,
+            run: restore.number,
+            from: progress.step,
+            progress: Box::new(next),
+        };
         self.node.proposer.commit_change(change).await
     }
 

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use landfall_proto::id::{DiskTarget, Root};
-use landfall_proto::level::Form;
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::model::{DiskSpec, ImageName, Primary, RunChoices, SameDisk};
@@ -165,9 +164,8 @@ impl Restores {
         wanted: &'a [(DiskSpec, Root)],
     ) -> Result<DiskMapping<'a>, Refusal> {
         check_measured(report)?;
-        let request = RewindRequest::SameDisks(Form, content_root_of(wanted));
-        let RewindAnswer::SameDisks(_, _, matches) = rewind::ask_replica_site(&self.node, primary, request).await?
-        else {
+        let request = RewindRequest::SameDisks(content_root_of(wanted));
+        let RewindAnswer::SameDisks(_, matches) = rewind::ask_replica_site(&self.node, primary, request).await? else {
             return Err(unexpected_response_error("the replica host"));
         };
         let images = report.images.iter().filter(|image| is_disk_of_guest(image.target.as_str())).cloned().collect();

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, PromotionId, RunStep, SiteChange};
 use landfall_replica::folder::leftover;
 use landfall_replica::image::durable;
@@ -69,7 +68,7 @@ impl Restores {
             self.write_saved_plan(vm, None).await?;
         }
         if state.site.half_restored.contains(&vm) {
-            self.node.proposer.commit_change(SiteChange::Unbar(Form, vm)).await?;
+            self.node.proposer.commit_change(SiteChange::Unbar(vm)).await?;
         }
         self.clear_restore(vm).await
     }

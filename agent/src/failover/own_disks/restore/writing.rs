@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::message::rewind::RestoreRequest;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
 use landfall_proto::model::{DiskSpec, PromotionId};
@@ -87,8 +86,8 @@ impl Restores {
                 .iter()
                 .map(|(point_target, disk)| (point_target.clone(), disk.image.target.clone()))
                 .collect();
-            match session.ask_one(RoundRequest::OpenTarget(Form, record.target, names))? {
-                RoundAnswer::Target(_, has_all_copies) => {
+            match session.ask_one(RoundRequest::OpenTarget(record.target, names))? {
+                RoundAnswer::Target(has_all_copies) => {
                     Ok(OpenTarget { session, point: record.target_point(&primary.vm, has_all_copies) })
                 }
                 _ => Err(unexpected_response_error("the replica host")),

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::message::control::{FilesUse, LocalImage, StoredFiles, VmFiles};
 use landfall_proto::model::{Command, DiskSpec};
 use landfall_replica::folder::removal::VmFolder;
@@ -173,7 +172,7 @@ async fn commit_sizes(stores: &Stores) {
         if !is_size_outdated(replica.allocated.0, bytes) {
             continue;
         }
-        if let Err(refusal) = node.proposer.commit(Command::Measured { form: Form, vm, epoch, bytes }).await {
+        if let Err(refusal) = node.proposer.commit(Command::Measured { vm, epoch, bytes }).await {
             tracing::debug!(%vm, %refusal, "the size of a replica is not committed yet");
         }
     }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, StorageName, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::model::{Command, PromotionId, Proposal, SiteChange};
 use landfall_proto::replica_record::{FoundFolder, FoundFolders, ImportReport, ImportRequest, ImportStep};
 use landfall_proto::{Class, Refusal};
@@ -128,7 +127,7 @@ impl Inventory {
         let (name, home) = (import.record.vm.name.clone(), import.record.home.clone());
         let is_failed_over = import.record.failover.as_ref().is_some_and(|open| !open.promotion.state.is_over());
         let report = ImportReport { is_failed_over, notes, settings: import.record.settings.clone() };
-        let command = Command::Site(Form, Box::new(SiteChange::Import(Form, vm, ImportStep::Import(Box::new(import)))));
+        let command = Command::Site(Box::new(SiteChange::Import(vm, ImportStep::Import(Box::new(import)))));
         if request.dry_run {
             let mut state = State::clone(&node.state());
             let proposal = Proposal { request: None, at: now, term: state.term(), command };

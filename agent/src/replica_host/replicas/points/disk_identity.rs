@@ -2,7 +2,6 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::message::rewind::RewindAnswer;
 use landfall_proto::model::{SameDisk, SeenDisk};
 use landfall_replica::folder::{PinnedPoint, PointEntry, PointsDisk, ReplicaStore};
@@ -71,7 +70,6 @@ impl Points {
         let points = PointPair::new(&store, store.pin(Some(old_point))?, store.pin(None)?);
         drop(store);
         let state = self.node.state();
-        blocking(move || Ok(RewindAnswer::SameDisks(Form, points.current.entry().root, points.same_disks(&state, vm))))
-            .await
+        blocking(move || Ok(RewindAnswer::SameDisks(points.current.entry().root, points.same_disks(&state, vm)))).await
     }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::level::Form;
 use landfall_proto::model::{Label, PointName, RecoveryStep, ReportedRestore};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -71,7 +70,7 @@ impl Points {
         if reported_restore(&state, vm) == restore {
             return Ok(());
         }
-        self.node.proposer.commit(RecoveryStep::Restore(Form, restore).command(vm)).await.map(drop)
+        self.node.proposer.commit(RecoveryStep::Restore(restore).command(vm)).await.map(drop)
     }
 
     /// Records that the VM's disks contain the restore's `target`.

@@ -217,7 +217,7 @@ impl ChangeDetector {
         loop {
             let next = self.meters.0.lock().get(&vm).and_then(|metered| metered.uncommitted.first().cloned());
             let Some(step) = next else { return true };
-            if let Err(refusal) = self.node.proposer.commit_change(SiteChange::Changes(Form, vm, step.clone())).await {
+            if let Err(refusal) = self.node.proposer.commit_change(SiteChange::Changes(vm, step.clone())).await {
                 tracing::debug!(%vm, %refusal, "the amount of changed data could not be recorded yet");
                 return false;
             }

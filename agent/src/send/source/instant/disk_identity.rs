@@ -3,7 +3,6 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
-use landfall_proto::level::Form;
 use landfall_proto::message::rewind::RewindRequest;
 use landfall_proto::model::{ImageName, Primary, SeenDisk, StayStep};
 use landfall_store::state::disks::append_excluded_disks;
@@ -94,7 +93,7 @@ pub(crate) async fn announce_disks(
 ) -> Result<(), Refusal> {
     let (state, vm) = (node.state(), primary.vm.id);
     if Destination::from_primary(&state, primary).is_peer() {
-        return rewind::ask_replica_site(node, primary, RewindRequest::Disks(Form, point, disks)).await.map(drop);
+        return rewind::ask_replica_site(node, primary, RewindRequest::Disks(point, disks)).await.map(drop);
     }
     if state.are_new_disks(vm, point, &disks) {
         node.proposer.commit(stay_command(vm, StayStep::Disks { point, seen: disks })).await?;

@@ -2,7 +2,6 @@
 
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_proto::id::VmId;
-use landfall_proto::level::Form;
 use landfall_proto::message::control::PointState;
 use landfall_proto::model::{FailoverStep, HistoryStep, PromotionState, Replica, Rewind};
 use landfall_proto::{Class, Refusal};
@@ -100,7 +99,7 @@ pub(super) fn build_step(
         (FailoverStep::Promote { .. }, None) if prepared.is_recovery => {
             Some(HistoryStep::Recover(Box::new(step.clone())))
         }
-        (&FailoverStep::Depart { id }, _) if prepared.choice.force => Some(HistoryStep::DepartOvercommitted(Form, id)),
+        (&FailoverStep::Depart { id }, _) if prepared.choice.force => Some(HistoryStep::DepartOvercommitted(id)),
         _ => None,
     };
     Ok((step, history_step))
