@@ -39,7 +39,7 @@ fn succeeds(command: &mut Command) {
 fn generated_client(test: &str) -> Option<tempfile::TempDir> {
     let generator = program(test, &format!("{FETCHED}/operations/node_modules/.bin/swagger-typescript-api"))?;
     let folder = tempfile::tempdir().unwrap();
-    let options = ["--path", "docs/openapi.json", "--js", "--union-enums", "--silent", "--output"];
+    let options = ["generate", "--path", "docs/openapi.json", "--js", "--generate-union-enums", "--silent", "--output"];
     succeeds(Command::new(generator).args(options).arg(folder.path()));
     std::fs::write(folder.path().join("package.json"), r#"{"type": "module"}"#).unwrap();
     Some(folder)
@@ -48,9 +48,12 @@ fn generated_client(test: &str) -> Option<tempfile::TempDir> {
 #[test]
 fn generated_api_client_lists_vms_and_the_web_ui_type_checks_against_it() {
     let Some(client) = generated_client("a generated client") else { return };
-    let strictly = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--target", "es2022", "agent/api/page/page.js"];
-    let mut tsc = Command::new(format!("{FETCHED}/operations/node_modules/.bin/tsc"));
-    succeeds(tsc.args(strictly).arg("--baseUrl").arg(client.path()));
+    let project = serde_json::json!({
+        "compilerOptions": { "noEmit": true, "checkJs": true, "strict": true, "target": "es2022", "paths": { "Api": ["./Api"] } },
+        "files": [concat!(env!("CARGO_MANIFEST_DIR"), "/agent/api/page/page.js")],
+    });
+    std::fs::write(client.path().join("tsconfig.json"), project.to_string()).unwrap();
+    succeeds(Command::new(format!("{FETCHED}/operations/node_modules/.bin/tsc")).arg("--project").arg(client.path()));
 
     let (r, _p, _) = stage::replicated(&["r1"]);
     let mut node = Command::new("node");

@@ -59,7 +59,7 @@ async function exchange(method, path, body, take) {
   }
   const response = await fetch(path, { method, body: body || null, headers: { ...headers, Authorization: `Bearer ${token()}` } });
   const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
-  for (let piece; (piece = await reader?.read())?.value; ) take(piece.value);
+  for (let piece; (piece = await reader?.read())?.value;) take(piece.value);
   if (!response.ok) throw response;
 }
 

@@ -1,6 +1,6 @@
 // The page itself: the keyboard, updates, a large site with awkward names, and Cockpit's way to the agent.
 
-/* global document, localStorage -- in functions that run in the browser */
+/* global document -- in functions that run in the browser */
 
 const assert = require("node:assert/strict");
 const { click, go, inspect, open, openVm, sees } = require("./browser.cjs");
