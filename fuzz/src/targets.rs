@@ -115,7 +115,6 @@ fn broker(bytes: &[u8]) {
 
 fn data(bytes: &[u8]) {
     same::<Hello>(bytes);
-    same::<landfall_proto::message::rewind::FetchAnswer>(bytes);
     same::<landfall_proto::message::rounds::RoundRequest>(bytes);
     same::<landfall_proto::message::rounds::RoundAnswer>(bytes);
     same::<Welcome>(bytes);

@@ -3,15 +3,15 @@
 import { ask } from "./agent.js";
 import { need, want } from "./store.js";
 
-/** @import {ClusterStatus, DoctorReport, RunSummary, SiteOverview, VmHops, VmSummary} from "Api" */
+/** @import {ClusterStatus, DoctorReport, RunSummary, SiteStatus, VmHops, VmSummary} from "Api" */
 /** @import {Refusal} from "./agent.js" */
-/** @typedef {{cluster: ClusterStatus, site: SiteOverview, vms: VmSummary[], doctor?: DoctorReport, doctorFault?: Refusal}} Known */
+/** @typedef {{cluster: ClusterStatus, site: SiteStatus, vms: VmSummary[], doctor?: DoctorReport, doctorFault?: Refusal}} Known */
 
 /** @returns {{known?: Known, fault?: Refusal}} */
 export function load() {
   /** @type {{value?: ClusterStatus, fault?: Refusal}} */
   const cluster = need("cluster", 5);
-  /** @type {{value?: SiteOverview, fault?: Refusal}} */
+  /** @type {{value?: SiteStatus, fault?: Refusal}} */
   const site = need("site", 2);
   /** @type {{value?: VmSummary[], fault?: Refusal}} */
   const vms = need("site/vms", 3);

@@ -8,7 +8,7 @@ import { count, isolate, names, size, span, sum } from "./format.js";
 import { hopsOf, isReplica, siteName, vmArgument } from "./known.js";
 import { advice, alert, named, sentence } from "./widgets.js";
 
-/** @import {ReplicaSitesSet, SitePeer, UnprotectedVm, VmDisabled, VmExtended, VmStatus} from "Api" */
+/** @import {SitePeer, SiteProtected, UnprotectedVm, VmDisabled, VmExtended, VmStatus} from "Api" */
 /** @import {Known} from "./known.js" */
 
 /** @type {[string, string][]} */
@@ -27,7 +27,7 @@ const whyNot = ({ name, fault }) =>
 /** The sites to which the site `near` could forward VMs. @param {Known} known @param {string} near @returns {[string, string][]} */
 const thirdSites = ({ site }, near) => site.peers.filter(({ cap }) => cap !== near).map(({ cap, cluster }) => [cap, cluster]);
 
-/** What a request does to the VMs' third site. @param {Known} known @param {ReplicaSitesSet} result @param {string} will */
+/** What a request does to the VMs' third site. @param {Known} known @param {SiteProtected} result @param {string} will */
 function forwarding(known, { protection, third_site: far, extended = [], not_extended: refused = [] }, will) {
   const vms = extended.length > 0 ? `${names(extended)} and every new VM` : "every new VM";
   const says = far
@@ -40,7 +40,7 @@ function forwarding(known, { protection, third_site: far, extended = [], not_ext
 /** Protects every VM, including future ones. @param {Known} known @param {SitePeer} peer @param {string} far the third site's CAP, `off`, or empty for no change */
 export function protectAll(known, peer, far = "") {
   const title = "Protect all VMs";
-  /** @param {boolean} isDry @returns {Promise<ReplicaSitesSet>} */
+  /** @param {boolean} isDry @returns {Promise<SiteProtected>} */
   const send = isDry => {
     // An existing rule keeps its interval and retention.
     const protect = { ...known.site.protection, to: peer.cap, dry_run: isDry };

@@ -9,9 +9,9 @@ import { siteName } from "./known.js";
 import { cancelLabel, goalNoun, planTable, takingPart } from "./run-table.js";
 import { alert, button, refused, sentence } from "./widgets.js";
 
-/** @import {RunReport, RunStart, RunStatus, SitePeer} from "Api" */
+/** @import {RunReport, RunRequest, RunStatus, SitePeer} from "Api" */
 /** @import {Known} from "./known.js" */
-/** @typedef {{title: string, verb: string, says: string, effect?: (vms: string) => string, danger?: string, request: RunStart}} Offer */
+/** @typedef {{title: string, verb: string, says: string, effect?: (vms: string) => string, danger?: string, request: RunRequest}} Offer */
 
 /** @param {RunStatus} plan */
 const selection = plan =>

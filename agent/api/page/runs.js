@@ -11,7 +11,7 @@ import { drillAction } from "./situation.js";
 import { need, want } from "./store.js";
 import { actionButton, advice, alert, button, card, empty, facts, faint, named, paged, pending, sentence, status } from "./widgets.js";
 
-/** @import {RunDetail, RunSummary, Screenshot} from "Api" */
+/** @import {RunStatus, RunSummary, Screenshot} from "Api" */
 /** @import {Refusal} from "./agent.js" */
 /** @import {Known} from "./known.js" */
 
@@ -30,7 +30,7 @@ export function screenshot({ uuid, name }, run) {
   return make("figure", "shot", thumbnail, make("figcaption", "", named(name), " ", faint(clock(shot.started_at))));
 }
 
-/** @param {RunDetail} run */
+/** @param {RunStatus} run */
 function screenshots(run) {
   const finished = run.goal === "drill" ? run.vms.filter(vm => vm.started_at && vm.result !== "pending") : [];
   const [shown, pager] = paged(`shots-${run.id}`, finished, SCREENSHOTS_PER_PAGE);
@@ -48,7 +48,7 @@ function screenshots(run) {
 
 /** @param {Known} known @param {number} id */
 function runCards(known, id) {
-  /** @type {{value?: RunDetail, fault?: Refusal}} */
+  /** @type {{value?: RunStatus, fault?: Refusal}} */
   const { value: run, fault } = need(`site/runs/${id}`, 2);
   if (!run) return [card("run", `Run ${id}`, [], pending(fault))];
   const tools = [
@@ -82,7 +82,7 @@ function runCards(known, id) {
 
 /** @param {RunSummary} run @param {boolean} isCurrent */
 export function runItem(run, isCurrent) {
-  /** @type {RunDetail | undefined} */
+  /** @type {RunStatus | undefined} */
   const detail = run.ended_at ? want(`site/runs/${run.id} ${run.state}`, 600, () => ask(`site/runs/${run.id}`)).value : undefined;
   const vms = run.vm_count > run.vm_names.length ? count(run.vm_count) : names(run.vm_names);
   const link = make(

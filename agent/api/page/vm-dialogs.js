@@ -6,7 +6,7 @@ import { make } from "./dom.js";
 import { isolate, lossBasis, span, time } from "./format.js";
 import { advice, alert, button, refused } from "./widgets.js";
 
-/** @import {FailoverPlan, FailoverRequest, FailoverStatus, SiteOverview, VmStatus} from "Api" */
+/** @import {FailoverPlan, FailoverRequest, FailoverStatus, SiteStatus, VmStatus} from "Api" */
 /**
  * A step that stops a VM or cannot be undone has an `effect`, for the prompt that asks for its name.
  * @typedef {{label: string, says: string, request: FailoverRequest, effect?: string}} Step
@@ -102,7 +102,7 @@ export function takeStep(vm, name, choice) {
           make("p", "", `Data loss: ${plan.loss_seconds === null ? "unknown" : span(plan.loss_if_died?.seconds ?? plan.loss_seconds)}`),
           plan.loss_if_died && make("p", "faint", lossBasis(plan.loss_if_died)),
         );
-      const peers = name === "cancel" && vm.phase === "failed_over" ? /** @type {SiteOverview} */ (await ask("site")).peers : [];
+      const peers = name === "cancel" && vm.phase === "failed_over" ? /** @type {SiteStatus} */ (await ask("site")).peers : [];
       const silent = peers.find(peer => peer.cap === vm.connection_point && peer.silent_since);
       const steps = plan.steps.length > 0 && make("ol", "", ...plan.steps.map(step => make("li", "", advice(step))));
       return sheet(

@@ -47,7 +47,7 @@ pub(crate) async fn handle_scrape(State(operations): State<Arc<dyn Operations>>)
     if let Some(cluster) = cluster {
         text.write_cluster(&cluster, operations.as_ref()).await;
         if let Ok(site) = operations.site_overview().await {
-            text.write_site(&site.status);
+            text.write_site(&site);
             text.write_readiness(&site.readiness);
         }
         if let Ok(deliveries) = operations.delivery_status().await {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::server::request::FromQuery;
 use crate::shapes::Failure;
-use crate::shapes::readiness::SiteOverview;
+use crate::shapes::site::SiteStatus;
 use crate::shapes::table::names::*;
 use crate::shapes::table::{operations, site_operations};
 

@@ -16,26 +16,27 @@ use landfall_api::shapes::hops::VmHops;
 use landfall_api::shapes::pause::VmPause;
 use landfall_api::shapes::peer::PeerLevel;
 use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
-use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::rebuild::{StorageRebuild, StorageRebuilt};
-use landfall_api::shapes::recovery::{FailbackStart, RestoreStart, RunDetail};
+use landfall_api::shapes::recovery::{FailbackStart, RestoreStart};
 use landfall_api::shapes::resolution::{SiteResolve, SiteResolved};
 use landfall_api::shapes::restart::{LostHost, Restart, RestartedVm};
 use landfall_api::shapes::retention::{RetentionLoss, RetentionPreview};
 use landfall_api::shapes::rewind::{
     PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred,
 };
-use landfall_api::shapes::run::{RunCancel, RunReport, RunSelector, RunStart, RunStatus, RunSummary};
+use landfall_api::shapes::run::RunRequest;
+use landfall_api::shapes::run::{RunCancel, RunReport, RunSelector, RunStatus, RunSummary};
 use landfall_api::shapes::seed::VmExports;
 use landfall_api::shapes::settings::SettingDeclaration;
 use landfall_api::shapes::site::{
     BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
     SiteProtected, SiteStatus, VmBoot,
 };
-use landfall_api::shapes::storage::{StoragePurge, StoragePurged, StorageSpace};
+use landfall_api::shapes::storage::StorageRemoved;
+use landfall_api::shapes::storage::{StoragePurge, StorageSpace};
 use landfall_api::shapes::storage_import::{StorageImport, StorageImported};
 use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
-use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet, VmExtend, VmExtended};
+use landfall_api::shapes::third_site::{ReplicaSites, VmExtend, VmExtended};
 use landfall_api::shapes::unusual_change::VmAcknowledged;
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_api::shapes::vm_summary::VmSummary;
@@ -50,7 +51,6 @@ use super::run_findings::{findings_for, has_result, record_run_findings};
 use super::storage;
 use crate::decide::operations::setting_declarations;
 use crate::decide::site::report::Report;
-use crate::decide::site::run::repeated_commands::can_cancel;
 use crate::decide::site::run_view;
 use crate::decide::vms::verb::no_failover_error;
 use crate::failover::test_vm_id;
@@ -70,7 +70,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[async_trait]
 impl SiteOperations for Agent {
-    async fn site_overview(&self) -> Result<SiteOverview, Refusal> {
+    async fn site_overview(&self) -> Result<SiteStatus, Refusal> {
         Ok(overview::status_with_readiness(&self.context()?).await)
     }
 
@@ -115,12 +115,10 @@ impl SiteOperations for Agent {
     }
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
-        let mut sites = ReplicaSites::default();
-        sites.protect = request;
-        Ok(self.site_set_replica_sites(sites).await?.protected)
+        self.site_set_replica_sites(ReplicaSites { protect: request, ..ReplicaSites::default() }).await
     }
 
-    async fn site_set_replica_sites(&self, request: ReplicaSites) -> Result<ReplicaSitesSet, Refusal> {
+    async fn site_set_replica_sites(&self, request: ReplicaSites) -> Result<SiteProtected, Refusal> {
         Box::pin(site::protection::replica_sites::protect(&self.context()?, request)).await
     }
 
@@ -142,10 +140,10 @@ impl SiteOperations for Agent {
 
     async fn site_unprotect(&self) -> Result<SiteStatus, Refusal> {
         self.context()?.node.proposer.commit_change(SiteChange::Protect(None)).await?;
-        Ok(overview::status(&self.context()?).await)
+        self.site_overview().await
     }
 
-    async fn run_start(&self, start: RunStart, caller: Caller) -> Result<RunStatus, Refusal> {
+    async fn run_start(&self, start: RunRequest, caller: Caller) -> Result<RunStatus, Refusal> {
         let context = self.context()?;
         commands::start_run(&context, start, RunChoices::default(), format!("{caller} at {}", context.node.name)).await
     }
@@ -165,15 +163,8 @@ impl SiteOperations for Agent {
         crate::vms::actions::host_change::restart(&self.context()?, request).await
     }
 
-    async fn run_detail(&self, run: RunSelector) -> Result<RunDetail, Refusal> {
-        let context = self.context()?;
-        let mut detail = RunDetail::from(commands::status(&context, run)?);
-        let state = context.node.state();
-        detail.downtime_seconds =
-            detail.run.id.and_then(|id| landfall_store::state::downtime::downtime_seconds(&state, id));
-        detail.cancellable =
-            detail.run.id.and_then(|id| state.site.runs.get(&id)).is_some_and(|run| can_cancel(&state, run));
-        Ok(detail)
+    async fn run_detail(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
+        commands::status(&self.context()?, run)
     }
 
     async fn run_in_place(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
@@ -317,22 +308,17 @@ impl SiteOperations for Agent {
         rewind_points::create_point(&self.context()?, &vm, request).await
     }
 
-    async fn vm_restore(&self, vm: VmSelector, request: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
-        let context = self.context()?;
-        let by = format!("{caller} at {}", context.node.name);
-        site::plan::restore::begin(&context, &vm, request, RunChoices::default(), by).await
+    async fn vm_restore(&self, vm: VmSelector, restore: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
+        self.restore_start(vm, RestoreStart { restore, ..RestoreStart::default() }, caller).await
     }
 
     async fn vm_restore_in_place(
         &self,
         vm: VmSelector,
-        request: VmRestore,
+        restore: VmRestore,
         caller: Caller,
     ) -> Result<RunStatus, Refusal> {
-        let context = self.context()?;
-        let by = format!("{caller} at {}", context.node.name);
-        site::plan::restore::begin(&context, &vm, request, RunChoices { in_place: true, ..RunChoices::default() }, by)
-            .await
+        self.restore_start(vm, RestoreStart { restore, in_place: true, ..RestoreStart::default() }, caller).await
     }
 
     async fn restore_start(&self, vm: VmSelector, request: RestoreStart, caller: Caller) -> Result<RunStatus, Refusal> {
@@ -368,7 +354,7 @@ impl SiteOperations for Agent {
         site::points::removal::remove(&self.context()?, &vm, request).await
     }
 
-    async fn storage_purge(&self, vm: VmSelector, request: StoragePurge) -> Result<StoragePurged, Refusal> {
+    async fn storage_purge(&self, vm: VmSelector, request: StoragePurge) -> Result<StorageRemoved, Refusal> {
         storage::purge(&self.context()?, &vm, request.dry_run).await
     }
 

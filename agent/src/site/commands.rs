@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStart, RunStatus, RunVmStatus};
+use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStatus, RunVmStatus};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::site::{RunPlan, SiteRequest};
@@ -65,8 +65,8 @@ fn resolve_goal(state: &State, request: &RunRequest, scope: &FailbackScope) -> R
     }
 }
 
-fn run_options(node: &Node, goal: Goal, request: &RunRequest, overcommit: bool) -> Result<RunOptions, Refusal> {
-    let RunRequest { force, skip_verify, keep, .. } = *request;
+fn run_options(node: &Node, goal: Goal, request: &RunRequest) -> Result<RunOptions, Refusal> {
+    let RunRequest { force, skip_verify, keep, overcommit, .. } = *request;
     let (before, start_at) = (request.before.map(|time| time.0), request.start_at.map(|time| time.0));
     let is_move = goal.has_two_halves();
     let misplaced = [
@@ -103,23 +103,30 @@ pub(super) async fn resolve_all(node: &Node, vms: &[String]) -> Result<Vec<VmId>
 /// Plans and starts a run. If an identical run is in progress, returns its status instead.
 pub async fn start_run(
     context: &AgentContext,
-    RunStart { request, overcommit, to, with }: RunStart,
+    request: RunRequest,
     choices: RunChoices,
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let keeps_own = request.name.as_ref().zip(state.cap()).is_some_and(|(name, here)| names_site(&state, name, here))
         && state.failovers().any(|vm| state.is_recovered(vm.id));
-    let with = resolve_all(node, &with).await?;
+    let with = resolve_all(node, &request.with).await?;
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
     refuse_mixed_selftest(&state, &[&selection.only[..], &with[..]].concat())?;
     let selftest = selection.selftest();
-    let scope = FailbackScope { to, from: request.peer.clone(), with, is_remote: false, keeps_own, selftest };
+    let scope = FailbackScope {
+        to: request.to.clone(),
+        from: request.peer.clone(),
+        with,
+        is_remote: false,
+        keeps_own,
+        selftest,
+    };
     let (goal, peer) = resolve_goal(&state, &request, &scope)?;
-    let options = run_options(node, goal, &request, overcommit)?;
+    let options = run_options(node, goal, &request)?;
     ensure_supported(&state, &peer, &choices)?;
-    let overcommit = overcommit || request.force;
+    let overcommit = request.overcommit || request.force;
     let begun_at = node.outside.clock.wall();
     let is_open = |run: &SiteRun| !run.cancelled && run.vms.iter().any(|row| !row.progress.step.is_over());
     let is_alike = |run: &SiteRun| run.goal == goal && run.peer == peer && selection.considers_run(run);

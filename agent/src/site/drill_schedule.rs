@@ -26,7 +26,7 @@ async fn drill_on_schedule(context: &AgentContext) {
     for peer in state.peers.keys().filter(|peer| site::is_drill_due(&node.state(), peer, node.outside.clock.wall())) {
         let request = RunRequest { goal: Some(Goal::Drill), peer: Some(peer.clone()), ..RunRequest::default() };
         if let Err(refusal) =
-            Box::pin(start_run(context, request.into(), RunChoices::default(), "the schedule".to_owned())).await
+            Box::pin(start_run(context, request, RunChoices::default(), "the schedule".to_owned())).await
         {
             node.events.record(Happening::warning(
                 "drill_not_begun",

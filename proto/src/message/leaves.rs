@@ -9,9 +9,6 @@ use crate::id::DiskTarget;
 use crate::message::data::Tip;
 use crate::refusal::Refusal;
 
-/// The maximum length of a request: one leaf of a point's hash tree.
-pub const LEAF_MAX: u32 = 64 << 10;
-
 /// A request for a range of a disk at a recovery point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeafRequest {
@@ -21,7 +18,7 @@ pub struct LeafRequest {
     pub disk: DiskTarget,
     /// Byte offset.
     pub offset: u64,
-    /// The length in bytes, at most [`LEAF_MAX`].
+    /// The length in bytes.
     pub length: u32,
 }
 

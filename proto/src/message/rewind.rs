@@ -174,17 +174,6 @@ pub enum FetchUse {
     LaterPart,
 }
 
-/// A frame of the answer to a [`FetchHello`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FetchAnswer {
-    /// An extent, possibly compressed, or the end marker.
-    Part(DataRequest),
-    /// A keep-alive: the replica host is still reading.
-    Working,
-    /// The request was rejected or failed. The stream ends.
-    Refused(Refusal),
-}
-
 /// A request from the site of a VM that is being restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreRequest {

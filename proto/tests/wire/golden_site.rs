@@ -5,7 +5,7 @@ use landfall_proto::level::{Form, Since};
 use landfall_proto::message::admission::{Admission, Demand, Freshness, Supply, Verdict};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::rewind::{
-    FetchAnswer, Gap, RestoreRequest, RewindAnswer, RewindRequest, TickRow, TrailFigures, TrailListing, Which, Window,
+    Gap, RestoreRequest, RewindAnswer, RewindRequest, TickRow, TrailFigures, TrailListing, Which, Window,
 };
 use landfall_proto::message::room::{DiskLoad, HostRoom, RoomNeed, SiteRoom, VmLoad, VmUsage, Writes};
 use landfall_proto::message::site::{
@@ -565,6 +565,4 @@ fn point_in_time_recovery_messages_match_golden_bytes() {
     let others = [Asked, Kept, HoldReason::Label, Undo, Replaced, Branch, Trail, Former];
     let apart = [HoldReason::BeforeFailover, HoldReason::Start, HoldReason::Cancelled];
     check_all("hold_reason", &[&uses[..], &others, &apart, &[HoldReason::UnusualChange]].concat());
-    let end = FetchAnswer::Part(landfall_proto::message::data::DataRequest::End { extents: 3 });
-    check_all("fetch_answer", &[end, FetchAnswer::Working, FetchAnswer::Refused(refusal())]);
 }

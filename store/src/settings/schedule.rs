@@ -32,11 +32,6 @@ impl Schedule {
         };
         Some(Self { day, time: TimeOfDay::parse(&format!("{time:0>5}"))? })
     }
-
-    /// Returns the time between two occurrences, in milliseconds.
-    pub fn period_ms(self) -> u64 {
-        if self.day.is_some() { 7 * DAY_MS } else { DAY_MS }
-    }
 }
 
 impl Zoned<Schedule> {

@@ -8,17 +8,16 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use landfall_proto::display::format_duration;
-use landfall_proto::id::{Fqdn, Revision};
+use landfall_proto::id::Revision;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
 
 use super::limits::{BODY_MAX, BODY_TIMEOUT, REPORT_MAX};
 use super::response::ErrorResponse;
 use crate::codes;
 use crate::shapes::event::EventQuery;
-use crate::shapes::run::{RunSelector, RunStart};
+use crate::shapes::run::RunSelector;
 use crate::shapes::{Caller, WaitSeconds};
 
 /// A request, with one method for each place that an operation's argument can come from.
@@ -68,22 +67,6 @@ impl Extractor {
     /// Parses the JSON body of a VM service's status report, which has a higher size limit.
     pub(super) async fn report<T: DeserializeOwned>(&mut self) -> Result<T, ErrorResponse> {
         body(std::mem::take(&mut self.body), REPORT_MAX).await
-    }
-
-    /// Parses a `RunStart` body in two passes, one for the `RunRequest` and one for the other fields, because serde's
-    /// `flatten` would accept unknown fields.
-    pub(super) async fn joined(&mut self) -> Result<RunStart, ErrorResponse> {
-        #[derive(Default, serde::Deserialize)]
-        #[serde(default)]
-        struct ExtraOptions {
-            overcommit: bool,
-            to: Option<Fqdn>,
-            with: Vec<String>,
-        }
-        let mut fields: Map<String, Value> = self.body().await?;
-        let extra = ["overcommit", "to", "with"].into_iter().filter_map(|name| fields.remove_entry(name)).collect();
-        let ExtraOptions { overcommit, to, with } = parse_json(Value::Object(extra).to_string().as_bytes())?;
-        Ok(RunStart { request: parse_json(Value::Object(fields).to_string().as_bytes())?, overcommit, to, with })
     }
 }
 

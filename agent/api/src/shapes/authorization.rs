@@ -31,8 +31,7 @@ pub struct AuthorizationStatus {
     /// The entry.
     #[serde(flatten)]
     pub entry: Authorization,
-    /// Whether the paths, programs and devices in the primary's VM definitions are used here. Omitted if false, because
-    /// version 0.1.0 clients reject unknown fields.
+    /// Whether the paths, programs and devices in the primary's VM definitions are used here. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trusted: bool,
     /// The disk space that the primary's replicas may use on each host. Omitted if unlimited.

@@ -132,7 +132,7 @@ pub struct RouteInUse {
 }
 
 impl DoctorReport {
-    /// Returns the findings to display: the root causes, or all findings if an older agent reported no causes.
+    /// Returns the findings to display: the root causes, or all findings if there are none.
     pub fn shown(&self) -> &[Finding] {
         if self.causes.is_empty() { &self.findings } else { &self.causes }
     }

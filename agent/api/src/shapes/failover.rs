@@ -153,7 +153,7 @@ pub struct FailoverStatus {
     pub test: bool,
     /// The current error, if any.
     pub fault: Option<ErrorBody>,
-    /// The VM's phase. Null from version 0.1.0 agents.
+    /// The VM's phase.
     #[serde(default)]
     pub phase: Option<Phase>,
     /// The VM's next step, or null if no action is possible now.

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::readiness::SiteOverview;
+use super::site::SiteStatus;
 use super::table::names::*;
 use super::table::{operations, site_operations};
 use super::{Operations, samples};
@@ -156,7 +156,6 @@ answers! { fake, asked;
     FailoverStatus => samples::failover_status();
     StorageList => samples::storage_list();
     StorageRemoved => samples::storage_removed();
-    StoragePurged => samples::storage_removed().into();
     NetworkStatus => samples::network_status();
     Vec<NetworkMapStatus> => vec![samples::network_rule().into()];
     NetworkMapStatus => samples::network_rule().into();
@@ -168,7 +167,6 @@ answers! { fake, asked;
         false => stream::iter([Ok(samples::event())]).boxed(),
     };
     SiteStatus => samples::site_status();
-    SiteOverview => Self { status: samples::site_status(), host_loss: None, readiness: Vec::new() };
     RestartedVm => Self { uuid: samples::vm(), name: "web".to_owned(), node: samples::node_status().node };
     Vec<RestartedVm> => Vec::new();
     SiteEstimate => Self::default();
@@ -177,10 +175,8 @@ answers! { fake, asked;
     SiteAdopted => Self { from: samples::run_status().from, vms: Vec::new() };
     SiteResolved => Self::new(samples::run_status().from);
     StorageRebuilt => Self::default();
-    ReplicaSitesSet => Self::new(site_protected());
     VmExtended => Self::new(samples::vm(), "db".to_owned(), samples::site_rule().to);
     SiteProtected => site_protected();
-    RunDetail => RunStatus::sample(fake, asked).into();
     RunStatus => {
         let run = samples::run_status();
         Self { confirm_with: (asked[0]["dry_run"] == true).then(|| run.from.clone()), ..run }
@@ -214,6 +210,10 @@ answers! { fake, asked;
 
 fn site_protected() -> SiteProtected {
     SiteProtected {
+        third_site: None,
+        extended: Vec::new(),
+        not_extended: Vec::new(),
+        not_moved: Vec::new(),
         protection: samples::site_rule(),
         enabled: Vec::new(),
         replicated: 1,

@@ -4,22 +4,6 @@ use landfall_proto::id::Fqdn;
 use serde::{Deserialize, Serialize};
 
 use super::doctor::Finding;
-use super::site::SiteStatus;
-
-/// The response to `site status`. In JSON, the fields of [`SiteStatus`] are at the top level.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct SiteOverview {
-    /// The site's protection and peers.
-    #[serde(flatten)]
-    pub status: SiteStatus,
-    /// One verdict for each direction in which VMs replicate.
-    #[serde(default)]
-    pub readiness: Vec<Readiness>,
-    /// The data at risk for VMs failed over to this site if one host fails. Null if there are no such VMs.
-    #[serde(default)]
-    pub host_loss: Option<Readiness>,
-}
 
 /// Whether site `to` could run the VMs of site `from`. Only `to` knows its memory, disk space and host capabilities.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

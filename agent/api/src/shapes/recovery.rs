@@ -3,16 +3,17 @@
 use std::path::PathBuf;
 
 use landfall_proto::id::Fqdn;
+use std::mem::take;
+
 use serde::{Deserialize, Serialize};
 
 use super::rewind::VmRestore;
-use super::run::{RunRequest, RunStart, RunStatus};
+use super::run::RunRequest;
 
 /// The request of `site failback`, with all options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct FailbackStart {
     /// The VMs, the time and the confirmation.
     pub run: RunRequest,
@@ -28,9 +29,15 @@ pub struct FailbackStart {
     pub discard_old_copy: bool,
 }
 
-impl From<RunStart> for FailbackStart {
-    fn from(RunStart { request, overcommit, to, with }: RunStart) -> Self {
-        Self { run: request, overcommit, to, with, ..Self::default() }
+impl From<RunRequest> for FailbackStart {
+    fn from(mut run: RunRequest) -> Self {
+        Self {
+            overcommit: take(&mut run.overcommit),
+            to: run.to.take(),
+            with: take(&mut run.with),
+            run,
+            ..Self::default()
+        }
     }
 }
 
@@ -38,7 +45,6 @@ impl From<RunStart> for FailbackStart {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct RestoreStart {
     /// The point and the confirmation.
     pub restore: VmRestore,
@@ -53,26 +59,4 @@ pub struct RestoreStart {
     /// The disks to overwrite although other disks had their names at that point.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub overwrite: Vec<landfall_proto::id::DiskTarget>,
-}
-
-/// A [`RunStatus`] with additional results. In JSON, all fields are in one object.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct RunDetail {
-    /// The run.
-    #[serde(flatten)]
-    pub run: RunStatus,
-    /// The longest time from a VM's shutdown until it was ready again. Omitted if the run restarted no VM.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub downtime_seconds: Option<u64>,
-    /// Whether the run can be cancelled by its number. Omitted if it cannot.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub cancellable: bool,
-}
-
-impl From<RunStatus> for RunDetail {
-    fn from(run: RunStatus) -> Self {
-        Self { run, downtime_seconds: None, cancellable: false }
-    }
 }

@@ -61,15 +61,6 @@ pub struct RunRequest {
     pub name: Option<String>,
     /// Confirms the request without `name`.
     pub yes: bool,
-}
-
-/// A [`RunRequest`] with additional options. In JSON, all fields are in one object.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct RunStart {
-    /// The basic request.
-    #[serde(flatten)]
-    pub request: RunRequest,
     /// Starts VMs even if there is not enough memory. Unlike `force`, this cannot cause a split brain.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub overcommit: bool,
@@ -79,12 +70,6 @@ pub struct RunStart {
     /// For a failback: this site's own VMs to move along, by name or UUID.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub with: Vec<String>,
-}
-
-impl From<RunRequest> for RunStart {
-    fn from(request: RunRequest) -> Self {
-        Self { request, ..Self::default() }
-    }
 }
 
 /// The request of `site cancel`.
@@ -160,12 +145,17 @@ pub struct RunStatus {
     pub confirm_with: Option<Fqdn>,
     /// The error that aborted the run.
     pub fault: Option<ErrorBody>,
+    /// The longest time from a VM's shutdown until it was ready again. Omitted if the run restarted no VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub downtime_seconds: Option<u64>,
+    /// Whether the run can be cancelled by its number. Omitted if it cannot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cancellable: bool,
 }
 
 /// A row of the list of runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct RunSummary {
     /// The run's number at this site.
     pub id: u64,

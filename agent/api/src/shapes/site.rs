@@ -21,21 +21,23 @@ use super::next::Need;
 use super::pause::VmPause;
 use super::peer::PeerLevel;
 use super::point::{PointRemove, PointStatus, PointsRemoved};
-use super::readiness::SiteOverview;
+use super::readiness::Readiness;
 use super::rebuild::{StorageRebuild, StorageRebuilt};
-use super::recovery::{FailbackStart, RestoreStart, RunDetail};
+use super::recovery::{FailbackStart, RestoreStart};
 use super::resolution::{SiteResolve, SiteResolved};
 use super::restart::{LostHost, Restart, RestartedVm};
 use super::retention::{RetentionLoss, RetentionPreview};
 use super::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred};
-use super::run::{NodeMemory, RunCancel, RunReport, RunSelector, RunStart, RunStatus, RunSummary};
+use super::run::RunRequest;
+use super::run::{NodeMemory, RunCancel, RunReport, RunSelector, RunStatus, RunSummary};
 use super::seed::VmExports;
 use super::settings::SettingDeclaration;
-use super::storage::{StoragePurge, StoragePurged, StorageSpace};
+use super::storage::StorageRemoved;
+use super::storage::{StoragePurge, StorageSpace};
 use super::storage_import::{StorageImport, StorageImported};
 use super::storage_move::{VmStorageMove, VmStorageMoved};
 use super::table::site_operations;
-use super::third_site::{ReplicaSites, ReplicaSitesSet, VmExtend, VmExtended};
+use super::third_site::{ReplicaSites, VmExtend, VmExtended};
 use super::unusual_change::VmAcknowledged;
 use super::vm::{RecoveryPoints, VmDetail, VmSelector};
 use super::vm_summary::VmSummary;
@@ -66,6 +68,12 @@ pub struct SiteStatus {
     pub peers: Vec<SitePeer>,
     /// The most urgent of the next steps.
     pub next: Option<SiteStep>,
+    /// One verdict for each direction in which VMs replicate.
+    #[serde(default)]
+    pub readiness: Vec<Readiness>,
+    /// The data at risk for VMs failed over to this site if one host fails. Null if there are no such VMs.
+    #[serde(default)]
+    pub host_loss: Option<Readiness>,
 }
 
 /// The protection rule that `site protect` sets, which replicates all current and future VMs.
@@ -191,6 +199,18 @@ pub struct SiteProtected {
     pub unprotected: Vec<UnprotectedVm>,
     /// Warnings about anything else that full protection requires.
     pub warnings: Vec<String>,
+    /// The third site of the protection rule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub third_site: Option<Fqdn>,
+    /// The names of the VMs whose third site was, or would be, set or removed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub extended: Vec<String>,
+    /// The VMs whose third site could not be changed, and why.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_extended: Vec<UnprotectedVm>,
+    /// The VMs that keep their present replica site because they could not be moved, and why.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_moved: Vec<UnprotectedVm>,
 }
 
 /// The request of `vm set --order --port`. Omitted fields are left unchanged.

@@ -61,7 +61,6 @@ pub struct StorageList {
 /// The disk space at one storage location of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct StorageSpace {
     /// The host.
     pub node: NodeName,
@@ -92,26 +91,6 @@ pub struct StorageRemoved {
     pub paths: Vec<PathBuf>,
     /// The disk space freed.
     pub freed_bytes: u64,
-}
-
-/// The request of `storage remove` once the operator has agreed that branches and failover images are deleted too.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
-pub struct StoragePurge {
-    /// Reports what would be deleted, without changing anything.
-    pub dry_run: bool,
-}
-
-/// The response to [`StoragePurge`]. In JSON, the fields of [`StorageRemoved`] are at the top level.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct StoragePurged {
-    /// The deleted directories.
-    #[serde(flatten)]
-    pub removed: StorageRemoved,
     /// The IDs of the deleted branches.
     #[serde(default)]
     pub branches: Vec<String>,
@@ -120,8 +99,11 @@ pub struct StoragePurged {
     pub failovers: Vec<String>,
 }
 
-impl From<StorageRemoved> for StoragePurged {
-    fn from(removed: StorageRemoved) -> Self {
-        Self { removed, branches: Vec::new(), failovers: Vec::new() }
-    }
+/// The request of `storage remove` once the operator has agreed that branches and failover images are deleted too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct StoragePurge {
+    /// Reports what would be deleted, without changing anything.
+    pub dry_run: bool,
 }

@@ -219,7 +219,7 @@ macro_rules! site_operations {
     ($make:ident) => { $make! {
         /// Returns the site's protection, and the latest run and readiness for each peer.
         GET "/v1/site" => "site status"
-        call site_overview() -> Result<SiteOverview, Refusal>;
+        call site_overview() -> Result<SiteStatus, Refusal>;
         /// Lists this site's VMs and replicas with their size and protection, sorted by name.
         GET "/v1/site/vms"
         call vm_summaries() -> Result<Vec<VmSummary>, Refusal>;
@@ -255,7 +255,7 @@ macro_rules! site_operations {
         call site_protect(body request: SiteProtect) -> Result<SiteProtected, Refusal>;
         /// Like `PUT /v1/site/protection`, but can also add a third site, and move VMs to another replica site.
         PUT "/v1/site/replica-sites" => "site protect --extend-to"
-        call site_set_replica_sites(body request: ReplicaSites) -> Result<ReplicaSitesSet, Refusal>;
+        call site_set_replica_sites(body request: ReplicaSites) -> Result<SiteProtected, Refusal>;
         /// Sets or removes the third site of a VM.
         PUT "/v1/vms/{vm}/third-site" => "vm set --extend-to"
         call vm_extend(path vm: VmSelector, body request: VmExtend) -> Result<VmExtended, Refusal>;
@@ -270,7 +270,7 @@ macro_rules! site_operations {
         call site_unprotect() -> Result<SiteStatus, Refusal>;
         /// Starts a run, or returns an identical run in progress. Fails if a run with other options is in progress.
         POST "/v1/site/runs" => "site"
-        call run_start(joined start: RunStart, caller caller: Caller) -> Result<RunStatus, Refusal>;
+        call run_start(body start: RunRequest, caller caller: Caller) -> Result<RunStatus, Refusal>;
         /// Starts a run that restarts a lost host's failed-over VMs on other hosts, from their newest points.
         POST "/v1/site/lost-host" => "site failover --lost-host"
         call host_lost(body request: LostHost, caller caller: Caller) -> Result<RunStatus, Refusal>;
@@ -282,7 +282,7 @@ macro_rules! site_operations {
         call run_list() -> Result<Vec<RunSummary>, Refusal>;
         /// Returns the status of a run.
         GET "/v1/site/runs/{run}" => "site status ID"
-        call run_detail(path run: RunSelector) -> Result<RunDetail, Refusal>;
+        call run_detail(path run: RunSelector) -> Result<RunStatus, Refusal>;
         /// Cancels a run.
         POST "/v1/site/runs/{run}/cancel" => "site cancel"
         call run_cancel(path run: RunSelector, body request: RunCancel) -> Result<RunStatus, Refusal>;
@@ -373,7 +373,7 @@ macro_rules! site_operations {
         call failback_allow(path vm: VmSelector, body request: FailbackAllow) -> Result<FailbackAllowed, Refusal>;
         /// Deletes this host's files of a former replica, including its branches and failover images.
         POST "/v1/storage/{vm}/purge" => "storage remove --yes"
-        call storage_purge(path vm: VmSelector, body request: StoragePurge) -> Result<StoragePurged, Refusal>;
+        call storage_purge(path vm: VmSelector, body request: StoragePurge) -> Result<StorageRemoved, Refusal>;
         /// Lists the branches of a VM that are retained at this site.
         GET "/v1/vms/{vm}/branches" => "failover status"
         call vm_branches(path vm: VmSelector) -> Result<Vec<BranchStatus>, Refusal>;

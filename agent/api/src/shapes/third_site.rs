@@ -3,13 +3,12 @@
 use landfall_proto::id::{Fqdn, VmId};
 use serde::{Deserialize, Serialize};
 
-use super::site::{SiteProtect, SiteProtected, UnprotectedVm};
+use super::site::SiteProtect;
 
 /// The request of `site protect` with `--extend-to` or `--move`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ReplicaSites {
     /// The other options.
     pub protect: SiteProtect,
@@ -20,40 +19,10 @@ pub struct ReplicaSites {
     pub moves: bool,
 }
 
-/// The response to [`ReplicaSites`]. In JSON, all fields are in one object.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct ReplicaSitesSet {
-    /// What `site protect` has done. Its `enabled` includes the VMs that were moved.
-    #[serde(flatten)]
-    pub protected: SiteProtected,
-    /// The third site of the protection rule.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub third_site: Option<Fqdn>,
-    /// The names of the VMs whose third site was, or would be, set or removed.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub extended: Vec<String>,
-    /// The VMs whose third site could not be changed, and why.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub not_extended: Vec<UnprotectedVm>,
-    /// The VMs that keep their present replica site because they could not be moved, and why.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub not_moved: Vec<UnprotectedVm>,
-}
-
-impl ReplicaSitesSet {
-    /// Creates a response without a third site.
-    pub fn new(protected: SiteProtected) -> Self {
-        Self { protected, third_site: None, extended: Vec::new(), not_extended: Vec::new(), not_moved: Vec::new() }
-    }
-}
-
 /// The request of `vm set --extend-to`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct VmExtend {
     /// The name or CAP of the third site, or `off`.
     pub extend_to: String,
@@ -62,7 +31,6 @@ pub struct VmExtend {
 /// The response to `vm set --extend-to`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct VmExtended {
     /// The VM's UUID.
     pub uuid: VmId,

@@ -173,7 +173,7 @@ pub struct VmStatus {
     /// When the VM last booted in a drill.
     #[serde(default)]
     pub proven_at: Option<Utc>,
-    /// The VM's phase. Null from version 0.1.0 agents.
+    /// The VM's phase.
     #[serde(default)]
     pub phase: Option<Phase>,
     /// The VM's next step, or null if no action is possible now.

@@ -5,8 +5,9 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use landfall_api::client::route;
 use landfall_api::shapes::point::PointStatus;
-use landfall_api::shapes::readiness::{SiteOverview, Verdict};
+use landfall_api::shapes::readiness::Verdict;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
+use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::Refusal;
 use serde_json::Value;
@@ -158,11 +159,11 @@ async fn print_verdicts(scenario: &Scenario, expected: Verdict) -> Result<(), Re
         let node = scenario.nodes.node_named(name)?;
         // Another verdict is no reason to stop. This machine may lack memory, for example, and the pages say so.
         _ = until_every(POLL_INTERVAL, "the verdict", VERDICT_TIMEOUT, async || {
-            let site: SiteOverview = node.get("/v1/site").await?;
+            let site: SiteStatus = node.get("/v1/site").await?;
             if site.readiness.iter().any(|row| row.verdict == expected) { Ok(()) } else { Err("another one".into()) }
         })
         .await;
-        let site: SiteOverview = scenario.run(name, &["site", "status"]).await?;
+        let site: SiteStatus = scenario.run(name, &["site", "status"]).await?;
         site.readiness.iter().for_each(|row| scenario.output.result(&row.sentence));
     }
     Ok(())

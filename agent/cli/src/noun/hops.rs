@@ -1,7 +1,7 @@
 //! Shows both hops of the VMs that have a third site, in `status`, `site status` and `vm show`.
 
 use landfall_api::shapes::hops::{ReplicaSiteStatus, VmHops};
-use landfall_api::shapes::readiness::SiteOverview;
+use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::Fqdn;
@@ -48,7 +48,7 @@ pub(crate) fn with_hops(mut facts: Facts, vms: &[VmHops]) -> Facts {
 #[derive(Serialize)]
 struct SiteWithHops {
     #[serde(flatten)]
-    site: SiteOverview,
+    site: SiteStatus,
     hops: Vec<VmHops>,
 }
 
@@ -62,7 +62,7 @@ impl ToText for SiteWithHops {
 pub(super) async fn print_site_status(session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let hops = fetch(session).await;
     if hops.is_empty() {
-        return session.fetch_and_print::<SiteOverview>("/v1/site").await;
+        return session.fetch_and_print::<SiteStatus>("/v1/site").await;
     }
     let site = session.fetch("/v1/site").await?;
     session.print_value(&SiteWithHops { site, hops })

@@ -4,9 +4,10 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::restart::LostHost;
-use landfall_api::shapes::run::{Goal, RunReport, RunRequest, RunSelector, RunStart, RunStatus};
+use landfall_api::shapes::run::{Goal, RunReport, RunRequest, RunSelector, RunStatus};
+use landfall_api::shapes::site::SiteProtected;
 use landfall_api::shapes::site::{SiteProtect, SiteStatus};
-use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet};
+use landfall_api::shapes::third_site::ReplicaSites;
 use landfall_api::shapes::vm::{RecoveryPoints, VmSelector};
 use landfall_proto::id::{Fqdn, NodeName};
 use landfall_proto::model::Frequency;
@@ -227,7 +228,6 @@ async fn resolve_peer(
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let request_for = |goal| RunRequest { goal: Some(goal), ..RunRequest::default() };
     let flags = if let Verb::Failback { flags, .. } = verb { flags } else { Default::default() };
-    let mut run_start = RunStart::default();
     let (request, PointOptions { before, skip_verify }, common, Confirmation { yes, name }) = match verb {
         Verb::Failover { lost_host: Some(host), common, sure, .. } => {
             let mut request = LostHost::new(host);
@@ -239,10 +239,15 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             (RunRequest { site, force, ..request_for(Goal::Failover) }, points, common, sure)
         }
         Verb::Failback { vms, start, to, with, force, common, sure, .. } => {
-            run_start.to = resolve_peer(to, "to", session).await?;
-            run_start.with = selector_strings(&with);
-            let request =
-                RunRequest { vms: selector_strings(&vms), start_at: start, force, ..request_for(Goal::Failback) };
+            let (to, with) = (resolve_peer(to, "to", session).await?, selector_strings(&with));
+            let request = RunRequest {
+                vms: selector_strings(&vms),
+                start_at: start,
+                force,
+                to,
+                with,
+                ..request_for(Goal::Failback)
+            };
             (request, PointOptions::default(), common, sure)
         }
         Verb::Resolve(args) => return site_resolve::run(args, session).await,
@@ -260,9 +265,18 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
     };
     let RunOptions { except, peer, dry_run, overcommit, no_wait, .. } = common;
     let peer = resolve_peer(peer, "peer", session).await?;
-    let request =
-        RunRequest { before, skip_verify, except: selector_strings(&except), peer, dry_run, yes, name, ..request };
-    site_run::start_run(RunStart { request, overcommit, ..run_start }, flags, !no_wait, session).await
+    let request = RunRequest {
+        before,
+        skip_verify,
+        except: selector_strings(&except),
+        peer,
+        dry_run,
+        yes,
+        name,
+        overcommit,
+        ..request
+    };
+    site_run::start_run(request, flags, !no_wait, session).await
 }
 
 async fn protect(args: Protect, session: &mut Session<'_>) -> Result<(), EarlyExit> {
@@ -284,14 +298,14 @@ async fn protect(args: Protect, session: &mut Session<'_>) -> Result<(), EarlyEx
     if !yes && session.console().can_prompt() {
         let mut plan = request.clone();
         plan.protect.dry_run = true;
-        let plan: ReplicaSitesSet = request_protection(&plan, "checking", session).await?.shape()?;
+        let plan: SiteProtected = request_protection(&plan, "checking", session).await?.shape()?;
         let console = session.console();
         console.message(&site_text::protection_summary(&plan, true).text(&console.style));
         console.confirm("Continue?")?;
     }
     let answer = request_protection(&request, "placing the replicas", session).await?;
     let limit = waiting.transfer_limit(session.console().can_prompt());
-    let result: ReplicaSitesSet = answer.shape()?;
+    let result: SiteProtected = answer.shape()?;
     let refused = result.not_moved.iter().chain(&result.not_extended).find_map(|vm| vm.fault.as_ref());
     if session.prints_tables() {
         let next =

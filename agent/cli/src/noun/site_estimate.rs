@@ -8,7 +8,8 @@ use hyper::Method;
 use landfall_api::client::Answer;
 use landfall_api::shapes::estimate::{EstimateRequest, HostEstimate, SiteEstimate};
 use landfall_api::shapes::peer::PeerStatus;
-use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet};
+use landfall_api::shapes::site::SiteProtected;
+use landfall_api::shapes::third_site::ReplicaSites;
 use landfall_proto::Refusal;
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::UnixMillis;
@@ -39,7 +40,7 @@ use crate::table::{Facts, Table, ToText, or_dash};
 struct DryRun {
     /// The plan, or `None` if no site is paired yet.
     #[serde(flatten)]
-    plan: Option<ReplicaSitesSet>,
+    plan: Option<SiteProtected>,
     /// The estimate, or `None` if the agent is too old or could not make one.
     estimate: Option<SiteEstimate>,
     /// With `--move`: the VMs that would get no new recovery points for a time.
@@ -69,12 +70,12 @@ pub(super) async fn run(
     session: &mut Session<'_>,
 ) -> Result<(), EarlyExit> {
     let is_paired = !session.fetch::<Vec<PeerStatus>>("/v1/peers").await?.is_empty();
-    let plan: Option<ReplicaSitesSet> = match is_paired || request.protect.to.is_some() || request.extend_to.is_some() {
+    let plan: Option<SiteProtected> = match is_paired || request.protect.to.is_some() || request.extend_to.is_some() {
         true => Some(request_protection(&request, "checking", session).await?.shape()?),
         false => None,
     };
     let mut query = EstimateRequest::default();
-    query.to = plan.as_ref().map(|plan| plan.protected.protection.to.clone());
+    query.to = plan.as_ref().map(|plan| plan.protection.to.clone());
     query.recovery_points = request.protect.recovery_points;
     query.except = request.protect.except;
     query.line_kbit = line_kbit;

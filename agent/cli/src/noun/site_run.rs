@@ -8,10 +8,8 @@ use hyper::Method;
 use landfall_api::client::Answer;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::next::Phase;
-use landfall_api::shapes::recovery::{FailbackStart, RunDetail};
-use landfall_api::shapes::run::{
-    RunCancel, RunRequest, RunResult, RunSelector, RunStart, RunState, RunStatus, RunStep,
-};
+use landfall_api::shapes::recovery::FailbackStart;
+use landfall_api::shapes::run::{RunCancel, RunRequest, RunResult, RunSelector, RunState, RunStatus, RunStep};
 use landfall_api::shapes::vm::{VmRole, VmStatus};
 use landfall_api::shapes::wait::timed_out;
 use landfall_proto::{Class, Refusal};
@@ -67,8 +65,8 @@ pub(crate) struct FailbackFlags {
     discard_old_copy: bool,
 }
 
-async fn request_run(start: &RunStart, flags: FailbackFlags, session: &mut Session<'_>) -> Result<Answer, EarlyExit> {
-    let label = if start.request.dry_run { "checking" } else { "starting" };
+async fn request_run(start: &RunRequest, flags: FailbackFlags, session: &mut Session<'_>) -> Result<Answer, EarlyExit> {
+    let label = if start.dry_run { "checking" } else { "starting" };
     if flags == FailbackFlags::default() {
         return session.request_long(Method::POST, "/v1/site/runs", Some(start), None, label).await;
     }
@@ -78,17 +76,17 @@ async fn request_run(start: &RunStart, flags: FailbackFlags, session: &mut Sessi
 }
 
 pub(super) async fn start_run(
-    mut start: RunStart,
+    mut start: RunRequest,
     flags: FailbackFlags,
     should_wait: bool,
     session: &mut Session<'_>,
 ) -> Result<(), EarlyExit> {
-    let RunRequest { yes, dry_run, .. } = start.request;
-    if !yes && !dry_run && start.request.name.is_none() && session.console().can_prompt() {
+    let RunRequest { yes, dry_run, .. } = start;
+    if !yes && !dry_run && start.name.is_none() && session.console().can_prompt() {
         let mut dry_run_request = start.clone();
-        dry_run_request.request.dry_run = true;
+        dry_run_request.dry_run = true;
         let plan = request_run(&dry_run_request, flags, session).await?.shape()?;
-        start.request.name = confirm_plan(&plan, session)?;
+        start.name = confirm_plan(&plan, session)?;
     }
     let answer = request_run(&start, flags, session).await?;
     if dry_run || !should_wait {
@@ -118,7 +116,7 @@ pub(super) async fn cancel(
     }
     let outcome = follow(answer.shape()?, session).await?;
     let errors =
-        outcome.run.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(site_text::vm_error).collect();
+        outcome.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(site_text::vm_error).collect();
     report_result(&outcome, errors, session)
 }
 
@@ -151,8 +149,8 @@ pub(super) async fn wait_for_first_points(limit: WaitSeconds, session: &mut Sess
 /// Follows a run until it finishes and prints the result. The exit code is 1 unless the run succeeds.
 pub(super) async fn watch(run: RunStatus, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let outcome = follow(run, session).await?;
-    let vm_errors = outcome.run.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::vm_error);
-    let errors = match (outcome.run.state, &outcome.run.fault) {
+    let vm_errors = outcome.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(site_text::vm_error);
+    let errors = match (outcome.state, &outcome.fault) {
         (RunState::Cancelled, _) => {
             vec![Refusal::new(
                 Class::Failed,
@@ -173,28 +171,22 @@ pub(super) async fn watch(run: RunStatus, session: &mut Session<'_>) -> Result<(
     report_result(&outcome, errors, session)
 }
 
-impl ToText for RunDetail {
-    fn text(&self, style: &crate::style::Style) -> String {
-        self.run.text(style)
-    }
-}
-
-fn report_result(outcome: &RunDetail, errors: Vec<Refusal>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+fn report_result(outcome: &RunStatus, errors: Vec<Refusal>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     session.print_value(outcome)?;
     if errors.is_empty() { Ok(()) } else { Err(EarlyExit::Failed(errors)) }
 }
 
 /// Polls a run until it finishes, printing each change in a VM's progress.
-async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunDetail, EarlyExit> {
+async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunStatus, EarlyExit> {
     let (path, mut last_lines, mut last_response) =
         (run_path(RunSelector(run.id), ""), BTreeMap::new(), Instant::now());
     if run.state == RunState::Running {
         session.console().hint("Ctrl-C stops only this display. To cancel the operation, run `landfall site cancel`.");
     }
     let width = run.vms.iter().map(|vm| vm.name.width()).max().unwrap_or_default().min(24);
-    let mut detail = RunDetail::from(run);
-    while detail.run.state == RunState::Running {
-        let run = &detail.run;
+    let mut detail = run;
+    while detail.state == RunState::Running {
+        let run = &detail;
         for vm in
             run.vms.iter().filter(|vm| !matches!(vm.step, RunStep::Waiting | RunStep::LeftOut) || vm.obstacle.is_some())
         {

@@ -2,10 +2,10 @@
 
 use landfall_api::shapes::failure::{ErrorBody, Failure};
 use landfall_api::shapes::next::Need;
-use landfall_api::shapes::readiness::{Readiness, SiteOverview};
 use landfall_api::shapes::run::{Goal, NodeMemory, RunReport, RunResult, RunState, RunStatus, RunVmStatus};
+use landfall_api::shapes::site::SiteProtected;
 use landfall_api::shapes::site::{GuestFiles, SiteAction, SitePeer, SiteRule, SiteStatus, UnprotectedVm, VmBoot};
-use landfall_api::shapes::third_site::{ReplicaSitesSet, VmExtended};
+use landfall_api::shapes::third_site::VmExtended;
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::{Class, Refusal};
 
@@ -46,8 +46,8 @@ fn describe_unprotected(vm: &UnprotectedVm) -> String {
 }
 
 /// Summarizes what `site protect` has done or, if `is_planned`, would do.
-pub(super) fn protection_summary(sites: &ReplicaSitesSet, is_planned: bool) -> Summary {
-    let result = &sites.protected;
+pub(super) fn protection_summary(sites: &SiteProtected, is_planned: bool) -> Summary {
+    let result = sites;
     let will = if is_planned { "would" } else { "will" };
     let forwarding = match &sites.third_site {
         Some(far) => {
@@ -264,17 +264,11 @@ impl ToText for SiteStatus {
                 open_or_failed.map(|run| format!("\n{}", run.text(style))).unwrap_or_default()
             )
         });
-        site_facts.text(style) + &peers.collect::<String>()
-    }
-}
-
-impl ToText for SiteOverview {
-    fn text(&self, style: &Style) -> String {
-        let verdict = |readiness: &Readiness| {
+        let verdicts = self.readiness.iter().chain(&self.host_loss).map(|readiness| {
             let reasons = readiness.reasons.iter().map(|why| format!("{}; {}", why.message, why.remedy));
             Summary::new(format!("{}.", readiness.sentence)).each("  - ", reasons).text(style) + "\n"
-        };
-        self.readiness.iter().chain(&self.host_loss).map(verdict).collect::<String>() + &self.status.text(style)
+        });
+        verdicts.chain([site_facts.text(style)]).chain(peers).collect()
     }
 }
 

@@ -7,8 +7,9 @@ use landfall_api::shapes::loss;
 use landfall_api::shapes::next::{Action, Phase};
 use landfall_api::shapes::node::NodeState;
 use landfall_api::shapes::peer::PeerStatus;
-use landfall_api::shapes::readiness::{Readiness, SiteOverview, Verdict};
+use landfall_api::shapes::readiness::{Readiness, Verdict};
 use landfall_api::shapes::site::SiteAction;
+use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::vm::VmStatus;
 use landfall_api::web::Page;
 use landfall_proto::Refusal;
@@ -30,7 +31,7 @@ pub(super) struct Overview {
     pub vms: Vec<VmStatus>,
     pub doctor: DoctorReport,
     /// `None` if the request failed.
-    pub site: Option<SiteOverview>,
+    pub site: Option<SiteStatus>,
     /// The VMs that have a third site.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hops: Vec<VmHops>,
@@ -126,7 +127,7 @@ impl ToText for Overview {
             .each("host loss", self.host_loss())
             .each("takeover", self.takeover_verdicts());
         let facts = with_hops(facts, hops);
-        let next = site.iter().flat_map(|site| &site.status.next).find(|next| next.action != SiteAction::Drill);
+        let next = site.iter().flat_map(|site| &site.next).find(|next| next.action != SiteAction::Drill);
         let Some((top_finding, other_findings)) = doctor.shown().split_first() else {
             let unready =
                 site.iter().flat_map(|site| &site.readiness).find(|readiness| readiness.verdict != Verdict::Ready);

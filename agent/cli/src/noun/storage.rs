@@ -10,7 +10,7 @@ use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Table, ToText, joined, json_name, or_dash, printable};
 use landfall_api::client::{Answer, route};
-use landfall_api::shapes::storage::{StorageList, StoragePurge, StoragePurged, StorageRemoved, StoredState};
+use landfall_api::shapes::storage::{StorageList, StoragePurge, StorageRemoved, StoredState};
 use landfall_api::shapes::vm::VmSelector;
 
 #[derive(Debug, Subcommand)]
@@ -51,14 +51,14 @@ async fn remove(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result
     let mut target = vm.to_string();
     let asks = !yes && session.console().can_prompt();
     if asks {
-        let plan: StoragePurged = purge(&target, true, session).await?.shape()?;
+        let plan: StorageRemoved = purge(&target, true, session).await?.shape()?;
         let writes = describe_writes(&plan);
         let also = writes.map(|writes| format!(", and so will {writes}, which may be the only copy of that data"));
         session.console().confirm(&format!(
             "All recovery points of {vm} on this host will be permanently removed{}. Remove them?",
             also.unwrap_or_default()
         ))?;
-        target = plan.removed.uuid.to_string();
+        target = plan.uuid.to_string();
     }
     let answer = if yes || asks {
         purge(&target, false, session).await?
@@ -66,8 +66,8 @@ async fn remove(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result
         // This request refuses branches and failover images.
         session.request_long(Method::DELETE, &route(&["storage", &target]), None::<&()>, None, "removing").await?
     };
-    session.report(&answer, |purged: StoragePurged| {
-        let StorageRemoved { node, freed_bytes, .. } = &purged.removed;
+    session.report(&answer, |purged: StorageRemoved| {
+        let StorageRemoved { node, freed_bytes, .. } = &purged;
         Summary::new(format!("Removed the replica of {vm} from {node} and freed {}.", format_size(*freed_bytes)))
             .and(describe_writes(&purged).map(|writes| format!("This included {writes}.")))
     })
@@ -83,7 +83,7 @@ async fn purge(vm: &str, dry_run: bool, session: &mut Session<'_>) -> Result<Ans
 }
 
 /// Names the branches and failover images in `purged`, if there are any.
-fn describe_writes(purged: &StoragePurged) -> Option<String> {
+fn describe_writes(purged: &StorageRemoved) -> Option<String> {
     let branches = purged.branches.iter().map(|id| format!("branch {id}"));
     let failovers = purged.failovers.iter().map(|id| format!("the images of failover {id}"));
     let all: Vec<String> = branches.chain(failovers).collect();
@@ -123,13 +123,12 @@ impl ToText for StorageList {
 impl ToText for StorageRemoved {
     fn text(&self, _: &Style) -> String {
         let paths: Vec<String> = self.paths.iter().map(|path| path.display().to_string()).collect();
-        format!("{} was removed from {}, freeing {}\n", joined(&paths), self.node, format_size(self.freed_bytes))
-    }
-}
-
-impl ToText for StoragePurged {
-    fn text(&self, style: &Style) -> String {
-        let writes = describe_writes(self).map(|writes| format!("This included {writes}.\n"));
-        self.removed.text(style) + &writes.unwrap_or_default()
+        let writes = describe_writes(self).map(|writes| format!("This included {writes}.\n")).unwrap_or_default();
+        format!(
+            "{} was removed from {}, freeing {}\n{writes}",
+            joined(&paths),
+            self.node,
+            format_size(self.freed_bytes)
+        )
     }
 }

@@ -54,7 +54,7 @@ impl RetentionPolicy {
         if site.dates_of(vm).is_some() {
             return None;
         }
-        // Below compatibility level 5, arrival times are only sampled. Sample a retained point within minutes, because
+        // Points from before 0.3.0 have no dates, only samples. Sample a retained point within minutes, because
         // `--before` only selects points that are known to be older than its time.
         let pause = self.day_ms / if newest.stays { 96 } else { 24 };
         is_due(site.arrivals_of(vm).last(), pause).then_some(RetentionChange { keep: false, drop: Vec::new() })

@@ -82,6 +82,8 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         blockers: Vec::new(),
         confirm_with: None,
         fault: run.fault.clone().map(Into::into),
+        downtime_seconds: id.and_then(|id| downtime_seconds(state, id)),
+        cancellable: id.is_some() && super::run::repeated_commands::can_cancel(state, run),
     };
     if status.state == RunState::Failed && !run.has_failed() {
         let nothing = Refusal::new(Class::Failed, codes::NOTHING_PROVEN, "no VM was confirmed to boot")
@@ -93,7 +95,7 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         None => run_summary(state, run, &status, is_peer_down),
     };
     let is_timed = has_downtime(run.goal) && status.state != RunState::Running;
-    let downtime = id.filter(|_| is_timed).and_then(|id| downtime_seconds(state, id));
+    let downtime = status.downtime_seconds.filter(|_| is_timed);
     let qualifier = if run.taking_part().count() > 1 { "longest " } else { "" };
     status
         .summary

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::storage::{StoragePurged, StorageRemoved};
+use landfall_api::shapes::storage::StorageRemoved;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::model::PromotionId;
@@ -53,11 +53,11 @@ fn replica_epoch(state: &State, vm: VmId) -> Option<Epoch> {
 /// Deletes the files of one replica from this host. Fails if they may still be needed, or include guest writes.
 pub(crate) async fn remove(context: &AgentContext, vm: &VmSelector) -> Result<StorageRemoved, Refusal> {
     let removal = Box::pin(check(context, vm, false)).await?;
-    Ok(reserve_and_execute(context, vm, removal).await?.removed)
+    reserve_and_execute(context, vm, removal).await
 }
 
 /// Like [`remove`], but also deletes the branches and failover images of a retired VM.
-pub(crate) async fn purge(context: &AgentContext, vm: &VmSelector, dry_run: bool) -> Result<StoragePurged, Refusal> {
+pub(crate) async fn purge(context: &AgentContext, vm: &VmSelector, dry_run: bool) -> Result<StorageRemoved, Refusal> {
     let removal = Box::pin(check(context, vm, true)).await?;
     if dry_run { execute(context, vm, removal, true).await } else { reserve_and_execute(context, vm, removal).await }
 }
@@ -155,7 +155,7 @@ async fn reserve_and_execute(
     context: &AgentContext,
     selector: &VmSelector,
     removal: Removal,
-) -> Result<StoragePurged, Refusal> {
+) -> Result<StorageRemoved, Refusal> {
     let (vm, found) = (removal.vm, removal.found());
     let images = blocking(move || VmFolder::images(&found)).await?;
     context.failover.disks.while_reserved(vm, images, Box::pin(execute(context, selector, removal, false))).await
@@ -167,11 +167,17 @@ async fn execute(
     selector: &VmSelector,
     removal: Removal,
     dry_run: bool,
-) -> Result<StoragePurged, Refusal> {
+) -> Result<StorageRemoved, Refusal> {
     let evidence = Arc::new(Box::pin(check_unused(context, selector, &removal)).await?);
     let Removal { vm, folders, .. } = removal;
-    let removed = StorageRemoved { node: context.node.name.clone(), uuid: vm, paths: Vec::new(), freed_bytes: 0 };
-    let mut result = StoragePurged::from(removed);
+    let mut result = StorageRemoved {
+        node: context.node.name.clone(),
+        uuid: vm,
+        paths: Vec::new(),
+        freed_bytes: 0,
+        branches: Vec::new(),
+        failovers: Vec::new(),
+    };
     for (folder, manifest) in folders {
         let checked = folder.clone();
         let evidence = Arc::clone(&evidence);
@@ -187,8 +193,8 @@ async fn execute(
         }
         result.branches.extend(ids(&folder.branches));
         result.failovers.extend(ids(&folder.failovers));
-        result.removed.freed_bytes = result.removed.freed_bytes.saturating_add(bytes);
-        result.removed.paths.push(folder.path);
+        result.freed_bytes = result.freed_bytes.saturating_add(bytes);
+        result.paths.push(folder.path);
     }
     Ok(result)
 }

@@ -1,7 +1,7 @@
 //! Checks the options of a restore or a failback.
 
 use landfall_api::shapes::recovery::FailbackStart;
-use landfall_api::shapes::run::{RunRequest, RunSelector, RunStart, RunStatus};
+use landfall_api::shapes::run::{RunRequest, RunSelector, RunStatus};
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Goal, RunChoices};
 use landfall_proto::{Class, Refusal, feature};
@@ -61,7 +61,8 @@ pub(crate) async fn begin_failback(
     by: String,
 ) -> Result<RunStatus, Refusal> {
     let FailbackStart { run, overcommit, to, with, in_place, discard_old_copy, .. } = start;
-    let start = RunStart { request: RunRequest { goal: Some(Goal::Failback), ..run }, overcommit, to, with };
+    let (overcommit, to, with) = (overcommit || run.overcommit, to.or(run.to), [with, run.with].concat());
+    let start = RunRequest { goal: Some(Goal::Failback), overcommit, to, with, ..run };
     let status =
         commands::start_run(context, start, RunChoices { in_place, discard_old_copy, ..RunChoices::default() }, by)
             .await?;

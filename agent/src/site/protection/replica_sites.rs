@@ -1,7 +1,8 @@
 //! Adds `--extend-to` and `--move` to `site protect`. All sites are checked before anything is changed.
 
+use landfall_api::shapes::site::SiteProtected;
 use landfall_api::shapes::site::UnprotectedVm;
-use landfall_api::shapes::third_site::{ReplicaSites, ReplicaSitesSet};
+use landfall_api::shapes::third_site::ReplicaSites;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::SiteChange;
 use landfall_proto::selftest::is_selftest;
@@ -16,12 +17,12 @@ use crate::site::commands::resolve_all;
 use crate::vms::context::AgentContext;
 
 /// Runs `site protect`, and then sets the third site of the VMs that replicate to the rule's site.
-pub async fn protect(context: &AgentContext, request: ReplicaSites) -> Result<ReplicaSitesSet, Refusal> {
+pub async fn protect(context: &AgentContext, request: ReplicaSites) -> Result<SiteProtected, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let ReplicaSites { protect, extend_to, moves, .. } = request;
     if extend_to.is_none() && !moves {
-        let mut result = ReplicaSitesSet::new(rule::protect(context, protect, false).await?);
-        result.third_site = rule_extension(&state).filter(|far| **far != result.protected.protection.to).cloned();
+        let mut result = rule::protect(context, protect, false).await?;
+        result.third_site = rule_extension(&state).filter(|far| **far != result.protection.to).cloned();
         return Ok(result);
     }
     if moves && protect.to.is_none() {
@@ -36,9 +37,9 @@ pub async fn protect(context: &AgentContext, request: ReplicaSites) -> Result<Re
         None => refuse_unstated_third_site(&state, &near, &except).map(|()| Vec::new())?,
     };
     let dry_run = protect.dry_run;
-    let mut result = ReplicaSitesSet::new(rule::protect(context, protect, moves).await?);
-    result.protected.warnings.extend(warnings);
-    result.not_moved = result.protected.unprotected.extract_if(.., |vm| state.primaries.contains(&vm.uuid)).collect();
+    let mut result = rule::protect(context, protect, moves).await?;
+    result.warnings.extend(warnings);
+    result.not_moved = result.unprotected.extract_if(.., |vm| state.primaries.contains(&vm.uuid)).collect();
     result.third_site = far.clone().unwrap_or_else(|| rule_extension(&state).filter(|far| **far != near).cloned());
     let Some(far) = far else { return Ok(result) };
     if !dry_run {
@@ -48,7 +49,7 @@ pub async fn protect(context: &AgentContext, request: ReplicaSites) -> Result<Re
     let replicated =
         state.primaries.values().filter(|primary| primary.to == near).map(|primary| rule::list_entry(&primary.vm));
     let mut vms: Vec<UnprotectedVm> =
-        replicated.chain(result.protected.enabled.clone().into_iter().filter(|_| dry_run)).collect();
+        replicated.chain(result.enabled.clone().into_iter().filter(|_| dry_run)).collect();
     let is_due = |vm: VmId| !except.contains(&vm) && !is_selftest(vm) && !state.vm(vm).is_failed_over();
     vms.retain(|vm| is_due(vm.uuid) && third_site::would_change(&state, vm.uuid, &near, far.as_ref()));
     vms.sort_by(|a, b| a.name.cmp(&b.name));

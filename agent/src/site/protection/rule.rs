@@ -141,7 +141,17 @@ pub(super) async fn protect(
         )
     });
     warnings.extend(failback_warning.into_iter().chain(final_warning).chain(unlisted_warning));
-    Ok(SiteProtected { protection: rule_status(&rule), enabled, replicated, unprotected, warnings })
+    Ok(SiteProtected {
+        protection: rule_status(&rule),
+        enabled,
+        replicated,
+        unprotected,
+        warnings,
+        third_site: None,
+        extended: Vec::new(),
+        not_extended: Vec::new(),
+        not_moved: Vec::new(),
+    })
 }
 
 /// Returns a warning if VMs may be missing from `inventory`, which would otherwise pass for the whole site.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::shapes::readiness::SiteOverview;
 use landfall_api::shapes::run::NodeMemory;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
 use landfall_proto::id::{ClusterName, Fqdn};
@@ -29,7 +28,7 @@ use crate::vms::status::{hops, list, notes};
 /// Timeout for a replica site's readiness check. Stays below the ten seconds that monitoring tools allow in total.
 const PEER_DEADLINE: Duration = Duration::from_secs(6);
 
-/// Returns the site's protection rule, unprotected VMs, peers and suggested next step.
+/// Returns the site's protection rule, unprotected VMs, peers and suggested next step, without verdicts.
 pub async fn status(context: &AgentContext) -> SiteStatus {
     let unprotected = rule::list_unprotected(&context.node).await;
     let state = context.node.state();
@@ -38,11 +37,11 @@ pub async fn status(context: &AgentContext) -> SiteStatus {
     let peers: Vec<SitePeer> = sites.map(|(cap, name)| peer_status(context, &state, cap, name)).collect();
     let (next, protection) =
         (site::next_site_step(&state, &peers, &unprotected), state.site.protection.as_ref().map(rule::rule_status));
-    SiteStatus { protection, unprotected, peers, next }
+    SiteStatus { protection, unprotected, peers, next, readiness: Vec::new(), host_loss: None }
 }
 
 /// Returns the site's status, and whether each site could take over from the other.
-pub async fn status_with_readiness(context: &AgentContext) -> SiteOverview {
+pub async fn status_with_readiness(context: &AgentContext) -> SiteStatus {
     Box::pin(assess_readiness(context, ask_replica_sites(context))).await
 }
 
@@ -72,7 +71,7 @@ pub async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     join_all(requests).await.into_iter().collect()
 }
 
-async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Output = PeerObstacles>) -> SiteOverview {
+async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Output = PeerObstacles>) -> SiteStatus {
     let (peer_obstacles, mut status, mut vms, low_space, notes, third_sites) = tokio::join!(
         peer_obstacles,
         status(context),
@@ -95,7 +94,8 @@ async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Ou
         peer_obstacles: &peer_obstacles,
         now: context.node.outside.clock.wall(),
     };
-    SiteOverview { readiness: inputs.verdicts(), host_loss: inputs.host_loss_verdict(), status }
+    let (readiness, host_loss) = (inputs.verdicts(), inputs.host_loss_verdict());
+    SiteStatus { readiness, host_loss, ..status }
 }
 
 /// Returns the memory that starting `replicas` would need on each host, and the names of the VMs that would not fit.

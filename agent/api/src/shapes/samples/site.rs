@@ -34,6 +34,8 @@ pub fn run_status() -> RunStatus {
         fault: None,
     };
     RunStatus {
+        downtime_seconds: None,
+        cancellable: false,
         id: Some(7),
         goal: Goal::Drill,
         state: RunState::Succeeded,
@@ -78,5 +80,12 @@ pub fn site_status() -> SiteStatus {
         drill_overdue_since: None,
         next: next.clone(),
     };
-    SiteStatus { protection: Some(site_rule()), unprotected: Vec::new(), peers: vec![peer], next }
+    SiteStatus {
+        protection: Some(site_rule()),
+        unprotected: Vec::new(),
+        peers: vec![peer],
+        next,
+        readiness: Vec::new(),
+        host_loss: None,
+    }
 }

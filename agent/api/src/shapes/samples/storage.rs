@@ -23,5 +23,12 @@ pub fn storage_list() -> StorageList {
 pub fn storage_removed() -> StorageRemoved {
     let StorageList { replicas, .. } = storage_list();
     let paths = replicas.into_iter().map(|replica| replica.path).collect();
-    StorageRemoved { node: name("r1"), uuid: vm(), paths, freed_bytes: 5 << 30 }
+    StorageRemoved {
+        node: name("r1"),
+        uuid: vm(),
+        paths,
+        freed_bytes: 5 << 30,
+        branches: Vec::new(),
+        failovers: Vec::new(),
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::readiness::{SiteOverview, Verdict};
+use landfall_api::shapes::readiness::Verdict;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
 use landfall_api::shapes::site::{SiteProtected, SiteStatus};
 use landfall_proto::Refusal;
@@ -39,7 +39,7 @@ pub async fn lose_site(scenario: &Scenario) -> Result<(), Refusal> {
 /// Cuts the power of a host that runs failed-over VMs, and restarts those VMs on the other host.
 pub async fn lose_host(scenario: &Scenario) -> Result<(), Refusal> {
     let host = until("every failed-over VM to have a second copy", STEP_TIMEOUT, async || {
-        let site: SiteOverview = scenario.run_quietly("r1", &["site", "status"]).await?;
+        let site: SiteStatus = scenario.run_quietly("r1", &["site", "status"]).await?;
         let is_ready = site.host_loss.as_ref().is_some_and(|loss| loss.verdict == Verdict::Ready);
         let host = scenario.show_vm("r1", "db").await?.status.replica_host.filter(|_| is_ready);
         host.ok_or_else(|| format!("{:?}", site.host_loss).into())

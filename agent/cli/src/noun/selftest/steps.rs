@@ -8,7 +8,7 @@ use landfall_api::shapes::doctor::DoctorReport;
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus};
 use landfall_api::shapes::point::PointStatus;
 use landfall_api::shapes::rewind::{PointCreate, VmRestore};
-use landfall_api::shapes::run::{Goal, RunRequest, RunSelector, RunStart, RunState, RunStatus};
+use landfall_api::shapes::run::{Goal, RunRequest, RunSelector, RunState, RunStatus};
 use landfall_api::shapes::vm::{RecoveryPoints, VmDetail, VmEnable, VmPower};
 use landfall_proto::display::format_size;
 use landfall_proto::model::Frequency;
@@ -275,13 +275,13 @@ impl<'a> Tester<'a> {
     }
 
     async fn fail_back(&mut self, deadline: Deadline) -> Result<String, Refusal> {
-        let request = RunStart::from(RunRequest {
+        let request = RunRequest {
             goal: Some(Goal::Failback),
             peer: Some(self.plan.peer.clone()),
             vms: vec![self.id.clone()],
             yes: true,
             ..RunRequest::default()
-        });
+        };
         self.complete_run("/v1/site/runs", &request, deadline).await?;
         let missing = "the original volume lacks the start at the other site, or the start after the failback";
         let log = self.wait_for_log(missing, deadline, |log| log.starts() >= self.departed.starts() + 2).await?;

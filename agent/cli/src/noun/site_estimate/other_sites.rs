@@ -4,7 +4,7 @@
 
 use landfall_api::shapes::estimate::{HostEstimate, SiteEstimate, VmEstimate, kept_bytes};
 use landfall_api::shapes::hops::HopState;
-use landfall_api::shapes::third_site::ReplicaSitesSet;
+use landfall_api::shapes::site::SiteProtected;
 use landfall_api::shapes::vm_summary::VmSummary;
 use landfall_proto::id::Fqdn;
 use landfall_replica::image::IndexForm;
@@ -101,10 +101,10 @@ impl Inventory {
     }
 
     /// Adds the VMs that `plan` moves to the `first_hop`. Returns their time without new recovery points, if any.
-    pub(super) fn add_moved_vms(&self, plan: &ReplicaSitesSet, first_hop: &mut SiteEstimate) -> Option<MoveGap> {
-        let rule = &plan.protected.protection;
+    pub(super) fn add_moved_vms(&self, plan: &SiteProtected, first_hop: &mut SiteEstimate) -> Option<MoveGap> {
+        let rule = &plan.protection;
         let is_moved = |vm: &&VmEstimate| {
-            plan.protected.enabled.iter().any(|enabled| enabled.uuid == vm.uuid)
+            plan.enabled.iter().any(|enabled| enabled.uuid == vm.uuid)
                 && first_hop.vms.iter().all(|counted| counted.uuid != vm.uuid)
         };
         let moved: Vec<SentVm<'_>> =
@@ -118,12 +118,12 @@ impl Inventory {
     /// `at_third_site` is the agent's estimate for that site, of which only the free space matters.
     pub(super) fn second_hop(
         &self,
-        plan: &ReplicaSitesSet,
+        plan: &SiteProtected,
         first_hop: &SiteEstimate,
         at_third_site: &SiteEstimate,
         line_kbit: Option<u32>,
     ) -> Option<SecondHop> {
-        let (rule, far) = (&plan.protected.protection, plan.third_site.as_ref()?);
+        let (rule, far) = (&plan.protection, plan.third_site.as_ref()?);
         let is_forwarded = |vm: &&VmEstimate| {
             let hops = self.summary(vm).and_then(|summary| summary.hops.as_ref());
             plan.extended.contains(&vm.name)

@@ -4,7 +4,6 @@ use landfall_api::shapes::estimate::{HostEstimate, SiteEstimate, VmEstimate};
 use landfall_api::shapes::hops::{HopRole, ReplicaSiteStatus, VmHops};
 use landfall_api::shapes::samples;
 use landfall_api::shapes::site::{SiteProtected, SiteRule, UnprotectedVm};
-use landfall_api::shapes::third_site::ReplicaSitesSet;
 use landfall_api::shapes::vm_summary::{VmProtection, VmSummary};
 use landfall_proto::id::{Fqdn, VmId};
 
@@ -45,7 +44,7 @@ fn extend(vm: &mut VmSummary, age_seconds: Option<u64>) {
     vm.hops = Some(VmHops::new(vm.status.uuid, HopRole::Home, site("home"), near, far));
 }
 
-fn plan(to: &str, moved: &[VmEstimate]) -> ReplicaSitesSet {
+fn plan(to: &str, moved: &[VmEstimate]) -> SiteProtected {
     let entry = |vm: &VmEstimate| UnprotectedVm {
         uuid: vm.uuid,
         name: vm.name.clone(),
@@ -53,13 +52,17 @@ fn plan(to: &str, moved: &[VmEstimate]) -> ReplicaSitesSet {
         is_exempt: false,
         fault: None,
     };
-    ReplicaSitesSet::new(SiteProtected {
+    SiteProtected {
         protection: SiteRule { to: site(to), recovery_points: 12, ..samples::site_rule() },
         enabled: moved.iter().map(entry).collect(),
         replicated: 0,
         unprotected: Vec::new(),
         warnings: Vec::new(),
-    })
+        third_site: None,
+        extended: Vec::new(),
+        not_extended: Vec::new(),
+        not_moved: Vec::new(),
+    }
 }
 
 /// The agent's estimate for Far, to which no VM replicates directly.

@@ -1,7 +1,4 @@
 //! Records the reason why a VM in a run is blocked, shares it between both sites, and flags long stalls.
-//!
-//! Both markers are suffixes on the stored obstacle's error code, because every release stores and forwards that code.
-//! [`plain_obstacle`] removes them.
 
 use landfall_proto::model::{Goal, Progress, RunVm, SiteRun};
 use landfall_proto::{Code, Refusal};
@@ -12,21 +9,41 @@ use crate::codes;
 
 /// How long an obstacle must last to raise an alert.
 const STALL_MINUTES: u64 = 5;
-/// Marks an obstacle that was copied from the other site, so that it is not copied back.
-const PEER_SUFFIX: &str = ".peer";
-const STALLED_SUFFIX: &str = ".stalled";
 
-fn with_suffix(obstacle: Refusal, suffix: &str) -> Refusal {
-    Refusal { code: obstacle.code.clone() + suffix, ..obstacle }
+/// An obstacle as a run records it.
+struct Recorded {
+    cause: Refusal,
+    /// It was copied from the other site, so it must not be copied back.
+    is_copy: bool,
+    /// It has lasted long enough for an alert.
+    is_stalled: bool,
 }
 
-/// Returns a VM's obstacle with the marker suffixes removed from its code.
+/// The flags are stored as suffixes of the error code, which is all that every release keeps and forwards.
+impl Recorded {
+    fn decode(stored: &Refusal) -> Self {
+        let mut cause = stored.clone();
+        let mut take = |suffix: &str| {
+            let length = cause.code.strip_suffix(suffix).map(str::len);
+            length.inspect(|length| cause.code.truncate(*length)).is_some()
+        };
+        let (is_stalled, is_copy) = (take(".stalled"), take(".peer"));
+        Self { cause, is_copy, is_stalled }
+    }
+
+    fn encode(self) -> Refusal {
+        let suffixes = [if self.is_copy { ".peer" } else { "" }, if self.is_stalled { ".stalled" } else { "" }];
+        Refusal { code: self.cause.code + &suffixes.concat(), ..self.cause }
+    }
+
+    fn of(progress: &Progress) -> Option<Self> {
+        progress.obstacle.as_ref().map(|(stored, _)| Self::decode(stored))
+    }
+}
+
+/// Returns what blocks a VM, at whichever site.
 pub fn plain_obstacle(progress: &Progress) -> Option<Refusal> {
-    let (obstacle, _) = progress.obstacle.clone()?;
-    Some(Refusal {
-        code: obstacle.code.trim_end_matches(STALLED_SUFFIX).trim_end_matches(PEER_SUFFIX).to_owned(),
-        ..obstacle
-    })
+    Recorded::of(progress).map(|recorded| recorded.cause)
 }
 
 /// Returns a VM's obstacle for display. A failback itself makes the home site hand the VM over, so that wait needs no
@@ -41,26 +58,22 @@ pub fn shown_obstacle(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refus
     })
 }
 
-fn has_suffix(progress: &Progress, suffix: &str) -> bool {
-    progress.obstacle.as_ref().is_some_and(|(obstacle, _)| obstacle.code.contains(suffix))
-}
-
 /// Returns true if `current` is the same obstacle as `recorded`. An obstacle copied from the other site counts as
 /// different from a local one. Otherwise both sites would keep it forever.
 pub(super) fn is_same(recorded: &Refusal, current: &Refusal) -> bool {
-    recorded.code.trim_end_matches(STALLED_SUFFIX) == current.code
+    let [recorded, current] = [recorded, current].map(Recorded::decode);
+    (recorded.cause.code, recorded.is_copy) == (current.cause.code, current.is_copy)
 }
 
 /// Returns the obstacle in the other site's progress, marked as a copy, unless it is itself a copy.
 pub(super) fn peer_obstacle(remote: &Progress) -> Option<Refusal> {
-    plain_obstacle(remote)
-        .filter(|_| !has_suffix(remote, PEER_SUFFIX))
-        .map(|obstacle| with_suffix(obstacle, PEER_SUFFIX))
+    let Recorded { cause, .. } = Recorded::of(remote).filter(|recorded| !recorded.is_copy)?;
+    Some(Recorded { cause, is_copy: true, is_stalled: false }.encode())
 }
 
 /// Returns the obstacle of `row` if it is flagged as stalled. If possible, adds how to continue without the VM.
 pub fn stalled_obstacle(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refusal> {
-    let mut obstacle = plain_obstacle(&row.progress).filter(|_| has_suffix(&row.progress, STALLED_SUFFIX))?;
+    let mut obstacle = Recorded::of(&row.progress).filter(|recorded| recorded.is_stalled)?.cause;
     if run.goal.has_two_halves() && run.taking_part().count() > 1 && state.refuse_released(run).is_ok() {
         let source_site = state.cap().filter(|_| !run.arrives).unwrap_or(&run.peer);
         let verb = if run.goal == Goal::Move { format!("failover {source_site}") } else { "failback".to_owned() };
@@ -96,20 +109,14 @@ impl RunContext<'_> {
 
     /// Flags a long-lasting obstacle of `row` as stalled if its timeout, `minutes`, is unlimited.
     pub(super) fn flag_stall(&self, row: &RunVm, minutes: u64) -> Option<RunAction> {
-        let (obstacle, since) = row.progress.obstacle.clone()?;
-        let is_progress = [codes::RETURNING, codes::UNDO_PENDING, codes::ZEROES_PENDING]
-            .contains(&obstacle.code.trim_end_matches(PEER_SUFFIX));
-        if minutes != NO_TIMEOUT
-            || is_progress
-            || has_suffix(&row.progress, STALLED_SUFFIX)
-            || !self.has_passed(since, STALL_MINUTES)
-        {
+        let (stored, since) = row.progress.obstacle.as_ref()?;
+        let recorded = Recorded::decode(stored);
+        let is_progress =
+            [codes::RETURNING, codes::UNDO_PENDING, codes::ZEROES_PENDING].contains(&recorded.cause.code.as_str());
+        if minutes != NO_TIMEOUT || is_progress || recorded.is_stalled || !self.has_passed(*since, STALL_MINUTES) {
             return None;
         }
-        advance(
-            row,
-            Progress { obstacle: Some((with_suffix(obstacle, STALLED_SUFFIX), since)), ..row.progress.clone() },
-            None,
-        )
+        let obstacle = Some((Recorded { is_stalled: true, ..recorded }.encode(), *since));
+        advance(row, Progress { obstacle, ..row.progress.clone() }, None)
     }
 }

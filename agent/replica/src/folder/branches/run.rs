@@ -271,11 +271,6 @@ impl RunFolder {
         durable::replace(&path, &serde_json::to_vec(own).map_err(|error| fault("write", &path, &error.into()))?)
     }
 
-    /// Returns the file in which version 0.2 recorded the ports that connect a test's adapters to the test network.
-    pub fn switch_ports(&self) -> PathBuf {
-        self.folder.join("switch")
-    }
-
     /// Returns true if the run starts from the disks of a branch.
     pub fn is_of_branch(&self) -> bool {
         origin_file(&self.layout, self.id).exists()
