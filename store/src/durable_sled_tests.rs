@@ -127,7 +127,7 @@ async fn commit_until_killed() {
     let Ok(folder) = std::env::var(CHILD) else { return };
     let kv = Arc::new(DurableSled::open(Path::new(&folder), &node("r1")).unwrap());
     let start: u64 = kv.scan(b"k", b"l", usize::MAX).unwrap().len() as u64;
-    for round in 0.. {
+    for round in 0..u64::MAX {
         let numbers: Vec<u64> = (0..4).map(|n| start + round * 4 + n).collect();
         let commits = numbers.iter().map(|n| {
             let (kv, key) = (kv.clone(), [b"k".to_vec(), n.to_be_bytes().to_vec()].concat());

@@ -11,9 +11,7 @@ use std::process::Command;
 
 /// Runs an example, which must succeed, and returns its output.
 fn run(example: &str) -> String {
-    // target/<profile>/deps/<this program>
-    let own = std::env::current_exe().unwrap();
-    let program: PathBuf = own.ancestors().nth(2).expect("a test program lies in its target folder").join("examples");
+    let program = PathBuf::from(env!("CARGO_BIN_EXE_landfall")).with_file_name("examples");
     let answer = Command::new(program.join(example)).output().unwrap_or_else(|error| panic!("{example}: {error}"));
     assert!(answer.status.success(), "{example}: {}", String::from_utf8_lossy(&answer.stderr));
     String::from_utf8(answer.stdout).unwrap()

@@ -66,9 +66,7 @@ pub struct Suites(BTreeMap<Suite, Program>);
 impl Suites {
     /// Asks cargo where the programs are, and has it build what is missing: nothing, where the whole workspace is tested.
     pub fn build() -> Self {
-        let own = std::env::current_exe().unwrap();
-        // target/<profile>/deps/<this program>
-        let profile = own.parent().and_then(Path::parent).expect("a test program lies in its target folder");
+        let profile = Path::new(env!("CARGO_BIN_EXE_landfall")).parent().expect("a program lies in its target folder");
         let mut cargo = Command::new(env!("CARGO"));
         cargo.current_dir(env!("CARGO_MANIFEST_DIR")).arg("test");
         cargo.args(["--workspace", "--locked", "--no-run", "--message-format=json", "--lib"]);

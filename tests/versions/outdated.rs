@@ -97,7 +97,7 @@ fn site_with_one_outdated_host_under_a_leader_of_the_last_release_waits_for_that
     let [p1, p2, p3] = ["p1", "p2", "p3"].map(|name| p.node(name));
     change(p1, &last);
     eventually(LONG, "p1 to lead", || {
-        _ = p1.try_cli(["broker", "move", "--to", "p1"]);
+        _ = p1.try_cli(["broker", "move", "p1"]);
         p.owner_seen_by("p1").is_some_and(|owner| owner == "p1")
     });
     change(p3, NEW);

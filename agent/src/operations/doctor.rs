@@ -52,6 +52,7 @@ pub const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
 const SETTINGS_GRACE_MS: u64 = 10_000;
 
 /// Runs all checks. Checks that take longer than `wait` are abandoned.
+#[expect(clippy::too_many_lines, reason = "one entry for each check")]
 pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
     let deadline = Instant::now() + wait.map_or(Duration::from_secs(DEFAULT_TIMEOUT_SECONDS), WaitSeconds::duration);
     let node = &context.node;

@@ -115,7 +115,9 @@ impl SiteOperations for Agent {
     }
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
-        self.site_set_replica_sites(ReplicaSites { protect: request, ..ReplicaSites::default() }).await
+        let mut sites = ReplicaSites::default();
+        sites.protect = request;
+        self.site_set_replica_sites(sites).await
     }
 
     async fn site_set_replica_sites(&self, request: ReplicaSites) -> Result<SiteProtected, Refusal> {
@@ -309,7 +311,9 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_restore(&self, vm: VmSelector, restore: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
-        self.restore_start(vm, RestoreStart { restore, ..RestoreStart::default() }, caller).await
+        let mut request = RestoreStart::default();
+        request.restore = restore;
+        self.restore_start(vm, request, caller).await
     }
 
     async fn vm_restore_in_place(
@@ -318,7 +322,9 @@ impl SiteOperations for Agent {
         restore: VmRestore,
         caller: Caller,
     ) -> Result<RunStatus, Refusal> {
-        self.restore_start(vm, RestoreStart { restore, in_place: true, ..RestoreStart::default() }, caller).await
+        let mut request = RestoreStart::default();
+        (request.restore, request.in_place) = (restore, true);
+        self.restore_start(vm, request, caller).await
     }
 
     async fn restore_start(&self, vm: VmSelector, request: RestoreStart, caller: Caller) -> Result<RunStatus, Refusal> {

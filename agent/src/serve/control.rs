@@ -27,6 +27,7 @@ use crate::vms::peer::{release, split_brain};
 
 impl AgentContext {
     /// Answers one request of an authenticated caller.
+    #[expect(clippy::too_many_lines, reason = "one arm for each request")]
     pub async fn answer(&self, caller: &Caller, request: ControlRequest) -> ControlAnswer {
         let verb = Verb::of_control(&request);
         if let Err(refusal) = admission::authorize(&self.node, caller, verb, vm_between(&request)) {
@@ -94,6 +95,7 @@ impl AgentContext {
                 ControlRequest::Site(details) => {
                     wrap_answer(Box::pin(requests::handle_peer(self, cap, *details)).await, ControlAnswer::Site)
                 }
+                ControlRequest::Rehearsal(_) => ControlAnswer::Refused(superseded_error()),
                 ControlRequest::Clock => ControlAnswer::Clock(self.node.outside.clock.wall()),
                 _ => ControlAnswer::Refused(members_only_error()),
             },
@@ -128,7 +130,6 @@ impl AgentContext {
             | ControlRequest::HandOff { .. }
             | ControlRequest::Runs(_)
             | ControlRequest::Rehearsal(..)
-            | ControlRequest::Vms
             | ControlRequest::ReachBack
             | ControlRequest::Site(..)
             | ControlRequest::Job(..)
@@ -145,6 +146,7 @@ impl AgentContext {
             | ControlRequest::Propose { .. }
             | ControlRequest::Rights { .. }
             | ControlRequest::Resumed(_) => ControlAnswer::Refused(peers_only_error()),
+            ControlRequest::Vms => ControlAnswer::Refused(superseded_error()),
             ControlRequest::Clock => ControlAnswer::Clock(node.outside.clock.wall()),
             ControlRequest::CouldHoldAddress => owner::handle_address_query(node),
             ControlRequest::Figures(vm) => ControlAnswer::Figures(Box::new(self.vm_stats(vm).await)),
@@ -250,6 +252,10 @@ async fn change_owner(node: &Node, to: Option<MemberId>) -> ControlAnswer {
         }
         Err(refusal) => ControlAnswer::Refused(refusal),
     }
+}
+
+fn superseded_error() -> Refusal {
+    Refusal::outdated("only versions before 0.7.0 send this request".to_owned())
 }
 
 fn members_only_error() -> Refusal {

@@ -51,7 +51,7 @@ impl BrokerClient {
         replica: ReplicaRequest,
         deadline: Duration,
     ) -> Result<(Location, Vec<PassedOver>), Refusal> {
-        self.request_placement(replica, None, |place| BrokerRequest::TakeOver(place), deadline).await
+        self.request_placement(replica, None, BrokerRequest::TakeOver, deadline).await
     }
 
     async fn request_placement(

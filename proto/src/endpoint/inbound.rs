@@ -32,6 +32,7 @@ impl Acceptor {
     }
 
     /// Performs the QUIC handshake. The caller must still authorize the peer.
+    #[expect(clippy::result_large_err, reason = "it is returned once for each connection")]
     pub(crate) async fn handshake(&self, incoming: quinn::Incoming) -> Result<quinn::Connection, AcceptError> {
         let details = Arc::new(HandshakeDetails::default());
         let mut config = self.server_config();

@@ -348,6 +348,7 @@ impl Inner {
         }));
     }
 
+    #[expect(clippy::result_large_err, reason = "it is returned once for each connection")]
     async fn authenticate_incoming(self: Arc<Self>, incoming: quinn::Incoming) -> Result<(), AcceptError> {
         let Some(acceptor) = self.acceptor.load_full() else {
             incoming.ignore();

@@ -5,11 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, NodeName, Root, UnixMillis, VmId};
 use crate::level::Form;
-use crate::message::data::DataRequest;
 use crate::message::point::Point;
 use crate::model::RunChoices;
 use crate::model::{DiskSpec, HeldPoint, Label, PointName, SameDisk, SeenDisk};
-use crate::refusal::Refusal;
 
 /// The maximum number of rows in a listing. They fit a control frame, and cover an hour of 5 s cycles.
 pub const ROWS_MAX: u16 = 1000;

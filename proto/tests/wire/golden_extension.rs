@@ -105,11 +105,11 @@ pub fn changes() -> Vec<SiteChange> {
 }
 
 pub fn site_requests() -> Vec<SiteRequest> {
-    requests().into_iter().map(|request| SiteRequest::Extension(request)).collect()
+    requests().into_iter().map(SiteRequest::Extension).collect()
 }
 
 pub fn site_answers() -> Vec<SiteAnswer> {
-    answers().into_iter().map(|answer| SiteAnswer::Extension(answer)).collect()
+    answers().into_iter().map(SiteAnswer::Extension).collect()
 }
 
 pub fn job_request() -> MemberRequest {

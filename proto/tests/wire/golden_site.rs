@@ -112,6 +112,7 @@ fn unusual_changes() -> [SiteChange; 4] {
         .map(|step| SiteChange::Changes(vm(), step))
 }
 
+#[expect(clippy::too_many_lines, reason = "one sample for each variant")]
 fn other_changes() -> Vec<SiteChange> {
     let step = Some(Box::new(FailoverStep::Reverse { id: promotion_id() }));
     let dating = Dating { vm: vm(), epoch: epoch(3), add: vec![(point_name(), UnixMillis(32))], drop: vec![4] };

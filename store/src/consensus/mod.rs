@@ -179,7 +179,7 @@ impl Consensus {
             startup_log_id: last,
             startup_mark,
             began_alone,
-            alone_until: Some(lease_end).filter(|_| began_alone && last.is_some()),
+            alone_until: (began_alone && last.is_some()).then_some(lease_end),
             last_time,
             clock: setup.clock,
             wire: parking_lot::Mutex::new(Some(setup.wire)),

@@ -28,6 +28,7 @@ fn map_store_error<T>(result: Result<T, StorageError>) -> Result<T, OpenError> {
 }
 
 /// Applies every local log entry, committed or not, and returns the state machine and the log.
+#[expect(clippy::result_large_err, reason = "openraft defines the error")]
 async fn replay_log(kv: Arc<dyn Kv>, me: MemberId) -> Result<(Machine, LogStore), StorageError> {
     let tail = Arc::<Tail>::default();
     let mut machine = Machine::open(kv.clone(), tail.clone())?;

@@ -196,6 +196,7 @@ impl MemberClient {
         self.announced_commit
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft defines the error")]
     async fn call<E: std::error::Error>(
         &self,
         rpc: Rpc,

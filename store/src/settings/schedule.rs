@@ -10,7 +10,6 @@ use super::value::TimeOfDay;
 use super::zone::Zoned;
 
 const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
-const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// A time of each day, or of one day of the week.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

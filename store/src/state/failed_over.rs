@@ -33,7 +33,7 @@ impl State {
         let Some(replica) = self.replicas.get(&vm) else { return self.primaries.get(&vm).cloned() };
         let recorded = self.failed_over_record(vm)?.sending;
         Some(Primary {
-            sender: Some(replica.holder).filter(|_| self.makes_own_points(vm)),
+            sender: self.makes_own_points(vm).then_some(replica.holder),
             sender_epoch: SenderEpoch(replica.epoch.0),
             created_at: self.fork_of(vm).map_or(recorded.created_at, |fork| fork.at),
             ..recorded

@@ -20,7 +20,7 @@ pub fn place(number: u64) -> u64 {
 
 /// Fills a block with record `number`.
 pub fn fill(block: &mut [u8; BLOCK], number: u64) {
-    block.chunks_exact_mut(8).for_each(|word| word.copy_from_slice(&number.to_le_bytes()));
+    block.as_chunks_mut().0.fill(number.to_le_bytes());
 }
 
 /// Returns the newest record of a disk, or 0 if it has none. Fails if an older record is missing or torn.
@@ -29,8 +29,7 @@ pub fn newest(mut read: impl FnMut(&mut [u8; BLOCK], u64) -> io::Result<()>) -> 
     let mut found = Vec::new();
     for slot in 0..SLOTS {
         read(&mut block, place(slot)).map_err(|fault| format!("slot {slot}: {fault}"))?;
-        let mut words =
-            block.chunks_exact(8).map(|word| word.iter().rev().fold(0, |sum, &byte| sum << 8 | u64::from(byte)));
+        let mut words = block.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word));
         let number = words.next().unwrap_or_default();
         if words.any(|word| word != number) {
             return Err(format!("slot {slot} has parts of several records"));

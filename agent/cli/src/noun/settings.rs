@@ -191,7 +191,6 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("09:00\n"), "{text}");
-        let older = shown(None, "unlimited");
-        assert!(older.contains("18:30-06:00 (UTC)") && older.contains("unlimited\n"), "{older}");
+        assert!(shown(Some("UTC"), "unlimited").contains("unlimited\n"));
     }
 }

@@ -146,7 +146,13 @@ fn assert_status_of_each_phase(all: &[Sites]) {
         let row = format!("{:?} {:?} {:?} {codes:?}", shown.phase, shown.verdict.state, shown.verdict.health);
         table.entry(row).or_default().insert(view::step_name(&vm, None).to_owned());
         for detail in &shown.verdict.details {
-            assert_eq!(detail.remedy.as_ref(), shown.next.as_ref().map(|next| &next.sentence));
+            let expected = shown.next.as_ref().map(|next| match next.action {
+                Some(Action::Complete | Action::KeepHere | Action::Reverse) if vm.is_failed_over() => {
+                    "run `landfall site failback` to protect the VM again"
+                }
+                _ => next.sentence.as_str(),
+            });
+            assert_eq!(detail.remedy.as_deref(), expected);
         }
     }
     let rows: Vec<String> = table.iter().map(|(row, steps)| format!("{row} {steps:?}").replace('"', "")).collect();

@@ -66,6 +66,7 @@ impl Away {
                 self.upload.as_mut().unwrap().write(&extent).map(|()| RoundAnswer::Done)?
             }
             RoundRequest::Verify => self.upload.take().unwrap().verify().map(|()| RoundAnswer::Done)?,
+            RoundRequest::Reserve(_) => RoundAnswer::Done,
             other => panic!("{other:?}"),
         })
     }

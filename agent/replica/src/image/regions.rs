@@ -81,7 +81,7 @@ impl Region {
                 holes: u64::from_le_bytes(holes.try_into().unwrap_or_default()),
             }
         };
-        Ok(bytes.chunks_exact(ENTRY_BYTES as usize).map(entry).collect())
+        Ok(bytes.as_chunks::<{ ENTRY_BYTES as usize }>().0.iter().map(|bytes| entry(bytes)).collect())
     }
 
     /// Encodes the entry for storage.

@@ -55,7 +55,7 @@ impl Readable for MemoryDisk {
 
     fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let rest = &self.0[offset as usize..(offset + max) as usize];
-        let skipped = rest.chunks_exact(512).take_while(|sector| super::tree::is_zero(sector)).count() * 512;
+        let skipped = rest.as_chunks::<512>().0.iter().take_while(|sector| super::tree::is_zero(*sector)).count() * 512;
         let zeroes = (skipped + rest[skipped..].iter().take_while(|byte| **byte == 0).count()) as u64;
         if zeroes >= 4096 || zeroes == max {
             return Ok(Stretch { hole: true, length: zeroes });

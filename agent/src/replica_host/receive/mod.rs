@@ -228,6 +228,7 @@ impl Receiver {
     }
 
     /// Admits a sender, which knows the points `sender_points`. The error is the redirect or rejection to send back.
+    #[expect(clippy::result_large_err, reason = "it is returned once for each session")]
     async fn admit(
         &self,
         request: SessionRequest<'_>,

@@ -89,7 +89,7 @@ impl SourceSession<'_> {
                 self.read_source(move |source| source.digests(&file, offset, count).map(CopyAnswer::Digests)).await
             }
             CopyRequest::Runs { file, offset, .. } => {
-                self.read_source(move |source| source.runs(&file, offset).map(|runs| CopyAnswer::Runs(runs))).await
+                self.read_source(move |source| source.runs(&file, offset).map(CopyAnswer::Runs)).await
             }
             CopyRequest::Complete => {
                 let replica = self.check_assignment()?;

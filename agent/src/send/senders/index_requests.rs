@@ -26,6 +26,6 @@ impl Senders {
                 folder.indexes()?.find(&disk, &root)?.ok_or_else(not_found)?.part(first).map(IndexAnswer::Regions)
             }
         });
-        answer.await.map_or_else(ControlAnswer::Refused, |answer| ControlAnswer::Index(answer))
+        answer.await.map_or_else(ControlAnswer::Refused, ControlAnswer::Index)
     }
 }

@@ -113,7 +113,7 @@ async fn choose_host_and_point(
     }
     let live: BTreeSet<MemberId> =
         member_view::liveness(node).into_iter().filter(|(_, is_live)| *is_live).map(|(host, _)| host).collect();
-    let recovered_host = Some(replica.holder).filter(|_| state.vm(vm).is_right_unknown());
+    let recovered_host = state.vm(vm).is_right_unknown().then_some(replica.holder);
     // A host that was briefly down has left the in-sync set, but still has recovery points.
     let out_of_sync = live.iter().copied().filter(|host| {
         !replica.in_sync.contains(host) && state.members.get(host).is_some_and(|member| !member.witness)

@@ -96,9 +96,9 @@ fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<S
         updates.push(SiteRequest::Gone(sent_matching(&|vm| state.gone_since(vm).is_some())));
         updates.push(SiteRequest::Stuck(sent_matching(&|vm| state.site.stuck.contains(&vm))));
         let provenances = sent_vms().filter_map(|vm| state.provenance(vm)).collect();
-        updates.extend(split_requests(provenances, |batch| SiteRequest::Provenances(batch)));
+        updates.extend(split_requests(provenances, SiteRequest::Provenances));
         let guests = sent_vms().filter_map(|vm| Some((vm, state.site.guest_networks.get(&vm)?.clone()))).collect();
-        updates.extend(split_requests(guests, |batch| SiteRequest::GuestNetworks(batch)));
+        updates.extend(split_requests(guests, SiteRequest::GuestNetworks));
     }
     let receives = state.replicas.values().any(|replica| replica.primary == *peer);
     if receives {

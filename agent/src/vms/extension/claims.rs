@@ -88,7 +88,7 @@ async fn ask_sites(node: &Node, vms: &[VmId], is_asked: impl Fn(VmId, &Fqdn) -> 
     let state = node.state();
     let mut questions: BTreeMap<&Fqdn, Vec<(VmId, Option<Chain>)>> = BTreeMap::new();
     for (vm, chain) in vms.iter().filter_map(|vm| Some((*vm, &extension(&state, *vm)?.chain))) {
-        let sent = Some(chain.clone()).filter(|_| sends_chains && state.cap() == Some(&chain.home));
+        let sent = (sends_chains && state.cap() == Some(&chain.home)).then(|| chain.clone());
         for site in chain.sites().into_iter().filter(|site| state.cap() != Some(site) && is_asked(vm, site)) {
             questions.entry(site).or_default().push((vm, sent.clone()));
         }

@@ -45,7 +45,7 @@ fn read_acl(folder: &Path) -> Option<Vec<(u16, u32, bool)>> {
         let id = u32::from_le_bytes([entry[4], entry[5], entry[6], entry[7]]);
         (u16::from_le_bytes([entry[0], entry[1]]), id, u16::from(entry[2]) & SEARCH != 0)
     };
-    Some(bytes.get(4..length)?.chunks_exact(8).map(decode).collect())
+    Some(bytes.get(4..length)?.as_chunks::<8>().0.iter().map(|entry| decode(entry)).collect())
 }
 
 /// A local user and its groups.

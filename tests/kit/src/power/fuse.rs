@@ -67,7 +67,7 @@ fn empty(reply: ReplyEmpty, result: Result<(), Errno>) {
 }
 
 fn permissions(mode: Mode) -> u16 {
-    (mode.bits() & 0o7777) as u16
+    mode.bits() & 0o7777
 }
 
 impl Filesystem for Mounted {

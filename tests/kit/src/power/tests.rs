@@ -187,7 +187,7 @@ fn data_synced_by_a_killed_process_survives_a_power_cut() {
     if let Some(folder) = role() {
         let mut log = File::create(Path::new(&folder).join("log")).unwrap();
         sync_folder(Path::new(&folder)).unwrap();
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             log.write_all(&number.to_le_bytes()).unwrap();
             log.sync_data().unwrap();
             println!("acknowledged {number}");

@@ -21,6 +21,7 @@ fn storage_list_and_removal_json_is_stable() {
     );
     golden(
         &samples::storage_removed(),
-        &json!({"node": "r1", "uuid": samples::VM, "paths": [path], "freed_bytes": 5_368_709_120_u64}),
+        &json!({"node": "r1", "uuid": samples::VM, "paths": [path], "freed_bytes": 5_368_709_120_u64,
+            "branches": [], "failovers": []}),
     );
 }

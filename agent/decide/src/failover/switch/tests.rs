@@ -225,7 +225,7 @@ impl Guest {
         let (own, to) = (self.own.address(), *from.ip());
         let is_no_host = self.own.prefix_len() < 31
             && [self.own.broadcast(), Some(self.own.network().address())].contains(&Some(to));
-        let hop = if self.own.contains_addr(&to) { Some(to).filter(|_| !is_no_host) } else { self.gateway }?;
+        let hop = if self.own.contains_addr(&to) { (!is_no_host).then_some(to) } else { self.gateway }?;
         let Some(mac) = self.neighbours.get(&hop) else { return Some(who_has(0, own, hop)) };
         let mut answer = EthernetFrame::new_unchecked(sent_by(0, packets::tcp_syn(own, *mac, from)));
         assert_eq!(answer.ethertype(), EthernetProtocol::Ipv4);

@@ -87,7 +87,9 @@ fn base_cluster_bytes(bytes: u64) -> u64 {
 }
 
 fn create_file(path: &Path) -> Result<ImagoFile, Refusal> {
-    let options = StorageCreateOptions::new().filename(path).overwrite(true);
+    // A failed attempt can leave a draft that is read-only already, and on a NAS even root may be unable to write to it.
+    durable::none_if_missing("remove", path, std::fs::remove_file(path))?;
+    let options = StorageCreateOptions::new().filename(path);
     durable::step("create image")
         .and_then(|()| block_on(Box::pin(ImagoFile::create_open(options))))
         .map_err(|error| fault("create", path, &error))

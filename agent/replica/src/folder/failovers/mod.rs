@@ -267,7 +267,7 @@ impl ReplicaStore {
             }
             sender.keep(&disk.target, &disk.root)?;
         }
-        Ok(Some(newest).filter(|_| !self.core.manifest.doubted))
+        Ok((!self.core.manifest.doubted).then_some(newest))
     }
 
     /// Returns the `own_points` that are not held, except by the rewind journal, and on which no held point depends.

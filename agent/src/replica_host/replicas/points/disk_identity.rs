@@ -36,7 +36,7 @@ impl PointPair {
     pub(crate) fn same_disks(&self, state: &State, vm: VmId) -> Vec<SameDisk> {
         let is_small = self.target.entry().disks.iter().map(|disk| disk.bytes).sum::<u64>() <= COMPARE_BYTES_MAX;
         let compare = |then: &DiskTarget, now: &DiskTarget| {
-            let then = Some(PointsDisk { point: &self.target, target: then }).filter(|_| is_small)?;
+            let then = is_small.then_some(PointsDisk { point: &self.target, target: then })?;
             then.overlap(PointsDisk { point: &self.current, target: now }).ok()
         };
         let history = DiskHistory { site: &state.site, vm, points: &self.disk_lists };

@@ -126,7 +126,7 @@ impl Space {
                 self.prune_trail_segments(replica, &limit, shortage.saturating_add(overdrawn), if_too_small);
             }
         };
-        let quota_subject = Some(replica).filter(|_| !state.makes_own_points(replica.vm.id));
+        let quota_subject = (!state.makes_own_points(replica.vm.id)).then_some(replica);
         if let Some(SpaceAllowance { bytes, used_bytes, limit: Limit::Quota(quota), .. }) =
             quota_subject.and_then(|replica| self.remaining_quota(&state, replica))
         {

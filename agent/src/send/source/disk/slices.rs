@@ -286,7 +286,7 @@ impl SliceReader {
             *requested_at.lock() = clock.now();
             Standstill::slice(service, *vm).await
         }))?;
-        let requested_at = Some(requested_at.into_inner()).filter(|_| instant.frozen.method != FreezeMethod::Off);
+        let requested_at = (instant.frozen.method != FreezeMethod::Off).then(|| requested_at.into_inner());
         match open_disk_view(&instant.frozen.images, &instant.views, disk) {
             Ok(source) => Ok(Slice { source, standstill, until: clock.now().after(SLICE_DURATION), requested_at }),
             Err(refusal) => {

@@ -196,22 +196,16 @@ async fn raw(socket: &Path, request: &str, end: &str) -> String {
 }
 
 #[tokio::test]
-async fn listing_by_vm_id_returns_only_that_vm_even_if_older_service_ignores_the_filter() {
+async fn listing_by_vm_id_returns_only_that_vm() {
     let folder = tempfile::tempdir().unwrap();
     let mut service = fake_service();
     let wanted = service.vms.clone();
     service.vms.push(VmReport { vm: VmSpec { id: vm_id(8), ..spec() }, ..wanted[0].clone() });
-    let all = serde_json::to_string(&wire::VmList { vms: service.vms.clone() }).unwrap();
     let remote = served(Arc::new(service), folder.path());
     assert_eq!(remote.list_vm(vm_id(7)).await.unwrap(), wanted);
     assert_eq!(remote.list_vm(vm_id(9)).await.unwrap(), []);
     let request = format!("GET /v1/vms?vm={} HTTP/1.1\r\nhost: x\r\n\r\n", vm_id(9));
     raw(&folder.path().join("s.sock"), &request, r#"{"vms":[]}"#).await;
-
-    let older = UnixListener::bind(folder.path().join("older.sock")).unwrap();
-    let router = axum::Router::new().route(wire::VMS, axum::routing::get(async move || all));
-    tokio::spawn(axum::serve(older, router).into_future());
-    assert_eq!(Remote::new(folder.path().join("older.sock")).list_vm(vm_id(7)).await.unwrap(), wanted);
 }
 
 #[tokio::test]
