@@ -62,7 +62,7 @@ pub(super) fn settle(folder: &Path, vm: VmId) -> Result<(), Refusal> {
     retire_old_folder(folder, vm)
 }
 
-/// Calls [`settle`] for each interrupted replacement in the storage `location`.
+/// Settles each interrupted replacement in the storage `location`.
 pub fn settle_replacements(location: &Path) -> Result<(), Refusal> {
     hidden_in(location, REPLACED)?.into_iter().try_for_each(|(vm, _)| settle(&location.join(vm.to_string()), vm))
 }

@@ -11,7 +11,7 @@
 //! A *node* is an aligned range in a disk's hash tree. The named sizes are the *block* (4 KiB), the *leaf* (64 KiB),
 //! the *region* (4 MiB) and the *section* (1 GiB). The *root* is the hash of the whole disk.
 //!
-//! Every function that takes a path, a file or a [`Readable`] performs blocking I/O. [`tree`] and [`compare`] perform
+//! Every function that takes a path, a file or a [`Readable`] performs blocking I/O. [`tree`] performs
 //! none, and [`skip`] reads only metadata. This module is independent of connections, VM states and recovery points.
 
 pub mod align;
