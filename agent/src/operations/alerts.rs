@@ -132,9 +132,7 @@ pub(super) fn with_recipient_advice(context: &AgentContext, mut report: DoctorRe
 
 /// Returns the state of this host's channels.
 pub(super) fn delivery_status(context: &AgentContext) -> DeliveryStatus {
-    let mut status = DeliveryStatus::default();
-    status.failing = context.monitor.lock().deliveries.failing();
-    status
+    DeliveryStatus { failing: context.monitor.lock().deliveries.failing() }
 }
 
 /// Records the notifier's deliveries, and returns the heartbeat that it should deliver now, if any. Only the leader

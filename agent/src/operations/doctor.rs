@@ -52,7 +52,6 @@ pub const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
 const SETTINGS_GRACE_MS: u64 = 10_000;
 
 /// Runs all checks. Checks that take longer than `wait` are abandoned.
-#[expect(clippy::too_many_lines, reason = "one entry for each check")]
 pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
     let deadline = Instant::now() + wait.map_or(Duration::from_secs(DEFAULT_TIMEOUT_SECONDS), WaitSeconds::duration);
     let node = &context.node;
@@ -105,8 +104,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     let (asked, third_sites) = asked;
     add_third_site_findings(&state, third_sites.ok(), vms.as_deref().unwrap_or_default(), &mut facts);
     if let (Ok(site), Ok(vms)) = (&site, &vms) {
-        let (peer_obstacles, notes) = &asked;
-        let now = facts.now;
+        let ((peer_obstacles, notes), now) = (&asked, facts.now);
         let inputs = ReadinessInputs { state: &state, site, vms, low_space: &low_space, notes, peer_obstacles, now };
         let obstacles = inputs.findings(&findings(&facts));
         facts.vm_service_findings.extend(obstacles);

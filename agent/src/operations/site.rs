@@ -115,8 +115,7 @@ impl SiteOperations for Agent {
     }
 
     async fn site_protect(&self, request: SiteProtect) -> Result<SiteProtected, Refusal> {
-        let mut sites = ReplicaSites::default();
-        sites.protect = request;
+        let sites = ReplicaSites { protect: request, ..ReplicaSites::default() };
         self.site_set_replica_sites(sites).await
     }
 
@@ -311,8 +310,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_restore(&self, vm: VmSelector, restore: VmRestore, caller: Caller) -> Result<RunStatus, Refusal> {
-        let mut request = RestoreStart::default();
-        request.restore = restore;
+        let request = RestoreStart { restore, ..RestoreStart::default() };
         self.restore_start(vm, request, caller).await
     }
 
@@ -322,8 +320,7 @@ impl SiteOperations for Agent {
         restore: VmRestore,
         caller: Caller,
     ) -> Result<RunStatus, Refusal> {
-        let mut request = RestoreStart::default();
-        (request.restore, request.in_place) = (restore, true);
+        let request = RestoreStart { restore, in_place: true, ..RestoreStart::default() };
         self.restore_start(vm, request, caller).await
     }
 

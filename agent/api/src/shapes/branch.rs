@@ -11,7 +11,6 @@ use super::{Utc, WaitSeconds};
 /// A retained branch, as listed by `failover status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct BranchStatus {
     /// The branch ID, as 32 hex digits.
     pub branch: String,

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct FailbackAllow {
     /// Allows an encrypted disk to fail back without encryption.
     pub unencrypted: bool,
@@ -22,7 +21,6 @@ pub struct FailbackAllow {
 /// The response to `failover allow`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct FailbackAllowed {
     /// The VM's UUID.
     pub uuid: VmId,

@@ -37,7 +37,6 @@ impl Channel {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct DeliveryAttempt {
     /// The channel that was used.
     pub channel: Channel,
@@ -56,7 +55,6 @@ impl DeliveryAttempt {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct DeliveryReport {
     /// The attempts, oldest first.
     pub attempts: Vec<DeliveryAttempt>,
@@ -69,7 +67,6 @@ pub struct DeliveryReport {
 /// The response to a report on deliveries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct HeartbeatDue {
     /// The heartbeat to pass to the hook program, if one is due.
     pub notice: Option<Notice>,
@@ -80,7 +77,6 @@ pub struct HeartbeatDue {
 /// The state of a host's channels.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct DeliveryStatus {
     /// The channels whose last delivery failed.
     pub failing: Vec<Channel>,

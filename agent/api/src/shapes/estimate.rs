@@ -9,7 +9,6 @@ use super::vm::RecoveryPoints;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct EstimateRequest {
     /// The replica site. If omitted, the estimate assumes a single host that stores all replicas.
     pub to: Option<Fqdn>,

@@ -15,7 +15,6 @@ use super::vm::HealthDetail;
 /// Both hops of one VM, as seen by the responding site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct VmHops {
     /// The VM's UUID.
     pub uuid: VmId,
@@ -112,7 +111,6 @@ pub enum HopState {
 /// What one of a VM's two replica sites has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct ReplicaSiteStatus {
     /// The site's CAP.
     pub site: Fqdn,

@@ -8,7 +8,6 @@ use super::WaitSeconds;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct VmPause {
     /// Resumes replication automatically after this time. Never shortens an existing pause.
     pub for_seconds: Option<WaitSeconds>,

@@ -76,7 +76,6 @@ pub struct PeerStatus {
 /// The format version of a paired site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct PeerLevel {
     /// The lowest level among the peer's hosts, as of its latest member list.
     pub level: Level,

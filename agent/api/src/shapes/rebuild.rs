@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct StorageRebuild {
     /// The VMs to check, by name or UUID. By default, all VMs that have a replica at this site.
     pub vms: Vec<String>,
@@ -18,7 +17,6 @@ pub struct StorageRebuild {
 /// The response to `storage rebuild` or its dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct StorageRebuilt {
     /// The VMs that were checked, sorted by name.
     pub vms: Vec<RebuiltVm>,
@@ -45,7 +43,6 @@ pub enum RebuildAction {
 /// The outcome of `storage rebuild` for one VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct RebuiltVm {
     /// The VM's UUID.
     pub uuid: VmId,

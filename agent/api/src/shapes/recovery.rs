@@ -14,7 +14,6 @@ use super::run::RunRequest;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct FailbackStart {
     /// The VMs, the time and the confirmation.
     pub run: RunRequest,
@@ -46,7 +45,6 @@ impl From<RunRequest> for FailbackStart {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct RestoreStart {
     /// The point and the confirmation.
     pub restore: VmRestore,

@@ -9,7 +9,6 @@ use super::WaitSeconds;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct SiteResolve {
     /// The name or CAP of the site whose versions are kept.
     pub keep: String,
@@ -31,7 +30,6 @@ pub struct SiteResolve {
 /// The response to `site resolve` or its dry run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct SiteResolved {
     /// The site whose versions are kept.
     pub keep: Fqdn,
@@ -53,7 +51,6 @@ impl SiteResolved {
 /// A VM of which one version is kept.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct ResolvedVm {
     /// The VM's UUID.
     pub uuid: VmId,
@@ -76,7 +73,6 @@ impl ResolvedVm {
 /// What the version of a VM at one site has done since the failover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct VersionStatus {
     /// The site that has this version.
     pub site: Fqdn,

@@ -9,7 +9,6 @@ use super::wait::WaitSeconds;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct LostHost {
     /// The failed host, which must be powered off.
     pub host: NodeName,
@@ -42,7 +41,6 @@ impl LostHost {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Restart {
     /// The VM to move, by name or UUID. Specify either this or `from`.
     pub vm: Option<String>,

@@ -146,7 +146,6 @@ impl TrailStatus {
 /// The reasons why a recovery point is retained.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct PointHolds {
     /// The site that stores the point, or null for this site.
     pub site: Option<Fqdn>,
@@ -161,7 +160,6 @@ pub struct PointHolds {
 /// One reason why a recovery point is retained.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct HoldStatus {
     /// The reason.
     pub reason: HoldReason,

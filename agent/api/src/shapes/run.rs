@@ -156,7 +156,6 @@ pub struct RunStatus {
 /// A row of the list of runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct RunSummary {
     /// The run's number at this site.
     pub id: u64,

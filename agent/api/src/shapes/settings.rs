@@ -26,7 +26,6 @@ pub struct Settings {
 /// The description of one setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct SettingDeclaration {
     /// The setting's name.
     pub key: String,

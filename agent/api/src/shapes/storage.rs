@@ -61,7 +61,6 @@ pub struct StorageList {
 /// The disk space at one storage location of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct StorageSpace {
     /// The host.
     pub node: NodeName,
@@ -104,7 +103,6 @@ pub struct StorageRemoved {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct StoragePurge {
     /// Reports what would be deleted, without changing anything.
     pub dry_run: bool,

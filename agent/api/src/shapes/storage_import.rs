@@ -12,7 +12,6 @@ use crate::shapes::failure::ErrorBody;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct StorageImport {
     /// The VMs to import, by name or UUID, even if they are stale. Empty means all that are not stale.
     pub vms: Vec<String>,
@@ -43,7 +42,6 @@ pub enum ImportOutcome {
 /// A VM whose directory was found in the site's storage. Of several copies, this is the newest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct ImportedVm {
     /// The VM's UUID.
     pub uuid: VmId,
@@ -94,7 +92,6 @@ impl ImportedVm {
 /// The response to `storage import` or its dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct StorageImported {
     /// Whether this was a dry run.
     pub dry_run: bool,

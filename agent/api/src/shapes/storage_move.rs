@@ -9,7 +9,6 @@ use super::WaitSeconds;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct VmStorageMove {
     /// The destination. The replica's present location cancels a move in progress.
     pub storage: StorageName,
@@ -31,7 +30,6 @@ impl VmStorageMove {
 /// The response to `vm move --storage`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct VmStorageMoved {
     /// The VM's UUID.
     pub uuid: VmId,

@@ -9,7 +9,6 @@ use super::site::SiteProtect;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ReplicaSites {
     /// The other options.
     pub protect: SiteProtect,
@@ -24,7 +23,6 @@ pub struct ReplicaSites {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct VmExtend {
     /// The name or CAP of the third site, or `off`.
     pub extend_to: String,
@@ -33,7 +31,6 @@ pub struct VmExtend {
 /// The response to `vm set --extend-to`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct VmExtended {
     /// The VM's UUID.
     pub uuid: VmId,

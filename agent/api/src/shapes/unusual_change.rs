@@ -8,7 +8,6 @@ use super::Utc;
 /// A warning that is neither acknowledged nor expired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct UnusualChangeStatus {
     /// The start of the period in which the data changed.
     pub since: Utc,
@@ -35,7 +34,6 @@ impl UnusualChangeStatus {
 /// The response to `vm acknowledge`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct VmAcknowledged {
     /// The VM's UUID.
     pub uuid: VmId,

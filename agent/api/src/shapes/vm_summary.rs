@@ -9,7 +9,6 @@ use super::vm::{VmState, VmStatus};
 /// A [`VmStatus`] with the VM's size and protection. In JSON, all fields are in one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
 pub struct VmSummary {
     /// The fields that `vm list` also shows.
     #[serde(flatten)]

@@ -28,11 +28,12 @@ pub(crate) struct Allow {
 }
 
 pub(super) async fn run(args: Allow, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let mut request = FailbackAllow::default();
-    request.unencrypted = args.unencrypted;
-    request.overwrite = args.overwrite;
-    request.yes = args.sure.yes;
-    request.name = args.sure.name;
+    let mut request = FailbackAllow {
+        unencrypted: args.unencrypted,
+        overwrite: args.overwrite,
+        yes: args.sure.yes,
+        name: args.sure.name,
+    };
     if !request.yes && request.name.is_none() && session.console().can_prompt() {
         request.name =
             Some(session.console().prompt("To continue, type the VM's name:")).filter(|typed| !typed.is_empty());

@@ -72,9 +72,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Drain { node, restart, overcommit, waiting } => {
             let wait = waiting.limit();
             if restart {
-                let mut request = Restart::default();
-                request.overcommit = overcommit;
-                (request.from, request.wait_seconds) = (Some(node.clone()), wait);
+                let request =
+                    Restart { overcommit, from: Some(node.clone()), wait_seconds: wait, ..Restart::default() };
                 super::restart::move_all(request, session).await?;
             }
             let path = route(&["nodes", node.as_str(), "drain"]) + &wait_query(wait);

@@ -139,9 +139,11 @@ pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), 
         for outcome in outcomes {
             attempts.push(log_outcome(session, outcome)?);
         }
-        let mut report = DeliveryReport::default();
-        report.attempts = std::mem::take(&mut attempts);
-        report.hook = to.hook.is_some();
+        let report = DeliveryReport {
+            attempts: std::mem::take(&mut attempts),
+            hook: to.hook.is_some(),
+            ..DeliveryReport::default()
+        };
         let due = Box::pin(send_report(session, &report)).await;
         if let Some(notice) = due.notice.map(with_local_times) {
             let outcome = Box::pin(deliver(Channel::Heartbeat, &notice, &to, due.verdict.as_deref())).await;
@@ -177,8 +179,7 @@ fn log_outcome(session: &mut Session<'_>, (channel, result): Outcome) -> Result<
 /// failed test may have used another hook than the service does.
 async fn finish_test(args: &Notify, session: &mut Session<'_>, outcomes: Vec<Outcome>) -> Result<(), EarlyExit> {
     let mut errors: Vec<Refusal> = outcomes.is_empty().then(|| no_recipient_error(&args.hook)).into_iter().collect();
-    let mut report = DeliveryReport::default();
-    report.test = true;
+    let mut report = DeliveryReport { test: true, ..DeliveryReport::default() };
     for (channel, result) in outcomes {
         match result {
             Ok(line) => report.attempts.push(log_outcome(session, (channel, Ok(line)))?),

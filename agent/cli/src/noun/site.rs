@@ -288,10 +288,17 @@ async fn protect(args: Protect, session: &mut Session<'_>) -> Result<(), EarlyEx
         return session.print::<SiteStatus>(&answer);
     }
     let to = resolve_peer(to, "to", session).await?;
-    let mut request = ReplicaSites::default();
-    request.protect =
-        SiteProtect { to, frequency_seconds: frequency, recovery_points, except: selector_strings(&except), dry_run };
-    (request.extend_to, request.moves) = (extend_to, moves);
+    let request = ReplicaSites {
+        protect: SiteProtect {
+            to,
+            frequency_seconds: frequency,
+            recovery_points,
+            except: selector_strings(&except),
+            dry_run,
+        },
+        extend_to,
+        moves,
+    };
     if dry_run {
         return site_estimate::run(request, line, session).await;
     }

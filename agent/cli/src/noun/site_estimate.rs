@@ -74,11 +74,12 @@ pub(super) async fn run(
         true => Some(request_protection(&request, "checking", session).await?.shape()?),
         false => None,
     };
-    let mut query = EstimateRequest::default();
-    query.to = plan.as_ref().map(|plan| plan.protection.to.clone());
-    query.recovery_points = request.protect.recovery_points;
-    query.except = request.protect.except;
-    query.line_kbit = line_kbit;
+    let mut query = EstimateRequest {
+        to: plan.as_ref().map(|plan| plan.protection.to.clone()),
+        recovery_points: request.protect.recovery_points,
+        except: request.protect.except,
+        line_kbit,
+    };
     let mut estimate = match request_estimate(&query, session).await {
         Ok(answer) => Some(answer.shape::<SiteEstimate>()?),
         // The estimate is only advisory, so print the plan alone.

@@ -40,14 +40,15 @@ pub(crate) struct Resolve {
 }
 
 pub(super) async fn run(args: Resolve, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let mut request = SiteResolve::default();
-    request.keep = args.keep;
-    request.vms = args.vms.iter().map(ToString::to_string).collect();
-    request.except = args.except.iter().map(ToString::to_string).collect();
-    request.dry_run = args.dry_run;
-    request.name = args.sure.name;
-    request.yes = args.sure.yes;
-    request.wait_seconds = WaitSeconds::try_from(WAIT_SECONDS).ok().filter(|_| !args.no_wait);
+    let mut request = SiteResolve {
+        keep: args.keep,
+        vms: args.vms.iter().map(ToString::to_string).collect(),
+        except: args.except.iter().map(ToString::to_string).collect(),
+        dry_run: args.dry_run,
+        name: args.sure.name,
+        yes: args.sure.yes,
+        wait_seconds: WaitSeconds::try_from(WAIT_SECONDS).ok().filter(|_| !args.no_wait),
+    };
     if !request.yes && !request.dry_run && request.name.is_none() && session.console().can_prompt() {
         let mut preview = request.clone();
         preview.dry_run = true;

@@ -47,38 +47,37 @@ fn describe_unprotected(vm: &UnprotectedVm) -> String {
 
 /// Summarizes what `site protect` has done or, if `is_planned`, would do.
 pub(super) fn protection_summary(sites: &SiteProtected, is_planned: bool) -> Summary {
-    let result = sites;
     let will = if is_planned { "would" } else { "will" };
     let forwarding = match &sites.third_site {
         Some(far) => {
             let is_refused = |name: &&String| sites.not_extended.iter().any(|vm| vm.name == **name);
-            let moved = result.enabled.iter().map(|vm| &vm.name).filter(|name| !is_refused(name));
+            let moved = sites.enabled.iter().map(|vm| &vm.name).filter(|name| !is_refused(name));
             let names: std::collections::BTreeSet<&String> = sites.extended.iter().chain(moved).collect();
             let vms = vm_names(names).map_or("every new VM".to_owned(), |names| format!("{names} and every new VM"));
-            Some(format!("{} {will} forward {vms} to {far}.", result.protection.to))
+            Some(format!("{} {will} forward {vms} to {far}.", sites.protection.to))
         }
         None => vm_names(sites.extended.iter()).map(|names| {
             format!("{names} {will} have only one replica site; the other keeps the points that it retains.")
         }),
     };
-    let size = format_size(result.enabled.iter().fold(0, |sum, vm| sum.saturating_add(vm.bytes)));
-    let name_list = vm_names(result.enabled.iter().map(|vm| &vm.name));
+    let size = format_size(sites.enabled.iter().fold(0, |sum, vm| sum.saturating_add(vm.bytes)));
+    let name_list = vm_names(sites.enabled.iter().map(|vm| &vm.name));
     let vms = name_list.map_or("Every new VM".to_owned(), |names| {
-        format!("{} ({names}; {size}) and every new one", pluralize(result.enabled.len(), "VM"))
+        format!("{} ({names}; {size}) and every new one", pluralize(sites.enabled.len(), "VM"))
     });
-    let only_extended = sites.extended.iter().filter(|name| result.enabled.iter().all(|vm| vm.name != **name)).count();
-    let unchanged_count = (result.replicated as usize).saturating_sub(only_extended);
+    let only_extended = sites.extended.iter().filter(|name| sites.enabled.iter().all(|vm| vm.name != **name)).count();
+    let unchanged_count = (sites.replicated as usize).saturating_sub(only_extended);
     let unchanged = pluralize(unchanged_count, "VM");
-    Summary::new(format!("{vms} {will} replicate {}.", format_rule(&result.protection)))
+    Summary::new(format!("{vms} {will} replicate {}.", format_rule(&sites.protection)))
         .and(forwarding)
         .and(
             (unchanged_count > 0)
                 .then(|| format!("Unchanged: {unchanged} with a replica, whose site and options stay as they are.")),
         )
-        .each("Without a replica: ", result.unprotected.iter().map(describe_unprotected))
+        .each("Without a replica: ", sites.unprotected.iter().map(describe_unprotected))
         .each("Not moved: ", sites.not_moved.iter().map(describe_unprotected))
         .each("Third site unchanged: ", sites.not_extended.iter().map(describe_unprotected))
-        .each("Warning: ", &result.warnings)
+        .each("Warning: ", &sites.warnings)
 }
 
 impl ToText for VmExtended {

@@ -75,8 +75,7 @@ async fn remove(vm: &VmSelector, yes: bool, session: &mut Session<'_>) -> Result
 
 /// Requests the removal of all files of `vm`.
 async fn purge(vm: &str, dry_run: bool, session: &mut Session<'_>) -> Result<Answer, EarlyExit> {
-    let mut request = StoragePurge::default();
-    request.dry_run = dry_run;
+    let request = StoragePurge { dry_run };
     let path = route(&["storage", vm, "purge"]);
     let label = if dry_run { "checking" } else { "removing" };
     session.request_long(Method::POST, &path, Some(&request), None, label).await

@@ -32,11 +32,12 @@ pub(crate) struct Import {
 }
 
 pub(super) async fn run(import: Import, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let mut request = StorageImport::default();
-    request.vms = import.vms.iter().map(ToString::to_string).collect();
-    request.home = import.home;
-    request.trusted = import.trusted;
-    request.dry_run = import.dry_run;
+    let request = StorageImport {
+        vms: import.vms.iter().map(ToString::to_string).collect(),
+        home: import.home,
+        trusted: import.trusted,
+        dry_run: import.dry_run,
+    };
     let answer =
         session.request_long(Method::POST, "/v1/site/storage/import", Some(&request), None, "importing").await?;
     session.print::<StorageImported>(&answer)?;

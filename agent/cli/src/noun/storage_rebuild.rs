@@ -25,9 +25,10 @@ pub(crate) struct Rebuild {
 }
 
 pub(super) async fn run(args: Rebuild, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let mut request = StorageRebuild::default();
-    request.vms = args.vms.iter().map(ToString::to_string).collect();
-    request.dry_run = args.dry_run || (!args.yes && session.console().can_prompt());
+    let mut request = StorageRebuild {
+        vms: args.vms.iter().map(ToString::to_string).collect(),
+        dry_run: args.dry_run || (!args.yes && session.console().can_prompt()),
+    };
     let mut answer = session.request_long(Method::POST, REBUILD_PATH, Some(&request), None, "checking").await?;
     let mut result: StorageRebuilt = answer.shape()?;
     let mut is_incomplete = has_refusal(&result);

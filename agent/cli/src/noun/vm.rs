@@ -242,8 +242,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
                 let change = RetentionPreview { vm: Some(vm.to_string()), recovery_points, ..Default::default() };
                 super::settings::confirm_retention(&change, session).await?;
             }
-            let mut disks = DiskSelection::default();
-            (disks.exclude, disks.include) = (exclude, include);
+            let disks = DiskSelection { exclude, include };
             let options = VmSet { frequency_seconds: frequency, recovery_points, limit };
             let boot = BootSet { order, port };
             let is_all = options == VmSet::default() && boot == BootSet::default() && disks == DiskSelection::default();
@@ -296,8 +295,7 @@ async fn enable(args: EnableArgs, session: &mut Session<'_>) -> Result<(), Early
 
 /// Sets the third site of `vm`. Prints only its warnings, unless this `is_all` that the command does.
 async fn extend(vm: &VmSelector, site: String, is_all: bool, session: &mut Session<'_>) -> Result<(), EarlyExit> {
-    let mut request = VmExtend::default();
-    request.extend_to = site;
+    let request = VmExtend { extend_to: site };
     let path = vm_route(vm, &["third-site"]);
     let answer = session.request_long(Method::PUT, &path, Some(&request), None, "changing the third site").await?;
     if is_all {

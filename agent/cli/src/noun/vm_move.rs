@@ -49,11 +49,7 @@ pub(super) async fn run(args: MoveArgs, session: &mut Session<'_>) -> Result<(),
     if !restart {
         return move_to_host(&vm, VmMove { to, wait_seconds }, session).await;
     }
-    let mut request = Restart::default();
-    request.overcommit = overcommit;
-    request.vm = Some(vm.to_string());
-    request.to = Some(to);
-    request.wait_seconds = wait_seconds;
+    let request = Restart { overcommit, vm: Some(vm.to_string()), to: Some(to), wait_seconds, ..Restart::default() };
     super::restart::move_vm(request, session).await
 }
 

@@ -36,10 +36,7 @@ fn parse_pause_length(text: &str) -> Result<WaitSeconds, Refusal> {
 pub(super) async fn run(args: PauseArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let PauseArgs { vm, length, drop_bitmaps, waiting } = args;
     let path = vm_route(&vm, &["pause"]);
-    let mut request = VmPause::default();
-    request.for_seconds = length;
-    request.drop_bitmaps = drop_bitmaps;
-    request.wait_seconds = waiting.limit();
+    let request = VmPause { for_seconds: length, drop_bitmaps, wait_seconds: waiting.limit() };
     let answer = match request == VmPause::default() {
         true => session.request(Method::POST, &path, None::<&()>, None, "pausing").await?,
         false => session.request(Method::PUT, &path, Some(&request), request.wait(), "pausing").await?,

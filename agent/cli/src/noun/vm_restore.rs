@@ -76,11 +76,14 @@ impl RestoreArgs {
         session: &mut Session<'_>,
     ) -> Result<Answer, EarlyExit> {
         let label = if request.dry_run { "checking" } else { "starting" };
-        let mut start = RestoreStart::default();
-        start.restore = request.clone();
-        (start.in_place, start.no_undo, start.discard_damaged) = (self.in_place, self.no_undo, self.discard_damaged);
-        start.overwrite.clone_from(&self.overwrite);
-        start.image_dir = self.image_dir.as_deref().map(crate::amount::absolute_dir).transpose()?;
+        let start = RestoreStart {
+            restore: request.clone(),
+            in_place: self.in_place,
+            no_undo: self.no_undo,
+            discard_damaged: self.discard_damaged,
+            overwrite: self.overwrite.clone(),
+            image_dir: self.image_dir.as_deref().map(crate::amount::absolute_dir).transpose()?,
+        };
         session.request_long(Method::PUT, &vm_route(vm, &["restore"]), Some(&start), None, label).await
     }
 }

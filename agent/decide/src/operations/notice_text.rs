@@ -201,10 +201,7 @@ pub fn heartbeat(from: &Origin, directions: &[Readiness]) -> HeartbeatDue {
     let text = fit(lines.collect(), OPEN_MAX, "directions").join("\n");
     let (level, verdict) = worst.unwrap_or((Level::Ok, "nothing is replicated"));
     let notice = notice_with_footer(from, &format!("heartbeat: {verdict}"), worst.map_or(verdict, |_| text.as_str()));
-    let mut due = HeartbeatDue::default();
-    due.notice = Some(Notice { level, ..notice });
-    due.verdict = worst.map(|_| verdict.to_owned());
-    due
+    HeartbeatDue { notice: Some(Notice { level, ..notice }), verdict: worst.map(|_| verdict.to_owned()) }
 }
 
 /// Builds the notification for `landfall notify --test`.

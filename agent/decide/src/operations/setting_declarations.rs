@@ -18,12 +18,14 @@ pub fn describe_all() -> Vec<SettingDeclaration> {
 }
 
 fn describe(declaration: &Declaration) -> SettingDeclaration {
-    let mut described = SettingDeclaration::default();
-    described.key = declaration.key.to_owned();
-    described.default = declaration.default.map(str::to_owned);
-    described.unit = UNITS.into_iter().find(|(key, _)| *key == declaration.key).map(|(_, unit)| unit.to_owned());
-    described.allowed = declaration.kind.allowed();
-    described.description = declaration.prose.to_owned();
+    let mut described = SettingDeclaration {
+        key: declaration.key.to_owned(),
+        default: declaration.default.map(str::to_owned),
+        unit: UNITS.into_iter().find(|(key, _)| *key == declaration.key).map(|(_, unit)| unit.to_owned()),
+        allowed: declaration.kind.allowed(),
+        description: declaration.prose.to_owned(),
+        ..SettingDeclaration::default()
+    };
     if let Kind::Choice { allowed, .. } = declaration.kind {
         described.choices = allowed.iter().map(|word| (*word).to_owned()).collect();
     }

@@ -1,4 +1,4 @@
-//! Refuses hosts and sites that are older than version 0.7.0, and operations that need a higher level than the site's.
+//! Refuses hosts and sites that are older than version 0.7.0.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

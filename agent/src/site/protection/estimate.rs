@@ -48,8 +48,7 @@ pub async fn advice(context: &AgentContext) -> Vec<Finding> {
     let established = state.primaries.values().filter(|primary| primary.created_at < cutoff);
     let mut advice = Vec::new();
     for site in established.map(|primary| &primary.to).collect::<BTreeSet<_>>() {
-        let mut request = EstimateRequest::default();
-        request.to = Some(site.clone());
+        let request = EstimateRequest { to: Some(site.clone()), ..EstimateRequest::default() };
         let is_included = |vm: VmId| {
             state.primaries.get(&vm).is_some_and(|primary| primary.to == *site && primary.created_at < cutoff)
         };
