@@ -10,6 +10,18 @@ fn stride() -> u64 {
     if std::env::var_os("LANDFALL_LONG").is_some() { 1 } else { 3 }
 }
 
+/// On a share that squashes root, a draft that is read-only already cannot be opened for writing. A second link shows
+/// the difference on any file system.
+#[test]
+fn leftover_draft_of_an_image_is_replaced_and_not_written_to() {
+    let folder = tempfile::tempdir().unwrap();
+    let [image, link] = ["base.qcow2", "link"].map(|name| folder.path().join(name));
+    std::fs::write(&link, "draft").unwrap();
+    std::fs::hard_link(&link, crate::image::durable::temporary(&image)).unwrap();
+    chains::chain::create_base(&image, 1 << 20).unwrap();
+    assert_eq!(std::fs::read(&link).unwrap(), b"draft");
+}
+
 /// Fails each step of one cycle in turn, and then either keeps the store open or reopens it.
 fn fail_each_step(first_content: bool, reopen: bool, number: i32) {
     let folder = tempfile::tempdir().unwrap();

@@ -38,10 +38,9 @@ pub(super) struct OverlayStack {
     pub(super) disk_bytes: u64,
     /// Space available to a fold that afterwards frees at least as much.
     pub(super) free_space: u64,
-    /// Space available to a fold that is not urgent. The rest is left for change sets and guests.
+    /// Space available to a fold that is not urgent, or that crosses needed files and so does not free that space
+    /// again. The rest is left for change sets and guests.
     pub(super) spare_space: u64,
-    /// Space available to a fold across needed files, which does not free that space again.
-    pub(super) permanent_space: u64,
 }
 
 impl OverlayStack {
@@ -75,7 +74,7 @@ impl OverlayStack {
             (2..=idle).map(move |count| top..top + count)
         };
         let space_for =
-            |window: &Range<usize>| if self.crosses_needed(window) { self.permanent_space } else { self.free_space };
+            |window: &Range<usize>| if self.crosses_needed(window) { self.spare_space } else { self.free_space };
         tops.flat_map(windows_from).filter(move |window| self.cost(window) <= space_for(window))
     }
 
@@ -178,13 +177,8 @@ mod tests {
     /// Stacks `count` overlays of a disk of 3 TiB on 12 points, and returns the write amplification.
     fn series(count: u64, files_most: usize, size: impl Fn(u64) -> u64) -> f64 {
         let point = Layer { bytes: 4 << 30, is_needed: true, is_fixed: true, ..Layer::default() };
-        let mut stack = OverlayStack {
-            layers: vec![point; 12],
-            disk_bytes: 3 << 40,
-            free_space: 9 << 40,
-            spare_space: 4 << 40,
-            permanent_space: 4 << 40,
-        };
+        let mut stack =
+            OverlayStack { layers: vec![point; 12], disk_bytes: 3 << 40, free_space: 9 << 40, spare_space: 4 << 40 };
         let mut written = 0;
         for number in 0..count {
             stack.layers.insert(1, Layer { bytes: size(number), ..Layer::default() });
@@ -211,13 +205,7 @@ mod tests {
     #[test]
     fn overlay_merge_is_not_scheduled_without_enough_free_space() {
         let layers = vec![Layer { bytes: 1 << 30, ..Layer::default() }; 6];
-        let mut stack = OverlayStack {
-            layers,
-            disk_bytes: 1 << 40,
-            free_space: 12 << 30,
-            spare_space: 6 << 30,
-            permanent_space: 0,
-        };
+        let mut stack = OverlayStack { layers, disk_bytes: 1 << 40, free_space: 12 << 30, spare_space: 6 << 30 };
         assert_eq!(stack.due_fold(), Some(0..6));
         stack.free_space = 3 << 30;
         stack.spare_space = stack.free_space / 2;

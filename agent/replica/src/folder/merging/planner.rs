@@ -158,7 +158,6 @@ impl MergeQueue {
             disk_bytes: chain.disk_bytes,
             free_space,
             spare_space: spare.min(bytes_max),
-            permanent_space: spare.min(bytes_max),
         };
         let start_fold = |chain: &Chain, stack: &OverlayStack, window: Range<usize>| {
             Job::fold(core.layout(), &chain.names[window.clone()], &chain.names[window.end], stack.cost(&window))
@@ -192,7 +191,6 @@ impl MergeQueue {
                 && stack.layers.iter().all(|layer| !layer.is_fixed);
             if blocks_start {
                 stack.spare_space = (balance.available() / 2).min(bytes_max);
-                stack.permanent_space = stack.spare_space;
             }
             if (files > chain.files_max + pending_removals || files > UNLISTED_FILES_MAX)
                 && let Some(window) = stack.shortening_fold(blocks_start || files > URGENT_CHAIN_LENGTH)
