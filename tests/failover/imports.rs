@@ -356,8 +356,10 @@ fn import_picks_the_newer_of_two_replica_copies_and_replication_leaves_their_met
     let result = r1.cli(["storage", "import", "--trusted"]);
     assert_eq!((column(&result, "node"), column(&result, "point")), (json!(["r2", "r1"]), json!(newest)), "{result}");
     ["db", "web"].into_iter().for_each(wait_for_two_copies);
-    for ((vm, host), newest) in outdated.into_iter().zip(newest) {
-        assert_eq!(newest_stored(host, vm), newest, "the outdated copy of {vm} was not replaced");
+    for (vm, newest) in ["db", "web"].into_iter().zip(newest) {
+        // A change set that was committed just before the loss becomes one more point when its replica is opened.
+        let [first, second] = [r1, r2].map(|host| newest_stored(host, vm));
+        assert!(first == second && first >= newest, "the outdated copy of {vm} was not replaced: {first} and {second}");
     }
 }
 

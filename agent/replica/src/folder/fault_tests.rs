@@ -18,7 +18,7 @@ fn leftover_draft_of_an_image_is_replaced_and_not_written_to() {
     let [image, link] = ["base.qcow2", "link"].map(|name| folder.path().join(name));
     std::fs::write(&link, "draft").unwrap();
     std::fs::hard_link(&link, crate::image::durable::temporary(&image)).unwrap();
-    chains::chain::create_base(&image, 1 << 20).unwrap();
+    chain::create_base(&image, 1 << 20).unwrap();
     assert_eq!(std::fs::read(&link).unwrap(), b"draft");
 }
 
