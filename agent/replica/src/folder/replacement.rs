@@ -49,11 +49,11 @@ pub(super) fn install(copy: &Path, folder: &Path, vm: VmId) -> Result<(), Refusa
 /// Finishes or undoes an interrupted replacement of `folder`, if there is one. Fails while one is in progress.
 pub(super) fn settle(folder: &Path, vm: VmId) -> Result<(), Refusal> {
     let old = hidden_sibling(folder, vm, REPLACED);
-    if !exists(&old)? || planted::is(Bug::ReplacedFolderNotRestored) {
+    if !exists(&old)? {
         return Ok(());
     }
     let _lock = FolderLock::acquire(&Layout::new(&old))?;
-    if !has_points(folder, vm) {
+    if !has_points(folder, vm) && !planted::is(Bug::ReplacedFolderNotRestored) {
         durable::rename(&old, folder)?;
         return durable::sync_folder(durable::folder_of(folder));
     }
