@@ -20,6 +20,16 @@ fn sites(old: &Path, primary_hosts: &[&str], replica_hosts: &[&str]) -> (Cluster
     (p, r)
 }
 
+/// Waits until `command` prints `text`.
+#[track_caller]
+fn wait_for_text(node: &Node, command: &[&str], text: &str) {
+    eventually(LONG, &format!("{command:?} to print {text:?}"), || {
+        let said = node.call(command.iter().copied());
+        let said = said.stdout + &said.stderr;
+        if said.contains(text) { Ok(()) } else { Err(said) }
+    });
+}
+
 /// Waits until `doctor` reports a critical finding with `code` about `subject`, and names the version to install.
 #[track_caller]
 fn wait_for_advice(node: &Node, code: &str, subject: &str) {
@@ -76,10 +86,7 @@ fn fail_over_from(old: &Path) {
     at_level(r1, LEVEL);
     r1.authorize(p.cap());
     wait_for_advice(r1, "peer_refuses", p.cap());
-    eventually(LONG, "the old site to show the version to install", || {
-        let shown = p1.call(["vm", "show", WORK]).stdout;
-        if shown.contains(concat!("install ", env!("CARGO_PKG_VERSION"))) { Ok(()) } else { Err(shown) }
-    });
+    wait_for_text(p1, &["vm", "show", WORK], concat!("install ", env!("CARGO_PKG_VERSION")));
     let refused = r1.try_cli(["failover", "unplanned", WORK, "--yes"]).unwrap_err();
     assert_eq!(refused.code, "primary_refuses", "{refused}");
 
@@ -87,6 +94,36 @@ fn fail_over_from(old: &Path) {
     eventually(LONG, "the failover", || r1.try_cli(["site", "failover", p.cap(), "--yes"]));
     r1.wait_until_running(LONG, WORK);
     wait_for_new_points(r1);
+}
+
+#[test]
+fn outdated_replica_site_cannot_fail_over_a_running_vm_and_announces_a_forced_failover() {
+    let Some(old) = release(LAST - 1, "a failover at an outdated site") else { return };
+    let (p, r) = sites(&old, &["p1"], &["r1"]);
+    let (p1, r1) = (p.first(), r.first());
+    change(p1, NEW);
+    at_level(p1, LEVEL);
+    for plan in [["failover", "unplanned", WORK, "--dry-run"], ["site", "failover", p.cap(), "--dry-run"]] {
+        wait_for_text(r1, &plan, "is still running at");
+    }
+    r1.cli(["failover", "unplanned", WORK, "--force", "--yes"]);
+    p1.wait_for(LONG, "the home site to learn of it", ["vm", "show", WORK], |vm| vm["phase"] == "branched");
+}
+
+#[test]
+fn vm_on_an_outdated_host_of_an_upgraded_site_is_not_failed_over_while_that_host_is_up() {
+    let Some(old) = release(LAST - 1, "a failover from an outdated host") else { return };
+    let (p, r) = sites(&old, &["p1", "p2", "p3"], &["r1"]);
+    let (p2, r1) = (p.node("p2"), r.first());
+    [r1, p2, p.node("p3")].into_iter().for_each(|host| change(host, NEW));
+    at_level(p2, 9);
+    r1.authorize(p.cap());
+    wait_for_text(r1, &["failover", "unplanned", WORK, "--dry-run"], "p1 is up, but cannot tell");
+    wait_for_text(r1, &["doctor"], concat!("install Landfall ", env!("CARGO_PKG_VERSION")));
+    assert!(!r1.call(["doctor"]).stdout.contains("firewalls"));
+    p.first().lose();
+    eventually(LONG, "the failover", || r1.try_cli(["failover", "unplanned", WORK, "--yes"]));
+    r1.wait_until_running(LONG, WORK);
 }
 
 #[test]

@@ -14,7 +14,6 @@ use crate::codes;
 use crate::decide::cluster::proposal_rights;
 use crate::failover::split_brain::rights;
 use crate::node::Node;
-use crate::node::members::levels;
 use crate::node::network::{admission, connectivity, peer_contact, peers};
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::vm_service::{notes, vm_list};
@@ -27,17 +26,9 @@ use crate::vms::peer::{release, split_brain};
 
 impl AgentContext {
     /// Answers one request of an authenticated caller.
-    #[expect(clippy::too_many_lines, reason = "one arm for each request")]
     pub async fn answer(&self, caller: &Caller, request: ControlRequest) -> ControlAnswer {
         let verb = Verb::of_control(&request);
         if let Err(refusal) = admission::authorize(&self.node, caller, verb, vm_between(&request)) {
-            return ControlAnswer::Refused(refusal);
-        }
-        // Member lists are always exchanged, because they announce the end of a site's upgrade.
-        if let Caller::PeerNode { cap, .. } = caller
-            && !matches!(request, ControlRequest::Members(_))
-            && let Err(refusal) = levels::check_sites(&self.node.state(), cap)
-        {
             return ControlAnswer::Refused(refusal);
         }
         if request == ControlRequest::ReachBack {

@@ -14,7 +14,7 @@ use landfall_proto::frame::{self, FrameError};
 use landfall_proto::level::Level;
 use landfall_proto::limits::{CONTROL_STREAMS, RUN_FRAME_MAX};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest};
-use landfall_proto::message::control::ControlRequest;
+use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::join::JoinRequest;
 use landfall_proto::message::site::MemberRequest;
 use landfall_proto::trust::Caller;
@@ -153,6 +153,9 @@ async fn serve_request(
         Alpn::Control => {
             let canceled = stream.send.stopped();
             let handle = async |request: ControlRequest| {
+                if let Err(refusal) = levels::admit_request(node, link, &request) {
+                    return Some(ControlAnswer::Refused(refusal));
+                }
                 // A file request is read-only and may take hours, so cancel it if the caller stops waiting.
                 let is_read_only =
                     matches!(&request, ControlRequest::Job(job) if matches!(**job, MemberRequest::Files(_)));

@@ -37,6 +37,9 @@ pub(crate) async fn ask_peer<A>(
     let state = node.state();
     let paired_site = state.peers.get(peer).ok_or_else(|| Refusal::not_found("peer", peer.as_str()))?;
     peers::ask_peer_within(node, paired_site, question, deadline).await.map_err(|refusal| {
+        if refusal.code == crate::codes::OLDER_VERSION {
+            return refusal;
+        }
         let message = format!("{peer} does not answer: {}", refusal.message);
         Refusal { message, ..refusal }
             .remedy("repeat the command once `landfall status` shows that the site is reachable")

@@ -43,10 +43,16 @@ pub fn describe_refusal(site: &Fqdn, why: &Refusal) -> String {
 
 /// Returns the blocker for starting a VM that `site` may be running, although it has refused to tell.
 pub fn refused_error(site: &Fqdn, why: &Refusal) -> Refusal {
-    Refusal::new(Class::Refused, codes::PRIMARY_REFUSES, describe_refusal(site, why)).field("vm").remedy(format!(
-        "run `landfall vm list` at {site}, which may replicate the VM elsewhere now, or may no longer be paired with \
-         this site; if the VM is not running at any site, add --force"
-    ))
+    let check = match why.code == codes::OLDER_VERSION {
+        true => Refusal::INSTALL.to_owned(),
+        false => format!(
+            "run `landfall vm list` at {site}, which may replicate the VM elsewhere now, or may no longer be paired \
+             with this site"
+        ),
+    };
+    Refusal::new(Class::Refused, codes::PRIMARY_REFUSES, describe_refusal(site, why))
+        .field("vm")
+        .remedy(format!("{check}; if the VM is not running at any site, add --force"))
 }
 
 /// Returns the start of a message that another site has written, without control characters.

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use landfall_api::shapes::doctor::{Finding, Level, Line};
 use landfall_api::shapes::vm::Health;
+use landfall_proto::Refusal;
 use landfall_proto::display::{format_duration, format_size, shell_word};
+use landfall_proto::endpoint::DialError;
 use landfall_proto::id::{Fqdn, UnixMillis};
 
 use crate::cluster::peer_list::LIST_LIFETIME;
@@ -209,10 +211,15 @@ fn check_links(links: &[LinkFact], findings: &mut Findings) {
         match outcome {
             Err(why) => {
                 let message = format!("{from} cannot reach the {port} port of {to} at {address}: {why}");
-                let remedy = format!(
-                    "allow UDP to {address} through firewalls and NAT in both directions; if the address is \
-                     wrong, set `advertise` (or `outside`, for other sites) in the configuration file of {to}"
-                );
+                // Other hosts report the outcome of their probes as text.
+                let is_outdated = address.parse().is_ok_and(|address| *why == DialError::Outdated(address).to_string());
+                let remedy = match is_outdated {
+                    true => Refusal::INSTALL.to_owned(),
+                    false => format!(
+                        "allow UDP to {address} through firewalls and NAT in both directions; if the address is \
+                         wrong, set `advertise` (or `outside`, for other sites) in the configuration file of {to}"
+                    ),
+                };
                 findings.add(Level::Critical, &format!("unreachable_{port}"), &about, message, remedy);
             }
             Ok(Some(mtu)) if *mtu < MTU_MIN => {

@@ -58,7 +58,9 @@ impl BootCheck<'_> {
             let is_at_site = |vm: &VmId| state.vm(*vm).peer() == Some(site) || is_other_replica_site(state, *vm, site);
             let mut open = vms.iter().copied().filter(is_at_site).collect();
             if timeout_at(deadline - THIRD_SITE_TIMEOUT, self.ask_until_answered(peer, &mut open)).await.is_err() {
-                tracing::warn!("{site} does not answer, so VMs may start here even if it has failed them over");
+                tracing::warn!(
+                    "{site} is unreachable or refuses this host, so VMs may start here even if it has failed them over"
+                );
                 let ask_others = async |vm| tokio::join!(self.ask_for_mark(vm, site), self.ask_third_sites(vm));
                 _ = timeout_at(deadline, join_all(open.into_iter().map(ask_others))).await;
             }

@@ -200,7 +200,7 @@ pub async fn answer_is_running(context: &AgentContext, from: &Fqdn, vm: VmId) ->
     let (hosts, silent) = Box::pin(vm_locations::observe(node, vm, SURVEY_MAX_AGE)).await;
     let (runs, is_released, live) =
         (hosts.is_running(primary.sender), state.vm(vm).is_released(), member_view::liveness(node));
-    match silent.into_iter().find(|host| live.get(host) == Some(&true)) {
+    match silent.into_iter().find(|host| live.get(host) == Some(&true) || node.outdated_members.is_up(*host)) {
         Some(host) if runs != Some(true) && !is_released => {
             let message = format!("{} is up, but cannot tell whether it runs the VM", member_name(&state, host));
             let remedy = "run `landfall node list` at the VM's primary site to check that host's VM service";
