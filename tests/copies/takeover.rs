@@ -56,6 +56,8 @@ fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta(
 fn retained_recovery_points_survive_a_takeover_by_either_replica_copy() {
     let apart = |name: &str| NodeSpec::new(name).with_testing("point_interval_ms = 3000");
     let r = replicas().spec(apart("r1")).spec(apart("r2")).witness("rw").start();
+    // A daily point would remain the oldest one, and hide which of the others have expired.
+    r.first().cli(["settings", "set", "keep_days=0"]);
     let p = replicated(&r, 2);
     // `vm enable` retains a few older points. A point that is listed only while it is read does not count.
     let older = |node: &Node| -> Result<Vec<u64>, String> {
