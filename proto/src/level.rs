@@ -90,7 +90,7 @@ fn check_decodable<E: serde::de::Error>(needed: Level) -> Result<(), E> {
     }
 }
 
-/// A field that was added in level `N`. At lower levels it decodes as its default.
+/// A field that was added in level `N`. At lower levels, and if JSON lacks it, it decodes as its default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Since<const N: u8, T>(pub T);
 
@@ -109,10 +109,11 @@ impl<const N: u8, T: Serialize + Default + PartialEq> Serialize for Since<N, T> 
 
 impl<'de, const N: u8, T: Deserialize<'de> + Default> Deserialize<'de> for Since<N, T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match deserializer.is_human_readable() || CONTEXT.get().level >= Level(N) {
-            true => T::deserialize(deserializer).map(Self),
-            false => Ok(Self::default()),
+        if deserializer.is_human_readable() {
+            // JSON has no level. Only as an option may the field be missing, as it is in the files of older versions.
+            return Option::deserialize(deserializer).map(|value| Self(value.unwrap_or_default()));
         }
+        if CONTEXT.get().level >= Level(N) { T::deserialize(deserializer).map(Self) } else { Ok(Self::default()) }
     }
 }
 
@@ -169,6 +170,11 @@ mod tests {
         assert_eq!(encode(&disk("")).unwrap(), encode(&old).unwrap());
         assert_eq!(decode::<OldDisk>(&encode(&disk("")).unwrap()).unwrap(), old);
         assert_eq!(decode::<Disk>(&encode(&old).unwrap()).unwrap(), disk(""));
+    }
+
+    #[test]
+    fn json_of_an_older_version_decodes_with_the_default_of_a_new_field() {
+        assert_eq!(serde_json::from_str::<Disk>(r#"{"bytes":300,"target":"vda"}"#).unwrap(), disk(""));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use landfall_kit::process::{Cluster, eventually};
+use landfall_kit::process::{Cluster, as_soon_as, eventually};
 use landfall_kit::rounds;
 
 use crate::stage::{
@@ -88,4 +88,29 @@ fn moves(r: &Cluster) {
     r.first().cli(["vm", "move", WORK, "--to", to, "--timeout", "55s"]);
     eventually(LONG, "the replica to be there", || if at(r) == to { Ok(()) } else { Err(at(r)) });
     wait_for_new_points(r.first());
+}
+
+#[test]
+fn change_set_that_is_stored_but_not_acknowledged_during_an_upgrade_is_recognized() {
+    let Some(old) = release(LAST, "an upgrade during a transfer") else { return };
+    let r = Cluster::of(&old, "Cluster-R", "r.example.test").spec(quick("r1")).start();
+    let p = Cluster::of(&old, "Cluster-P", "p.example.test").spec(quick("p1")).start();
+    replicate(&p, &r);
+    let (p1, r1) = (p.first(), r.first());
+    let spool = p1.data_dir().join(format!("senders/{}/spool", r1.cli(["vm", "show", WORK])["uuid"].as_str().unwrap()));
+    as_soon_as(LONG, "a change set that is stored, and still spooled", || {
+        p1.stop_agent();
+        let newest = r1.cli(["point", "list", WORK]).as_array().unwrap().last().unwrap()["point"].clone();
+        let spooled = std::fs::read(&spool).unwrap_or_default();
+        let is_stored = String::from_utf8_lossy(&spooled).contains(&format!(r#""tip":{{"sequence":{newest},"#));
+        if !is_stored {
+            p1.continue_agent();
+        }
+        is_stored
+    });
+    p1.kill_agent();
+    p1.kill_with_argument("vm-service");
+    p1.install(Path::new(NEW));
+    p1.start_and_wait();
+    wait_for_new_points(r1);
 }
