@@ -236,9 +236,13 @@ fn every_recovery_point_restores_after_fault_at_each_step_of_applying_a_change_s
         names.len(),
         CASES.len()
     );
-    for name in ["write overlay", "write base", "sync folder", "rename manifest", "create rewriting"] {
+    for name in ["write overlay", "write base", "sync folder", "rename manifest"] {
         assert!(names.contains(name), "no step is called {name}: {names:?}");
     }
+    // A base is rewritten in place only if its space can be reserved, which NFS 3 cannot do.
+    let file = tempfile::tempfile_in(&folder).unwrap();
+    let can_reserve = rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, 4096).is_ok();
+    assert_eq!(names.contains("create rewriting"), can_reserve, "{names:?}");
 }
 
 /// The child process of the crash matrix, which runs it by name.
