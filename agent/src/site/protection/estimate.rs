@@ -12,11 +12,9 @@ use landfall_proto::level::Since;
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::message::room::{HostRoom, SiteRoom, VmUsage, Writes};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 
 use super::rule;
-use crate::codes;
 use crate::decide::replica_host::placement::NodeState;
 use crate::decide::site::estimate::{self, CountedVm, OBSERVATION_SECONDS_MIN};
 use crate::node::{Node, members::member_view, network::rpc};
@@ -65,12 +63,8 @@ async fn estimate_vms(
     let node = &context.node;
     let state = node.state();
     let default_points = request.recovery_points.map_or(rule::effective_points(&state), |points| points.get());
-    let mut local_vms: Vec<(NodeName, LocalVm)> = collect_inventory(node).await.vms.into_values().collect();
-    local_vms.retain(|(_, local)| {
-        is_included(local.vm.id)
-            && !is_selftest(local.vm.id)
-            && local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM)
-    });
+    let mut local_vms: Vec<_> = rule::permanent_vms(&collect_inventory(node).await).cloned().collect();
+    local_vms.retain(|(_, local)| is_included(local.vm.id));
     local_vms.sort_by(|(_, a), (_, b)| a.vm.name.cmp(&b.vm.name));
     let fetch_usage = async |host: NodeName, local: LocalVm| {
         let id = local.vm.id;

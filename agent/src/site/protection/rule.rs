@@ -51,13 +51,16 @@ pub(in crate::site) async fn list_unprotected(node: &Node) -> Vec<UnprotectedVm>
     filter_unprotected(&collect_inventory(node).await, &node.state())
 }
 
+/// Returns the VMs of `inventory` with their hosts, except the temporary ones of self-tests and test failovers.
+pub(super) fn permanent_vms(inventory: &VmInventory) -> impl Iterator<Item = &(NodeName, LocalVm)> {
+    let vms = inventory.vms.values().filter(|(_, local)| !is_selftest(local.vm.id));
+    vms.filter(|(_, local)| local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM))
+}
+
 fn filter_unprotected(inventory: &VmInventory, state: &State) -> Vec<UnprotectedVm> {
-    let unreplicated =
-        inventory.vms.values().map(|(_, local)| local).filter(|local| state.vm(local.vm.id).peer().is_none());
-    let mut vms: Vec<UnprotectedVm> = unreplicated
-        .filter(|local| !is_selftest(local.vm.id))
-        .filter(|local| local.fault.as_ref().is_none_or(|fault| fault.code != codes::TEST_VM))
-        .map(|local| UnprotectedVm {
+    let mut vms: Vec<UnprotectedVm> = permanent_vms(inventory)
+        .filter(|(_, local)| state.vm(local.vm.id).peer().is_none())
+        .map(|(_, local)| UnprotectedVm {
             uuid: local.vm.id,
             name: local.vm.name.to_string(),
             bytes: guest_bytes(&local.vm),

@@ -7,7 +7,6 @@ use landfall_api::shapes::third_site::VmExtended;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest, ExtensionStep};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::extension::home::check_chain_levels;
@@ -15,6 +14,7 @@ use landfall_store::state::extension::{check_extension_step, extension, live_cha
 
 use super::destination;
 use crate::codes;
+use crate::decide::vms::hops::awaits_extension;
 use crate::site::names::{find_site, join_caps};
 use crate::vms::context::AgentContext;
 use crate::vms::extension::ask_site;
@@ -135,11 +135,7 @@ pub async fn set_for_vm(context: &AgentContext, selector: &VmSelector, extend_to
 pub(super) async fn extend_new_vms(context: &AgentContext) {
     let state = context.node.state();
     let Some((far, rule)) = rule_extension(&state).zip(state.site.protection.as_ref()) else { return };
-    let is_due = |vm: VmId| {
-        let record = state.vm(vm);
-        let is_settled = record.is_home && !record.is_in_failover() && !is_selftest(vm);
-        is_settled && record.peer() == Some(&rule.to) && state.site.protects(vm) && extension(&state, vm).is_none()
-    };
+    let is_due = |vm: VmId| state.vm(vm).peer() == Some(&rule.to) && awaits_extension(&state, vm);
     for vm in state.primaries.keys().copied().filter(|vm| is_due(*vm) && !context.monitor.is_cut_off(far)) {
         if let Err(refusal) = Box::pin(set(context, vm, Some(far))).await {
             tracing::info!(%vm, %far, %refusal, "could not extend a VM to the third site yet");

@@ -21,7 +21,7 @@ use landfall_store::State;
 use landfall_store::state::extension::choices::{committed_claim, is_chosen};
 use landfall_store::state::extension::{ChainRole, chain_role, extension, superseded_failovers};
 
-pub use self::problems::{findings, soften_third_site_findings};
+pub use self::problems::{awaits_extension, findings, soften_third_site_findings};
 pub use self::site_advice::{amend_remedies, amend_site_steps};
 use super::claims::SiteViews;
 use super::health_rules::{forwarding_interval, known_age_ms, late_after};

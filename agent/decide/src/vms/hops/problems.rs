@@ -201,15 +201,18 @@ impl ThreeSites<'_> {
     }
 }
 
+/// Returns true if the protection rule should extend `vm`, provided that the VM replicates to the rule's site.
+pub fn awaits_extension(state: &State, vm: VmId) -> bool {
+    let record = state.vm(vm);
+    let is_settled = record.is_home && !record.is_in_failover() && !is_selftest(vm);
+    is_settled && state.site.protects(vm) && extension(state, vm).is_none()
+}
+
 /// Returns the VMs that the protection rule should have extended, each with its problem.
 fn unextended_vms(state: &State) -> Vec<(String, Finding)> {
     let Some((far, rule)) = rule_extension(state).zip(state.site.protection.as_ref()) else { return Vec::new() };
-    let is_due = |vm: VmId| {
-        let record = state.vm(vm);
-        let is_settled = record.is_home && !record.is_in_failover() && !is_selftest(vm);
-        is_settled && state.site.protects(vm) && extension(state, vm).is_none()
-    };
-    let vms = state.primaries.values().filter(|primary| primary.to == rule.to && is_due(primary.vm.id));
+    let vms =
+        state.primaries.values().filter(|primary| primary.to == rule.to && awaits_extension(state, primary.vm.id));
     let problem = |vm: VmId| {
         let remedy = format!("run `landfall vm set {vm} --extend-to {far}`, which extends the VM or gives the reason");
         warning(codes::VM_NOT_EXTENDED, far, format!("the protection rule has not added the third site {far}"), remedy)
