@@ -46,3 +46,10 @@ pub struct Rival {
     /// Whether this cluster has permanently stopped the VM and given up the right to run it.
     pub yielded: bool,
 }
+
+impl Rival {
+    /// Returns the undecided branch `id` at the cluster `from`. The commit that records it sets `since`.
+    pub fn new(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Self {
+        Self { id, parent, from: from.clone(), point, since: UnixMillis(0), keep: None, yielded: false }
+    }
+}

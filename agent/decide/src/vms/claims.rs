@@ -55,10 +55,7 @@ pub fn bar_change(before: &State, after: &State, site: &Fqdn, report: &ClaimRepo
         return None;
     }
     let is_other = is_other_replica_site(after, vm, site);
-    let set = |id, parent, point| {
-        let rival = Rival { id, parent, from: site.clone(), point, since: UnixMillis(0), keep: None, yielded: false };
-        BarChange::Set(FailoverStep::Branch(Box::new(rival)))
-    };
+    let set = |id, parent, point| BarChange::Set(FailoverStep::Branch(Box::new(Rival::new(site, id, parent, point))));
     match (report.failover, report.mark.filter(|mark| is_other && is_unknown_outage(after, vm, *mark))) {
         // The destination's bar is replaced and lifted as with two sites.
         (Some(new), _) if !report.is_ending && (is_other || bar.is_none()) && is_new_bar(after, vm, site, new.id) => {

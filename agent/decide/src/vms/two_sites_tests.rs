@@ -143,10 +143,8 @@ impl Sites {
     }
 
     pub fn rival(&self, at: usize) -> Rival {
-        let (promotion, from) =
-            (self.states[at].vm(self.vm).promotion.unwrap(), self.states[at].cap().unwrap().clone());
-        let (id, parent, since) = (promotion.id, promotion.parent, UnixMillis(0));
-        Rival { id, parent, from, point: POINT, since, keep: None, yielded: false }
+        let promotion = self.states[at].vm(self.vm).promotion.unwrap();
+        Rival::new(self.states[at].cap().unwrap(), promotion.id, promotion.parent, POINT)
     }
 
     /// Returns the other site's objections to a reversal at `at`. An old copy runs until it has yielded.

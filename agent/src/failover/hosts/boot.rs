@@ -13,10 +13,10 @@ use landfall_proto::Refusal;
 use landfall_proto::atomic_file::{self, AfterPowerCut};
 use landfall_proto::calls::Calls;
 use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest};
-use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
-use landfall_proto::model::{Command, FailoverStep, Peer, PointName, PromotionId, Rival};
+use landfall_proto::model::{Command, FailoverStep, Peer, Rival};
 use landfall_replica::image::durable::{self, fault};
 use landfall_store::State;
 use landfall_store::state::extension::extension;
@@ -77,7 +77,7 @@ impl BootCheck<'_> {
                 open.remove(&vm);
                 match answer {
                     Ok(ControlAnswer::Branch(Some((id, parent, point)))) if is_new_bar(state, vm, site, id) => {
-                        self.bar(vm, site, Some(&new_rival(site, id, parent, point)));
+                        self.bar(vm, site, Some(&Rival::new(site, id, parent, point)));
                     }
                     // This host was off when its site handed the VM over. A suspect site's word is not enough (R17).
                     Ok(ControlAnswer::HandOff(_)) if !state.is_recovered(vm) && state.vm(vm).rival.is_none() => {
@@ -102,7 +102,7 @@ impl BootCheck<'_> {
                 && is_new_bar(state, vm, site, id)
                 && parent == state.lineage(vm)
             {
-                self.bar(vm, site, Some(&new_rival(site, id, parent, point)));
+                self.bar(vm, site, Some(&Rival::new(site, id, parent, point)));
             }
         };
         join_all(self.state.peers.values().filter(|peer| self.state.may_have_branch(vm, &peer.list.cap)).map(ask))
@@ -135,11 +135,6 @@ impl BootCheck<'_> {
             Err(refusal) => tracing::error!(%vm, %refusal, "{site} has newer data, but the VM may start here"),
         }
     }
-}
-
-/// Returns the record of the branch `id` at the site `from`. The commit sets its time.
-pub(crate) fn new_rival(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Rival {
-    Rival { id, parent, from: from.clone(), point, since: UnixMillis(0), keep: None, yielded: false }
 }
 
 fn saved_path(data_dir: &Path, vm: VmId) -> PathBuf {

@@ -27,7 +27,7 @@ use crate::decide::failover::next_task::RunProgress;
 use crate::decide::vms::verb::history_command;
 use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::failed_over::{FailedOverVms, takeover};
-use crate::failover::hosts::{LocalVms, boot::new_rival};
+use crate::failover::hosts::LocalVms;
 use crate::node::{Node, network::peers, network::rpc};
 use crate::send::senders::Senders;
 
@@ -135,8 +135,7 @@ impl SplitBrain {
         if let Ok(ControlAnswer::Branch(Some((id, parent, point)))) =
             peers::ask_peer(&self.node, peer, &rpc::branches(vm)).await?
         {
-            let rival = new_rival(to, id, parent, point);
-            self.tasks.commit_step(vm, FailoverStep::Branch(Box::new(rival))).await?;
+            self.tasks.commit_step(vm, FailoverStep::Branch(Box::new(Rival::new(to, id, parent, point)))).await?;
         }
         Ok(())
     }

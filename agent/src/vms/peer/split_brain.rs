@@ -24,7 +24,6 @@ use crate::decide::replica_host::placement;
 use crate::decide::replica_host::placement::PlacementRequest;
 use crate::decide::vms::verb::history_command;
 use crate::decide::vms::versions::second_version_error;
-use crate::failover::hosts::boot::new_rival;
 use crate::failover::split_brain::divergence::commit_peer_step;
 use crate::node::members::member_view;
 use crate::vms::context::AgentContext;
@@ -190,7 +189,7 @@ fn old_copy_may_run_error(state: &State, vm: VmId, is_running: bool, from: &Fqdn
 /// it.
 async fn yield_to_peer(context: &AgentContext, from: &Fqdn, request: ReversalRequest) -> Result<(), Refusal> {
     let ReversalRequest { vm, back, parent, .. } = request;
-    let rival = new_rival(from, back.id, parent, back.point);
+    let rival = Rival::new(from, back.id, parent, back.point);
     commit_step(context, vm, FailoverStep::Branch(Box::new(rival))).await?;
     commit_step(context, vm, FailoverStep::Resolve { id: back.id, keep: Side::There }).await
 }
@@ -213,7 +212,7 @@ pub async fn handle_branch_notice(
         return ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string()));
     };
     let name = primary.vm.name.clone();
-    match commit_step(context, vm, FailoverStep::Branch(Box::new(new_rival(from, id, parent, point)))).await {
+    match commit_step(context, vm, FailoverStep::Branch(Box::new(Rival::new(from, id, parent, point)))).await {
         Ok(()) => {
             let message = format!(
                 "{from} started {name} in an unplanned failover, so each site has its own version (split brain); \

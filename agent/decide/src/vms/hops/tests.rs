@@ -171,8 +171,7 @@ fn far_cannot_call_a_failover_outdated_at_home_or_once_home_has_chosen_it() {
 }
 
 fn record_failover(home: &mut Site, site: &str) {
-    let (from, since) = (name(site), UnixMillis(0));
-    let rival = Rival { id: FAILOVER, parent: None, from, point: POINT, since, keep: None, yielded: false };
+    let rival = Rival::new(&name(site), FAILOVER, None, POINT);
     let step = Box::new(FailoverStep::Branch(Box::new(rival)));
     commit(&mut home.sites.states[0], Command::Failover { vm: VM, step }).unwrap();
 }
