@@ -102,6 +102,13 @@ pub struct Promotion {
     pub loss: Loss,
 }
 
+impl Promotion {
+    /// Returns true if the failover created a branch (it had no handover) and is not being ended.
+    pub fn is_active_branch(&self) -> bool {
+        self.order.is_none() && !self.state.is_over()
+    }
+}
+
 /// The data loss of a failover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {

@@ -61,7 +61,7 @@ impl SplitBrain {
     pub(in crate::failover) fn exchange_branches(&self, state: &State) {
         for (vm, promotion) in state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?))) {
             let is_local = promotion.holder == self.node.me
-                && is_active_branch(promotion)
+                && promotion.is_active_branch()
                 && !planted::is(Bug::BranchNotAnnounced);
             if is_local && self.branch_requests.lock().insert(vm) {
                 let (this, promotion) = (self.clone(), promotion.clone());
@@ -103,7 +103,7 @@ impl SplitBrain {
             let Promotion { id, parent, point, .. } = promotion;
             let branch = rpc::branch(vm, id, parent, point);
             let is_over = |state: &Arc<State>| {
-                !state.vm(vm).promotion.is_some_and(|current| current.id == id && is_active_branch(current))
+                !state.vm(vm).promotion.is_some_and(|current| current.id == id && current.is_active_branch())
             };
             tokio::select! {
                 answer = peers::ask_peer(&guard.this.node, peer, &branch) => {
@@ -202,11 +202,6 @@ impl SplitBrain {
 /// here.
 pub(crate) async fn commit_peer_step(node: &Node, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {
     node.proposer.commit(history_command(vm, HistoryStep::Obey(Box::new(step)))).await.map(drop)
-}
-
-/// Returns true if the failover `promotion` created a branch (it had no handover) and is not being ended.
-pub(crate) fn is_active_branch(promotion: &Promotion) -> bool {
-    promotion.order.is_none() && !promotion.state.is_over()
 }
 
 /// Removes `vm` from the branch requests in flight when it is dropped.

@@ -298,7 +298,7 @@ fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, query_on
 
 /// Returns true if the active failover of `vm` was created by a run that moved the VM into its own disk images.
 fn has_moved_in(state: &State, vm: VmId) -> bool {
-    let promotion = state.vm(vm).promotion.filter(|failover| failover.order.is_none() && !failover.state.is_over());
+    let promotion = state.vm(vm).promotion.filter(|failover| failover.is_active_branch());
     promotion.is_some_and(|failover| state.site.runs.values().any(|run| departure_in(run, vm) == failover.id))
 }
 

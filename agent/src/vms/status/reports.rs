@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::id::{MemberId, SenderEpoch, VmId};
 use landfall_proto::message::control::ControlAnswer;
-use landfall_proto::model::Replica;
+use landfall_proto::model::{Promotion, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
@@ -18,7 +18,6 @@ use crate::decide::vms::reason::Verdict;
 use crate::decide::vms::reversal_status::{ReversalStatus, find_dispute, needs_choice};
 use crate::decide::vms::view::Reports;
 use crate::failover::request_reverse_replica;
-use crate::failover::split_brain::divergence::is_active_branch;
 use crate::node::{Node, members::member_view, network::peer_contact, network::peers, vm_service::vm_locations};
 use crate::vms::actions::verification::background_percent;
 use crate::vms::context::AgentContext;
@@ -50,7 +49,7 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
         timeout(deadline, request.filter(|_| !promotion.state.is_over())?).await.ok()
     };
     let runs_at_home = async {
-        let home = peer.filter(|_| silent_since.is_none() && vm.promotion.is_some_and(is_active_branch))?;
+        let home = peer.filter(|_| silent_since.is_none() && vm.promotion.is_some_and(Promotion::is_active_branch))?;
         timeout(FAILBACK_CHECK_TIMEOUT / 3, peers::query_vm_state(&context.node, home, vm.id)).await.ok()
     };
     let old_copy_runs = async {
@@ -61,7 +60,7 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
     let (run, reversal, runs_at_home, verified_percent, runs_here, namesake) =
         tokio::join!(run, reversal, runs_at_home, background_percent(context, vm), old_copy_runs, namesake);
     let is_accepted = vm.peer().is_some_and(|peer| context.monitor.refusal_of(peer).is_none());
-    let dispute = reversal.as_ref().filter(|_| is_accepted && vm.promotion.is_some_and(is_active_branch));
+    let dispute = reversal.as_ref().filter(|_| is_accepted && vm.promotion.is_some_and(Promotion::is_active_branch));
     let needs_choice = needs_choice(state, vm.id, reversal.as_ref());
     let dispute = dispute.and_then(find_dispute).filter(|_| !needs_choice);
     let reversal = match reversal.filter(|_| ReversalStatus::is_relevant(vm)) {

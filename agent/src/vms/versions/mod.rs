@@ -27,7 +27,6 @@ use crate::decide::failover::peer_vm::excerpt;
 use crate::decide::vms::versions::{
     describe_activity, failover_time, has_run_shorter, judge, second_version_error, sum_activities,
 };
-use crate::failover::split_brain::divergence::is_active_branch;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::workers::Wake;
 use crate::node::{Node, members::member_view, network::peers, network::rpc};
@@ -230,7 +229,7 @@ async fn query_other_version(node: &Node, state: &State, vm: VmId, other: &Fqdn)
     if let Some((old, peer)) = state.old_copy_at(vm, other).zip(state.peers.get(other)) {
         peers::ask_peer(node, peer, &rpc::branch(vm, old.back.id, old.parent, old.back.point)).await??;
     }
-    if let Some(promotion) = state.vm(vm).promotion.filter(|promotion| is_active_branch(promotion))
+    if let Some(promotion) = state.vm(vm).promotion.filter(|promotion| promotion.is_active_branch())
         && state.vm(vm).peer() == Some(other)
     {
         report_failover(node, vm, promotion, other).await?;
