@@ -345,7 +345,7 @@ fn start_leader_workers(node: &Node, down: watch::Sender<DownSince>) {
 async fn start_workers_when_caught_up(context: AgentContext, receiver: Receiver) {
     let AgentContext { node, replicas, senders, failover, .. } = &context;
     node.consensus.caught_up().await;
-    drop(node.consensus.watch_state().wait_for(|state| state.level >= Level::OLDEST_LIVE).await);
+    drop(node.consensus.watch_state().wait_for(|state| state.cluster.level >= Level::OLDEST_LIVE).await);
     replicas.start_workers();
     node.tasks.spawn(transfer::start(replicas.clone()));
     receiver.start_worker();
@@ -379,7 +379,7 @@ fn fatal_component_error(component: &str, why: &str) -> Refusal {
 
 /// Commits the founding record `found`, on the node that created the cluster. Safe to repeat after a crash.
 async fn bootstrap_cluster(node: Node, found: Found) {
-    while node.state().found.is_none() {
+    while node.state().cluster.found.is_none() {
         if node.consensus.status().last_log.is_none()
             && let Err(error) = node.consensus.found(BTreeSet::from([node.me])).await
         {

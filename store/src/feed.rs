@@ -99,7 +99,8 @@ impl Watcher {
     /// Queues the next revision in `state`. Returns a resync notice if the history has a gap.
     fn queue_next_revision(&mut self, state: &State) -> Option<Notice> {
         let settings = &state.settings;
-        let other_incarnation = self.sent.0.incarnation() != state.incarnation && self.sent != Revision::default();
+        let other_incarnation =
+            self.sent.0.incarnation() != state.cluster.incarnation && self.sent != Revision::default();
         if (self.sent < settings.floor || other_incarnation) && !planted::is(Bug::FeedHidesGap) {
             self.sent = settings.revision;
             return Some(Notice::Resync { from: settings.revision });

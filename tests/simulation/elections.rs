@@ -132,7 +132,7 @@ async fn entry_only_at_witness(seed: u64) -> String {
     let other = WITNESS - 1 - first;
     world.isolate(other);
     let token = Box::pin(world.agent(first).token_create(TokenCreate::default())).await.unwrap();
-    let has = |world: &World, at: usize| world.node(at).state().tickets.contains(&token.id.0);
+    let has = |world: &World, at: usize| world.node(at).state().cluster.tickets.contains(&token.id.0);
     world.until("entry at the witness", OWNER_DEADLINE, |world| has(world, WITNESS)).await;
     assert!(!has(&world, other), "seed {seed}: the isolated host received the entry");
     world.kill(first).await;

@@ -75,7 +75,7 @@ async fn retired(seed: u64) -> String {
     let rotate = |finish| ClusterRotateCa { finish, ..ClusterRotateCa::default() };
     Box::pin(agent.cluster_rotate_ca(rotate(false))).await.unwrap();
     let renewed =
-        |world: &World| world.node(0).state().ca.rotation.as_ref().is_some_and(|begun| begun.renewed.len() == 2);
+        |world: &World| world.node(0).state().trust.ca.rotation.as_ref().is_some_and(|begun| begun.renewed.len() == 2);
     world.until("new certificates", RETURN_DEADLINE, renewed).await;
     Box::pin(agent.cluster_rotate_ca(rotate(true))).await.unwrap();
     world.restart(WITNESS).await;

@@ -94,7 +94,7 @@ impl Observations {
                 let Some(membership) = agent.membership() else { return };
                 let mut states = membership.control.node.consensus.watch_state();
                 loop {
-                    for replica in states.borrow_and_update().replicas.values() {
+                    for replica in states.borrow_and_update().vms.replicas.values() {
                         books.saw(replica.vm.id, replica.epoch, replica.receiver());
                     }
                     if states.changed().await.is_err() {
@@ -239,7 +239,7 @@ fn vm(number: u128) -> VmSpec {
 /// Pairs and authorizes a fictitious primary site, in whose name the clients send requests.
 pub async fn pair(world: &World) {
     let cap: Fqdn = PRIMARY.parse().unwrap();
-    let mut member = world.node(0).state().members.values().next().cloned().unwrap();
+    let mut member = world.node(0).state().cluster.members.values().next().cloned().unwrap();
     member.key = Fingerprint([9; 32]);
     (member.control, member.data) = ("10.9.0.1:7443".parse().unwrap(), "10.9.0.1:7444".parse().unwrap());
     let list = MemberList {

@@ -73,9 +73,9 @@ struct Seen {
 impl Seen {
     fn of(node: &Node) -> Self {
         let (state, status) = (node.state(), node.consensus.status());
-        let claim = state.claim.as_ref().map(|claim| format!("claim of {} is {}", claim.member, claim.term));
+        let claim = state.cluster.claim.as_ref().map(|claim| format!("claim of {} is {}", claim.member, claim.term));
         let members: Vec<String> =
-            state.members.values().map(|member| format!("{}={}", member.id, member.node)).collect();
+            state.cluster.members.values().map(|member| format!("{}={}", member.id, member.node)).collect();
         let ids = |ids: &std::collections::BTreeSet<_>| {
             ids.iter().map(ToString::to_string).collect::<Vec<String>>().join(" ")
         };

@@ -83,7 +83,9 @@ async fn removed_before_a_restart(seed: u64) -> String {
     world.deafen(2);
     Box::pin(world.agent(0).node_remove(gone.name.clone(), None)).await.unwrap();
     world
-        .until("removal at the other host", OUT_WITHIN, |world| !world.node(1).state().members.contains(&gone.me))
+        .until("removal at the other host", OUT_WITHIN, |world| {
+            !world.node(1).state().cluster.members.contains(&gone.me)
+        })
         .await;
 
     // Only one of two voters returns, so no leader tells it which log entries are committed.

@@ -26,7 +26,8 @@ async fn write(world: &World, at: usize) {
 async fn back(world: &World, at: usize) {
     let same = |world: &World| {
         let Some(owner) = world.owner() else { return false };
-        world.node(at).state().tickets == world.node(owner).state().tickets && world.node(at).gate.is_open()
+        world.node(at).state().cluster.tickets == world.node(owner).state().cluster.tickets
+            && world.node(at).gate.is_open()
     };
     world.until("return of a host", BACK_DEADLINE, same).await;
 }
@@ -78,7 +79,7 @@ async fn put_back(seed: u64) -> String {
     world.until("word of the loss", BACK_DEADLINE, |world| world.node(victim).gate.loss().is_some()).await;
     let owner = world.owner().expect("the cluster has a leader");
     assert_ne!(owner, victim);
-    assert_eq!(world.node(owner).state().tickets.len(), 2 + 5, "acknowledged writes must survive");
+    assert_eq!(world.node(owner).state().cluster.tickets.len(), 2 + 5, "acknowledged writes must survive");
     world.check();
     world.trace()
 }

@@ -172,7 +172,9 @@ impl World {
             (0..world.nodes()).all(|at| {
                 let (node, nodes) = (world.node(at), world.nodes());
                 let status = node.consensus.status();
-                status.voters.len() == nodes && !status.changing && node.state().members.values().count() == nodes
+                status.voters.len() == nodes
+                    && !status.changing
+                    && node.state().cluster.members.values().count() == nodes
             })
         })
         .await;

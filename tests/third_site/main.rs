@@ -1,5 +1,5 @@
 //! A model check of replication to a third site. `rules.rs` is the specification, and `properties.rs` lists what must
-//! hold. The check runs none of the product's code: `store/src/state/extension` implements the rules, and
+//! hold. The check runs none of the product's code: `store/src/state/vms/third_site` implements the rules, and
 //! `tests/simulation/sites` tests that implementation.
 //!
 //! The model has one VM's committed state at Home, Near and Far. From each start, a search visits every order of

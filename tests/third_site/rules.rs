@@ -1,4 +1,4 @@
-//! The specification of a third site. `store/src/state/extension` implements the committed state, and
+//! The specification of a third site. `store/src/state/vms/third_site` implements the committed state, and
 //! `agent/src/vms/extension` the exchange between the sites.
 //!
 //! ```text

@@ -35,7 +35,7 @@ pub async fn ask_before_autostart(file: &NodeFile, seams: &Seams, bar: Bar<'_>) 
     let Some(mut enrolment) = files.enrolment(&config.node)? else { return Ok(()) };
     let trust = Trust::default();
     let (_, state) = restore_trust(&trust, &files, &enrolment, &seams.storage.store(&folder, &config.node)?).await?;
-    if state.primaries.is_empty() {
+    if state.vms.primaries.is_empty() {
         return Ok(());
     }
 

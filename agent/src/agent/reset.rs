@@ -38,8 +38,8 @@ impl Agent {
         // node left between two incarnations would create a second cluster.
         let mut enrolment = inner.identity_files.enrolment(&inner.config.node).ok().flatten().unwrap_or(enrolment);
         if let Ok(state) = &new_state {
-            enrolment.line = state.ca.line.clone();
-            let saved = state.member_list().map_or(Ok(()), |list| inner.identity_files.save_members(&list));
+            enrolment.line = state.trust.ca.line.clone();
+            let saved = state.cluster.member_list().map_or(Ok(()), |list| inner.identity_files.save_members(&list));
             if let Err(refusal) = saved.and_then(|()| inner.identity_files.save_enrolment(&enrolment, &[])) {
                 tracing::error!(%refusal, "failed to record the site's recovery in this host's data directory");
             }

@@ -105,7 +105,7 @@ impl Replicas {
 
     pub(super) async fn remove_branch(&self, vm: VmId, id: PromotionId, evidence: Evidence) -> Result<bool, Refusal> {
         let (state, folders) = (self.node.state(), self.folders(vm));
-        let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
+        let replica = state.vm(vm).replica().filter(|replica| replica.is_kept_at(self.node.me));
         let mut store = match replica {
             Some(replica) => Some(self.store(replica).await?.lock_owned().await),
             None => None,

@@ -10,7 +10,7 @@ use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
-use landfall_store::state::VmRecord;
+
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
 use tokio::time::{Instant, sleep, timeout};
@@ -84,7 +84,7 @@ impl Departures {
                 self.local.stop_primary(vm).await?;
                 if matches!(state, DepartureState::Departed(_)) {
                     let mut states = self.node.consensus.watch_state();
-                    let changed = states.wait_for(|state| state.vm(vm).departure != Some(&departure));
+                    let changed = states.wait_for(|state| state.vm(vm).departure() != Some(&departure));
                     if timeout(REMOTE_POLL_INTERVAL, changed).await.is_ok() {
                         return Ok(());
                     }
@@ -107,7 +107,7 @@ impl Departures {
     /// Cancels a planned failover that cannot finish, so that the VM does not stay off. If the VM is part of a site
     /// run, returns `why` instead, and the run rolls back all its VMs.
     async fn cancel_departure(&self, vm: VmId, departure: &Departure, why: Refusal) -> Result<(), Refusal> {
-        if self.node.state().site.run_of(vm).is_some() {
+        if self.node.state().runs.run_of(vm).is_some() {
             return Err(why);
         }
         self.tasks.commit_step(vm, FailoverStep::Recall { id: departure.id }).await?;
@@ -184,11 +184,11 @@ impl Departures {
             let mut states = self.node.consensus.watch_state();
             drop(
                 states
-                    .wait_for(|state| !is_release_blocked(state, vm) || state.vm(vm).departure != Some(departure))
+                    .wait_for(|state| !is_release_blocked(state, vm) || state.vm(vm).departure() != Some(departure))
                     .await,
             );
         }
-        if self.node.state().vm(vm).departure != Some(departure) {
+        if self.node.state().vm(vm).departure() != Some(departure) {
             return Ok(());
         }
         if self.local.wait_until_stopped(vm).await?.run != stopped_report.run {
@@ -210,10 +210,10 @@ impl Departures {
         let vm = primary.vm.id;
         let state = self.node.state();
         // Skip the memory check for a site run, which sums its VMs at the other site.
-        let skips_memory_check = state.site.run_of(vm).is_some();
-        let overcommit = skips_memory_check || state.site.overcommitted.get(&vm) == Some(&departure.id);
+        let skips_memory_check = state.runs.run_of(vm).is_some();
+        let overcommit = skips_memory_check || state.vm(vm).overcommitted() == Some(&departure.id);
         let admission = Box::pin(peer::request_admission(&self.node, &state, primary, overcommit)).await;
-        if self.node.state().vm(vm).departure != Some(departure) {
+        if self.node.state().vm(vm).departure() != Some(departure) {
             return Ok(false);
         }
         match admission.obstacles.into_iter().next() {
@@ -234,7 +234,7 @@ impl Departures {
     async fn wait_for_backlog(&self, vm: VmId, departure: &Departure) -> Result<(), Refusal> {
         let until = Instant::now() + Duration::from_millis(MAX_DELAY_MINUTES * self.node.config.testing.minute_ms());
         while let Some(backlog) = self.backlog_if_running(vm)
-            && self.node.state().vm(vm).departure == Some(departure)
+            && self.node.state().vm(vm).departure() == Some(departure)
         {
             if Instant::now() >= until {
                 return self.cancel_departure(vm, departure, backlog).await;
@@ -272,14 +272,14 @@ impl Departures {
                 return Ok(Some(point));
             }
             let state = self.node.state();
-            let is_sender = state.primaries.get(&vm).is_some_and(|primary| primary.sender == Some(self.node.me));
-            if state.vm(vm).departure != Some(departure) || !is_sender {
+            let is_sender = state.vm(vm).primary().is_some_and(|primary| primary.sender == Some(self.node.me));
+            if state.vm(vm).departure() != Some(departure) || !is_sender {
                 return Ok(None);
             }
             self.ensure_can_finish(vm)?;
             let fault = self.sender_error(vm);
             // The VM is off, so say what it waits for. A site run would give up at the first error instead.
-            if state.site.run_of(vm).is_none() {
+            if state.runs.run_of(vm).is_none() {
                 self.tasks.set_error(vm, Task::Depart, fault.clone());
             }
             match fault {
@@ -299,7 +299,7 @@ impl Departures {
     /// because the VM would arrive without that data.
     fn replicated_disks(&self, report: &VmReport) -> Result<Vec<DiskTarget>, Refusal> {
         let (state, vm) = (self.node.state(), report.vm.id);
-        let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        let primary = state.vm(vm).primary().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         let must_be_replicated =
             |disk: &&DiskSpec| is_disk_of_guest(disk.target.as_str()) && !primary.excluded.contains(&disk.target);
         let is_sent = |disk: &DiskSpec| {
@@ -330,7 +330,7 @@ impl Departures {
     /// Asks the other site to take over or decline the VM, and commits the answer.
     async fn request_handover(&self, vm: VmId, departure: &Departure, primary: &Primary) -> Result<(), Refusal> {
         let state = self.node.state();
-        let request = handover_request(&VmRecord { departure: Some(departure), ..state.vm(vm) });
+        let request = handover_request(&state.vm(vm), departure);
         let (Some(request), Some(point)) = (request, departure.state.released()) else { return Ok(()) };
         let peer = state.peers.get(&primary.to).ok_or_else(|| Refusal::not_found("peer", primary.to.as_str()))?;
         let (id, order) = (departure.id, departure.order);

@@ -102,9 +102,9 @@ impl Failover {
         self.split_brain.exchange_branches(&state);
         let reports = node.vms.vms().unwrap_or_default();
         let reports: BTreeMap<VmId, &VmReport> = reports.iter().map(|report| (report.vm.id, report)).collect();
-        let mut vms: BTreeSet<VmId> = reports.keys().chain(state.primaries.keys()).copied().collect();
-        vms.extend(state.failovers().map(|vm| vm.id).chain(state.vms_with_ended_runs()));
-        vms.extend(state.site.active().flat_map(|(_, run)| &run.vms).map(|row| row.vm));
+        let mut vms: BTreeSet<VmId> = reports.keys().chain(state.vms.primaries.keys()).copied().collect();
+        vms.extend(state.failovers().map(|vm| vm.id).chain(state.vms.vms_with_ended_runs()));
+        vms.extend(state.runs.active().flat_map(|(_, run)| &run.vms).map(|row| row.vm));
         tasks.retain_errors(&vms);
         for vm in vms {
             // Check before collecting the facts. Otherwise a task that finishes in between would be chosen again.
@@ -132,7 +132,7 @@ impl Failover {
         self.failed_over.forget_pruned_copies(state);
         self.local.prune_shutdown_requests(state);
         self.context.node.failover_progress.lock().retain(|vm, _| {
-            state.vm(*vm).is_in_failover() || state.site.restore_of(*vm).is_some() || state.site.inbound.contains(vm)
+            state.vm(*vm).is_in_failover() || state.runs.restore_of(*vm).is_some() || state.vms.inbound.contains(vm)
         });
     }
 
@@ -146,7 +146,7 @@ impl Failover {
                 .local
                 .cached_lock_state(vm.id)
                 .filter(|is_locked| *is_locked || !self.restores.has_leftover_log(state, vm.id)),
-            knows_history: vm.replica.is_some() || replicas.locations.cached_replica(state, vm.id).is_some(),
+            knows_history: vm.replica().is_some() || replicas.locations.cached_replica(state, vm.id).is_some(),
             run: run.as_ref().map(|run| self.failed_over.run_progress(run)).unwrap_or_default(),
             is_verifying: run.is_some_and(|run| replicas.integrity.is_verifying(vm.id, run.point.sequence)),
             is_sending_ahead: senders.precopy_status(vm.id).is_some() && !senders.is_precopy_done(vm.id),
@@ -173,13 +173,15 @@ impl Failover {
             Task::FindNewestPoint => self.failed_over.commit_restart_point(history.as_ref()?).boxed(),
             Task::TakeBack => self
                 .failed_over
-                .cancel_failover(run.as_ref()?, record.promotion?.state == PromotionState::Abandoning)
+                .cancel_failover(run.as_ref()?, record.failover()?.state == PromotionState::Abandoning)
                 .boxed(),
-            Task::MoveIn => self.failed_over.move_in(run.as_ref()?, state.moves_in_as(vm)?).boxed(),
+            Task::MoveIn => self.failed_over.move_in(run.as_ref()?, state.vm(vm).moves_in_as()?).boxed(),
             Task::HandToOtherHost => {
-                self.failed_over.hand_to_other_host(run.as_ref()?, state.planned_restart(vm)?).boxed()
+                self.failed_over.hand_to_other_host(run.as_ref()?, state.vm(vm).planned_restart()?).boxed()
             }
-            Task::OfferHome => self.failed_over.offer_failback_point(run.as_ref()?, state.outbound(vm)?.token).boxed(),
+            Task::OfferHome => {
+                self.failed_over.offer_failback_point(run.as_ref()?, state.vm(vm).outbound()?.token).boxed()
+            }
             Task::CompleteRound => self.failbacks.complete_round(vm).boxed(),
             Task::FetchRound => {
                 self.restores.yield_to_failback(vm).and_then(move |()| self.failbacks.fetch_round(vm)).boxed()
@@ -188,17 +190,19 @@ impl Failover {
             Task::BringUp => self.failed_over.start_or_roll_back(run.as_ref()?).boxed(),
             Task::RetainPoint => self
                 .failed_over
-                .prune_to_start_point(record.replica?, record.promotion?.id, record.promotion?.point)
+                .prune_to_start_point(record.replica()?, record.failover()?.id, record.failover()?.point)
                 .boxed(),
             Task::Depart => {
-                self.departing.advance_departure(vm, record.departure?.clone(), record.primary?.clone()).boxed()
+                self.departing.advance_departure(vm, record.departure()?.clone(), record.primary()?.clone()).boxed()
             }
-            Task::Reverse => self.reversals.reverse_replication(vm, record.promotion?.clone()).boxed(),
+            Task::Reverse => self.reversals.reverse_replication(vm, record.failover()?.clone()).boxed(),
             Task::Adopt => self.reversals.register_as_primary(vm).boxed(),
-            Task::TakeHome => self.reversals.import_old_disks(vm, *record.returning?, record.replica?.clone()).boxed(),
-            Task::PrepareHome => self.failbacks.update_home_images(record.replica?).boxed(),
-            Task::ApplyResolution => self.split_brain.apply_resolution(vm, record.rival?.clone()).boxed(),
-            Task::StopGivenUp => self.split_brain.stop_reassigned_vm(vm, *record.unknown_right?).boxed(),
+            Task::TakeHome => {
+                self.reversals.import_old_disks(vm, *record.returning()?, record.replica()?.clone()).boxed()
+            }
+            Task::PrepareHome => self.failbacks.update_home_images(record.replica()?).boxed(),
+            Task::ApplyResolution => self.split_brain.apply_resolution(vm, record.rival()?.clone()).boxed(),
+            Task::StopGivenUp => self.split_brain.stop_reassigned_vm(vm, *record.unknown_right()?).boxed(),
             Task::Restore => self.restores.run_next_step(restore.as_ref()?).boxed(),
             Task::StartAgain => self.local.run_pending_start(vm).boxed(),
             Task::RecordStart => self.local.record_external_start(vm).boxed(),

@@ -28,7 +28,7 @@ pub type View = BTreeMap<MemberId, MemberStatus>;
 /// Returns the Landfall version and protocol level of each member that has published its status.
 pub fn member_versions(state: &State, view: &View) -> Vec<MemberVersion> {
     let version_of = |(id, status): (&MemberId, &MemberStatus)| {
-        let (member, facts) = (state.members.get(id)?, status.facts.as_ref()?);
+        let (member, facts) = (state.cluster.members.get(id)?, status.facts.as_ref()?);
         Some(MemberVersion { node: member.node.clone(), version: facts.version.clone(), level: facts.level })
     };
     view.iter().filter_map(version_of).collect()

@@ -155,7 +155,7 @@ impl Node {
     /// Returns the cluster's CA chain: the committed one, unless this node received a newer one when it rejoined.
     pub fn ca_chain(&self) -> CaLine {
         let (stored, state) = (self.stored_ca_chain.load_full(), self.state());
-        let committed = &state.ca.line;
+        let committed = &state.trust.ca.line;
         if committed.changed > stored.changed { committed.clone() } else { CaLine::clone(&stored) }
     }
 
@@ -167,7 +167,7 @@ impl Node {
 
     /// Fails if `term` is older than the newest leader term that this node has applied (invariant R1).
     pub fn check_term(&self, term: Term) -> Result<(), Refusal> {
-        proposal_rights::check_term(self.state().claim.map(|claim| claim.term), term)
+        proposal_rights::check_term(self.state().cluster.claim.map(|claim| claim.term), term)
     }
 
     /// Updates the in-memory copy of the stored CA chain.

@@ -52,7 +52,7 @@ impl RetentionClock {
     /// Returns the time with which to compare an expiry time.
     pub fn now(&self) -> UnixMillis {
         let mut inner = self.inner.lock();
-        let committed = self.consensus.state().site.retention_time;
+        let committed = self.consensus.state().cluster.retention_time;
         let is_news = std::mem::replace(&mut inner.committed, committed) != committed && committed != inner.proposed;
         inner.time.advance(read(&*self.clock), committed.filter(|_| is_news))
     }
@@ -60,13 +60,13 @@ impl RetentionClock {
     /// Returns the time at which something expires that is to be retained for `millis`.
     pub fn after(&self, millis: u64) -> UnixMillis {
         // Until the site has a retention time, its older hosts and its state machine expire by their wall clocks.
-        let wall = self.consensus.state().site.retention_time.is_none().then(|| self.clock.wall());
+        let wall = self.consensus.state().cluster.retention_time.is_none().then(|| self.clock.wall());
         UnixMillis(self.now().max(wall.unwrap_or_default()).0.saturating_add(millis))
     }
 
     /// Returns the time for the leader to commit, once every host supports that.
     pub fn propose(&self) -> Option<UnixMillis> {
-        let time = (self.consensus.state().level >= feature::RETENTION_TIME).then(|| self.now());
+        let time = (self.consensus.state().cluster.level >= feature::RETENTION_TIME).then(|| self.now());
         self.inner.lock().proposed = time;
         time
     }
@@ -75,7 +75,7 @@ impl RetentionClock {
     pub fn is_commit_due(&self) -> bool {
         let state = self.consensus.state();
         let is_recent = |time: UnixMillis| Duration::from_millis(time.0.abs_diff(self.now().0)) < CLOCK_STEP_MAX / 2;
-        state.level >= feature::RETENTION_TIME && !state.site.retention_time.is_some_and(is_recent)
+        state.cluster.level >= feature::RETENTION_TIME && !state.cluster.retention_time.is_some_and(is_recent)
     }
 
     /// Returns the finding about this host's wall clock, if it has jumped recently.

@@ -38,11 +38,11 @@ pub async fn watch_peers(agent: Agent) {
         let Ok(AgentContext { node, monitor, .. }) = &agent.context() else { continue };
         let (state, probed_at) = (node.state(), node.outside.clock.wall());
         let in_use = |cap| {
-            state.replicas.values().any(|record| {
+            state.vms.replicas.values().any(|record| {
                 record.primary == cap
                     && !is_selftest(record.vm.id)
-                    && !state.is_expiring(record.vm.id, node.retention_clock.now())
-            }) || state.primaries.values().any(|record| record.to == cap && !is_selftest(record.vm.id))
+                    && !state.vm(record.vm.id).is_expiring(node.retention_clock.now())
+            }) || state.vms.primaries.values().any(|record| record.to == cap && !is_selftest(record.vm.id))
         };
         let probes = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
             let rejection = match peers::probe(node, peer).await.err()? {
@@ -168,9 +168,9 @@ pub(super) async fn record_deliveries(context: &AgentContext, report: DeliveryRe
 /// Returns the names of the VMs that this site sends or receives.
 fn vm_names(context: &AgentContext) -> BTreeSet<String> {
     let state = context.node.state();
-    let current = state.replicas.values().filter(|replica| !state.site.ended.contains(&replica.vm.id));
+    let current = state.vms.replicas.values().filter(|replica| !state.vm(replica.vm.id).ended_at().is_some());
     let received = current.map(|replica| replica.vm.name.to_string());
-    received.chain(state.primaries.values().map(|primary| primary.vm.name.to_string())).collect()
+    received.chain(state.vms.primaries.values().map(|primary| primary.vm.name.to_string())).collect()
 }
 
 /// Records the previous delivery, and returns the notice that this host should deliver now, if any.
@@ -189,7 +189,7 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
     if request.hook {
         monitor.lock().deliveries.record_hook(node.outside.clock.wall());
     }
-    let (is_leader, committed) = (node.owner.active_term().is_some(), node.state().notified.clone());
+    let (is_leader, committed) = (node.owner.active_term().is_some(), node.state().cluster.notified.clone());
     let (site_notified, has_leaderless_alert) = {
         let mut alerts = monitor.lock();
         alerts.site_alerts.record_delivery(request.delivered, &committed);

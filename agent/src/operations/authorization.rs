@@ -21,11 +21,11 @@ use crate::node::quorum::no_quorum::no_quorum_error;
 /// Returns the authorization entries, ordered by primary site.
 pub fn list(node: &Node) -> Vec<AuthorizationStatus> {
     let state = node.state();
-    state.authorization.values().map(|entry| entry_status(&state, entry.clone().into())).collect()
+    state.trust.authorization.values().map(|entry| entry_status(&state, entry.clone().into())).collect()
 }
 
 fn entry_status(state: &State, entry: Authorization) -> AuthorizationStatus {
-    let (trusted, Allowance { quota, networks }) = state.present_terms(&entry.primary);
+    let (trusted, Allowance { quota, networks }) = state.trust.present_terms(&entry.primary);
     AuthorizationStatus { entry, trusted, quota_bytes: quota.0, networks: networks.0 }
 }
 
@@ -44,7 +44,7 @@ pub async fn allow_peer(node: &Node, cap: &Fqdn, caller: Caller) -> Result<(), R
     if !state.peers.contains(cap) {
         return Err(Refusal::not_found("peer", cap.as_str()).remedy("run `landfall peer list` to see the paired sites"));
     }
-    if let Some(entry) = state.missing_entry(cap)? {
+    if let Some(entry) = state.site().missing_entry(cap)? {
         add(node, entry.into()).await?;
     }
     let settings = [("replication_enabled".to_owned(), Some("true".to_owned()))].into();
@@ -59,12 +59,12 @@ pub async fn change(
 ) -> Result<AuthorizationStatus, Refusal> {
     let state = node.state();
     // Check only a new storage location, so that trust can be withdrawn even if the old location is gone.
-    if update.storage.is_some() || !state.authorization.contains(&primary) {
-        check_storage(node, update.storage.as_ref().unwrap_or(&state.present_entry(&primary)?.storage))?;
+    if update.storage.is_some() || !state.trust.authorization.contains(&primary) {
+        check_storage(node, update.storage.as_ref().unwrap_or(&state.site().present_entry(&primary)?.storage))?;
     }
     let (outcome, _) = node.proposer.commit(Command::Amend(primary.clone(), Box::new(update.into()))).await?;
     let state = node.state();
-    let status = entry_status(&state, state.present_entry(&primary)?.into());
+    let status = entry_status(&state, state.site().present_entry(&primary)?.into());
     record_authorized(node, &status, &outcome);
     Ok(status)
 }
@@ -100,7 +100,7 @@ fn record_authorized(node: &Node, status: &AuthorizationStatus, outcome: &Outcom
 /// Returns the VMs that would stop replicating without the entry for `primary`. Removes it from a copy of the state.
 pub fn preview_removal(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
     let before = node.state();
-    let term = before.claim.map(|claim| claim.term).ok_or_else(no_quorum_error)?;
+    let term = before.cluster.claim.map(|claim| claim.term).ok_or_else(no_quorum_error)?;
     let mut after = (*before).clone();
     let command = Command::Deauthorize(primary.clone());
     let proposal = Proposal { request: None, at: node.outside.clock.wall(), term: Some(term), command };
@@ -110,8 +110,8 @@ pub fn preview_removal(node: &Node, primary: PrimaryPattern) -> Result<Authoriza
 
 /// Returns the VMs whose replication is active in `before` and stopped in `after`.
 fn newly_stopped(before: &State, after: &State) -> Vec<NamedVm> {
-    let was_active = |vm| before.replicas.get(vm).is_some_and(|replica| replica.stopped.is_none());
-    let stopped = after.replicas.iter().filter(|(vm, replica)| replica.stopped.is_some() && was_active(*vm));
+    let was_active = |vm| before.vms.replicas.get(vm).is_some_and(|replica| replica.stopped.is_none());
+    let stopped = after.vms.replicas.iter().filter(|(vm, replica)| replica.stopped.is_some() && was_active(*vm));
     stopped.map(|(vm, replica)| NamedVm { uuid: *vm, name: replica.vm.name.to_string() }).collect()
 }
 
@@ -122,7 +122,7 @@ pub async fn remove(node: &Node, primary: PrimaryPattern) -> Result<Authorizatio
     let vms = if let Outcome::Stopped(vms) = outcome { vms } else { Vec::new() };
     let stopped: Vec<NamedVm> = vms
         .into_iter()
-        .filter_map(|vm| before.replicas.get(&vm))
+        .filter_map(|vm| before.vm(vm).replica())
         .map(|replica| NamedVm { uuid: replica.vm.id, name: replica.vm.name.to_string() })
         .collect();
     let message = format!(
@@ -146,7 +146,7 @@ fn storage_hosts(node: &Node, state: &State) -> Vec<HostStorage> {
         let has_reported = !facts.storage.is_empty();
         has_reported.then(|| facts.storage.iter().map(|location| location.name.clone()).collect())
     };
-    let hosts = state.members.values().filter(|member| !member.witness);
+    let hosts = state.cluster.members.values().filter(|member| !member.witness);
     hosts.map(|member| HostStorage { node: member.node.clone(), storage: storage(member.id) }).collect()
 }
 
@@ -154,7 +154,7 @@ fn storage_hosts(node: &Node, state: &State) -> Vec<HostStorage> {
 pub fn unknown_storage(node: &Node, state: &State) -> Vec<UnknownStorage> {
     let hosts = storage_hosts(node, state);
     let settings = state.resolved_settings();
-    let entries = state.authorization.values().map(|entry| (entry.primary.to_string(), entry.storage.clone()));
+    let entries = state.trust.authorization.values().map(|entry| (entry.primary.to_string(), entry.storage.clone()));
     // The default location only applies if `allowed_from_any_server` is set.
     let setting = settings.default_storage_location.clone().filter(|_| settings.allowed_from_any_server);
     let setting = setting.map(|name| ("default_storage_location".to_owned(), name));

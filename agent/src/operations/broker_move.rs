@@ -28,7 +28,7 @@ pub async fn broker_move(node: &Node, request: BrokerMove) -> Result<BrokerMoved
         Err(busy) if busy.code == codes::BUSY => wait_for_new_leader(node, to.id).await.ok_or(busy)?,
         changed => changed?,
     };
-    let owner = node.state().members.get(&owner).map_or(to.node, |member| member.node.clone());
+    let owner = node.state().cluster.members.get(&owner).map_or(to.node, |member| member.node.clone());
     Ok(BrokerMoved { cap, owner, term, gap_ms })
 }
 
@@ -48,8 +48,8 @@ pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId
 async fn wait_for_new_leader(node: &Node, member: MemberId) -> Option<(MemberId, Term, u64)> {
     let started = Instant::now();
     let mut states = node.consensus.watch_state();
-    let claimed = states.wait_for(|state| state.claim.is_some_and(|claim| claim.member == member));
-    let claim = timeout(MOVE_DEADLINE / 2, claimed).await.ok()?.ok()?.claim?;
+    let claimed = states.wait_for(|state| state.cluster.claim.is_some_and(|claim| claim.member == member));
+    let claim = timeout(MOVE_DEADLINE / 2, claimed).await.ok()?.ok()?.cluster.claim?;
     confirm::catch_up(node).await.ok()?;
     Some((member, claim.term, started.elapsed().as_millis() as u64))
 }

@@ -26,11 +26,11 @@ const BEGIN_DEADLINE: Duration = Duration::from_secs(20);
 pub async fn rotate(context: &AgentContext, request: ClusterRotateCa) -> Result<ClusterRotation, Refusal> {
     let node = &context.node;
     let state = node.state();
-    let cluster = state.found.as_ref().ok_or_else(no_quorum_error)?.cluster.clone();
+    let cluster = state.cluster.found.as_ref().ok_or_else(no_quorum_error)?.cluster.clone();
     let given_up = if request.finish { early_finish_warnings(&state) } else { Vec::new() };
     let (missed, position) = match (request.finish, request.dry_run) {
         (true, false) => (Vec::new(), rotation::retire(node, &state, true).await?),
-        (true, true) if state.ca.rotation.is_none() => return Err(rotation::no_rotation_error()),
+        (true, true) if state.trust.ca.rotation.is_none() => return Err(rotation::no_rotation_error()),
         (true, true) => (Vec::new(), state.applied),
         (false, dry_run) => start_rotation(context, dry_run).await?,
     };
@@ -60,18 +60,19 @@ async fn wait_for_rotation(
     wait: WaitSeconds,
 ) -> Result<Arc<State>, Refusal> {
     let mut states = context.node.consensus.watch_state();
-    let is_finished = |state: &Arc<State>| !state.ca.line.rotating || state.ca.line.changed > position;
+    let is_finished = |state: &Arc<State>| !state.trust.ca.line.rotating || state.trust.ca.line.changed > position;
     if let Ok(Ok(state)) = timeout(wait.duration(), states.wait_for(is_finished)).await {
         return Ok(Arc::clone(&state));
     }
-    let missing = format!("the rotation is still waiting for {}", context.node.state().names_waited_for().join(", "));
+    let missing =
+        format!("the rotation is still waiting for {}", context.node.state().site().names_waited_for().join(", "));
     Err(timed_out("the new CA was created, and both CAs are valid", &missing, wait))
 }
 
 /// Describes the effect on each host and peer that would be left behind if the rotation finished now.
 fn early_finish_warnings(state: &State) -> Vec<String> {
-    let (members, peers) = state.waits_for().unwrap_or_default();
-    let nodes = members.iter().filter_map(|id| state.members.get(id)).map(|member| {
+    let (members, peers) = state.site().waits_for().unwrap_or_default();
+    let nodes = members.iter().filter_map(|id| state.cluster.members.get(id)).map(|member| {
         format!(
             "{}: the host's certificate is no longer valid, and is replaced automatically when the host is back",
             member.node
@@ -88,19 +89,20 @@ fn early_finish_warnings(state: &State) -> Vec<String> {
 
 /// Returns the current CA and the progress of any rotation.
 pub fn status(state: &State) -> CaStatus {
-    let chain = &state.ca.line;
-    let rotation = state.ca.rotation.as_ref().zip(state.waits_for()).map(|(rotation, (members, peers))| {
-        let max_duration_ms = u64::try_from(ROTATION_MOST.as_millis()).unwrap_or(u64::MAX);
-        let name = |id| state.members.get(id).map(|member| member.node.clone());
-        CaRotation {
-            next: ca_fingerprint(chain.newest()).into(),
-            begun_at: rotation.begun_at.into(),
-            ends_by: UnixMillis(rotation.begun_at.0.saturating_add(max_duration_ms)).into(),
-            renewed: rotation.renewed.iter().filter_map(name).collect(),
-            waits_for_nodes: members.iter().filter_map(name).collect(),
-            followed: rotation.followed.iter().filter(|cap| state.peers.contains(cap)).cloned().collect(),
-            waits_for_peers: peers,
-        }
-    });
+    let chain = &state.trust.ca.line;
+    let rotation =
+        state.trust.ca.rotation.as_ref().zip(state.site().waits_for()).map(|(rotation, (members, peers))| {
+            let max_duration_ms = u64::try_from(ROTATION_MOST.as_millis()).unwrap_or(u64::MAX);
+            let name = |id| state.cluster.members.get(id).map(|member| member.node.clone());
+            CaRotation {
+                next: ca_fingerprint(chain.newest()).into(),
+                begun_at: rotation.begun_at.into(),
+                ends_by: UnixMillis(rotation.begun_at.0.saturating_add(max_duration_ms)).into(),
+                renewed: rotation.renewed.iter().filter_map(name).collect(),
+                waits_for_nodes: members.iter().filter_map(name).collect(),
+                followed: rotation.followed.iter().filter(|cap| state.peers.contains(cap)).cloned().collect(),
+                waits_for_peers: peers,
+            }
+        });
     CaStatus { present: ca_fingerprint(chain.present()).into(), rotation }
 }

@@ -29,8 +29,8 @@ pub fn member_facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {
 
 /// Returns the status of the CAP's address, if one is configured. `owner` is the leader as this host sees it.
 pub fn status(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapAddressStatus> {
-    let cap = state.found.as_ref()?.cap_address.as_ref()?;
-    let member = owner.and_then(|owner| state.member_named(owner)).map(|member| member.id);
+    let cap = state.cluster.found.as_ref()?.cap_address.as_ref()?;
+    let member = owner.and_then(|owner| state.cluster.member_named(owner)).map(|member| member.id);
     let reported = member.and_then(|member| member_facts(node, member)).unwrap_or_default();
     let interface = node.config.cap_interface.as_ref().unwrap_or(cap.interface());
     Some(CapAddressStatus {
@@ -46,7 +46,7 @@ pub fn status(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<Ca
 /// Collects the information about the CAP's address that `doctor` evaluates.
 pub fn doctor_fact(node: &Node, state: &State, owner: Option<&NodeName>) -> Option<CapAddressFact> {
     let status = status(node, state, owner)?;
-    let member = owner.and_then(|owner| state.member_named(owner)).map(|member| member.id);
+    let member = owner.and_then(|owner| state.cluster.member_named(owner)).map(|member| member.id);
     Some(CapAddressFact {
         cap: state.cap()?.to_string(),
         addresses: status.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
@@ -65,7 +65,7 @@ pub fn doctor_fact(node: &Node, state: &State, owner: Option<&NodeName>) -> Opti
 
 /// Connects to each CAP address, accepting any host of the site. Returns each address with its error, if any.
 pub async fn probe_addresses(node: &Node, state: &State, deadline: Instant) -> Vec<(String, Option<String>)> {
-    let Some(found) = &state.found else { return Vec::new() };
+    let Some(found) = &state.cluster.found else { return Vec::new() };
     let mut results = Vec::new();
     for address in found.cap_address.iter().flat_map(CapAddress::sockets) {
         let target = Target { cap: found.cap.clone(), address, key: None };
@@ -81,7 +81,7 @@ pub async fn probe_addresses(node: &Node, state: &State, deadline: Instant) -> V
 
 /// Returns the hosts that cannot hold the CAP's address, each with the reason.
 pub fn ineligible_hosts(node: &Node, state: &State) -> Vec<(NodeName, String)> {
-    let has_address = state.found.as_ref().is_some_and(|found| found.cap_address.is_some());
-    let hosts = state.members.values().filter(|member| has_address && !member.witness);
+    let has_address = state.cluster.found.as_ref().is_some_and(|found| found.cap_address.is_some());
+    let hosts = state.cluster.members.values().filter(|member| has_address && !member.witness);
     hosts.filter_map(|member| Some((member.node.clone(), member_facts(node, member.id)?.fault?))).collect()
 }

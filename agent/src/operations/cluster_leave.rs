@@ -72,7 +72,7 @@ pub async fn leave(agent: &Agent, request: ClusterLeave) -> Result<ClusterLeft, 
 fn ensure_not_last_host(node: &Node) -> Result<(), Refusal> {
     let state = node.state();
     let witness_flags: Vec<bool> =
-        state.members.values().filter(|member| member.id != node.me).map(|member| member.witness).collect();
+        state.cluster.members.values().filter(|member| member.id != node.me).map(|member| member.witness).collect();
     // A host whose log was rolled back may not know the other members, and is excluded from consensus anyway.
     if node.config.witness || witness_flags.contains(&false) || node.gate.loss().is_some() {
         return Ok(());
@@ -103,7 +103,7 @@ fn leave_blockers(node: &Node) -> Vec<Refusal> {
              anyway",
         ));
     }
-    let sent = state.primaries.values().filter(|primary| primary.sender == Some(node.me));
+    let sent = state.vms.primaries.values().filter(|primary| primary.sender == Some(node.me));
     let sent_vms: Vec<String> = sent.map(|primary| primary.vm.name.to_string()).collect();
     if !sent_vms.is_empty() {
         blockers.push(refused(
@@ -137,7 +137,7 @@ async fn drain_self(node: &Node, wait: Option<WaitSeconds>) -> Result<(), Refusa
     if node.config.witness {
         return Ok(());
     }
-    let was_drained = node.state().drained.contains(&node.me);
+    let was_drained = node.state().cluster.drained.contains(&node.me);
     let wait = wait.map_or_else(|| WaitSeconds::try_from(DRAIN_TIMEOUT_SECONDS), Ok)?;
     if let Err(refusal) = drain::drain(node, &node.name, Some(wait)).await {
         if !was_drained {

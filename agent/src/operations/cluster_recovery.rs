@@ -37,7 +37,7 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
         witness: node.config.witness,
         quorate: clusters::has_quorum(node),
         reachable: reachable_members(context, &state).await,
-        other_members: state.members.keys().filter(|member| **member != node.me).count(),
+        other_members: state.cluster.members.keys().filter(|member| **member != node.me).count(),
     };
     let blockers = recovery::blockers(&conditions);
     let mut points = vms_with_points(context, &state).await;
@@ -49,7 +49,7 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
         node: node.name.clone(),
         cluster: membership.enrolment.found.cluster.clone(),
         recovered: false,
-        incarnation: state.incarnation.saturating_add(1),
+        incarnation: state.cluster.incarnation.saturating_add(1),
         removed: losses.members.clone(),
         lost: recovery::describe_losses(&losses).into_iter().chain(describe_unreadable(&unreadable)).collect(),
         next: recovery::follow_up_steps(&losses),
@@ -79,13 +79,13 @@ pub async fn recover(agent: &Agent, request: ClusterRecover) -> Result<ClusterRe
         "{} recovered the site as its only host (generation {} of {}); removed hosts: {}; run `landfall doctor` to \
          see what needs attention",
         answer.node,
-        state.incarnation,
+        state.cluster.incarnation,
         answer.cluster,
         answer.removed.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
     );
     agent.events().record(Happening::critical("cluster_recovered", message).node(&answer.node));
     answer.recovered = true;
-    answer.incarnation = state.incarnation;
+    answer.incarnation = state.cluster.incarnation;
     Ok(answer)
 }
 
@@ -94,7 +94,7 @@ async fn reachable_members(context: &AgentContext, state: &State) -> Vec<NodeNam
     let node = &context.node;
     let live: BTreeSet<MemberId> =
         node.view.latest().iter().filter(|(_, status)| status.live).map(|(member, _)| *member).collect();
-    let probes = state.members.values().filter(|member| member.id != node.me).map(|member| async {
+    let probes = state.cluster.members.values().filter(|member| member.id != node.me).map(|member| async {
         if live.contains(&member.id) {
             return Some(member.node.clone());
         }
@@ -107,7 +107,7 @@ async fn reachable_members(context: &AgentContext, state: &State) -> Vec<NodeNam
 /// Returns the VMs that have at least one complete recovery point on this host.
 async fn vms_with_points(context: &AgentContext, state: &State) -> BTreeSet<VmId> {
     let mut vms = BTreeSet::new();
-    for replica in state.replicas.values() {
+    for replica in state.vms.replicas.values() {
         let vm = replica.vm.id;
         let Ok(folder) = context.replicas.folder(&replica.storage, vm) else { continue };
         let manifest_result = blocking(move || Ok(leftover::manifest_of(&folder, vm))).await;
@@ -125,7 +125,7 @@ async fn vms_with_points(context: &AgentContext, state: &State) -> BTreeSet<VmId
 fn unreadable_replicas<'a>(state: &'a State, me: MemberId, readable: &BTreeSet<VmId>) -> Vec<&'a Replica> {
     let is_stored_here =
         |replica: &&Replica| replica.acknowledged && replica.seeding.is_none() && replica.in_sync.contains(&me);
-    state.replicas.values().filter(is_stored_here).filter(|replica| !readable.contains(&replica.vm.id)).collect()
+    state.vms.replicas.values().filter(is_stored_here).filter(|replica| !readable.contains(&replica.vm.id)).collect()
 }
 
 fn describe_unreadable(replicas: &[&Replica]) -> Option<String> {

@@ -33,7 +33,7 @@ use crate::vms::context::AgentContext;
 /// Returns the site's status as this agent sees it.
 pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
     let state = node.state();
-    let found = state.found.as_ref().ok_or_else(no_quorum_error)?;
+    let found = state.cluster.found.as_ref().ok_or_else(no_quorum_error)?;
     let consensus = node.consensus.status();
     let voters = consensus.voters.len();
     let mut warnings = Vec::new();
@@ -55,6 +55,7 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
     let versions = member_versions(node);
     let program = |name: &NodeName| versions.iter().find(|program| program.node == *name);
     let members = state
+        .cluster
         .members
         .values()
         .map(|member| MemberStatus {
@@ -71,12 +72,12 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
         cluster: found.cluster.clone(),
         cap: found.cap.clone(),
         node: node.name.clone(),
-        role: state.members.get(&node.me).map_or(MemberRole::Learner, |member| member_role(node, member)),
-        term: owner.as_ref().and(state.claim.as_ref().map(|claim| claim.term)),
+        role: state.cluster.members.get(&node.me).map_or(MemberRole::Learner, |member| member_role(node, member)),
+        term: owner.as_ref().and(state.cluster.claim.as_ref().map(|claim| claim.term)),
         cap_address: cap_address::status(node, &state, owner.as_ref()),
         owner,
         quorate: has_quorum(node),
-        level: state.level,
+        level: state.cluster.level,
         settings_revision: state.settings.revision,
         members,
         ca: ca_rotation::status(&state),
@@ -96,7 +97,7 @@ fn no_majority_warnings(node: &Node, state: &State) -> Vec<String> {
     let is_unreachable =
         |member: &&Member| !matches!(member_state(node, member.id), NodeState::Up | NodeState::Drained);
     let unreachable: Vec<&str> =
-        state.members.values().filter(is_unreachable).map(|member| member.node.as_str()).collect();
+        state.cluster.members.values().filter(is_unreachable).map(|member| member.node.as_str()).collect();
     if unreachable.is_empty() {
         return Vec::new();
     }
@@ -113,12 +114,12 @@ fn no_majority_warnings(node: &Node, state: &State) -> Vec<String> {
 /// Returns the leader as this host sees it. Returns `None` if no majority is reachable, or if this host was the leader
 /// and its lease has expired.
 fn current_leader(node: &Node, state: &State) -> Option<NodeName> {
-    let claim = state.claim.as_ref()?;
+    let claim = state.cluster.claim.as_ref()?;
     // A host that is excluded from consensus would not learn of a new leader.
     let is_elected = node.gate.is_open() && node.consensus.status().leader == Some(claim.member);
     let has_lease = claim.member != node.me || node.owner.active_term().is_some();
     (is_elected && has_lease && has_majority(node))
-        .then(|| state.members.get(&claim.member).map(|member| member.node.clone()))
+        .then(|| state.cluster.members.get(&claim.member).map(|member| member.node.clone()))
         .flatten()
 }
 
@@ -127,8 +128,8 @@ pub fn broker_status(node: &Node) -> Result<BrokerStatus, Refusal> {
     let state = node.state();
     let cap = state.cap().ok_or_else(no_quorum_error)?.clone();
     let owner = current_leader(node, &state);
-    let claim = state.claim.as_ref().filter(|_| owner.is_some());
-    let cap_address = state.found.as_ref().and_then(|found| found.cap_address.as_ref());
+    let claim = state.cluster.claim.as_ref().filter(|_| owner.is_some());
+    let cap_address = state.cluster.found.as_ref().and_then(|found| found.cap_address.as_ref());
     Ok(BrokerStatus {
         cap,
         owner_since: claim.map(|claim| claim.since.into()),
@@ -177,7 +178,7 @@ fn member_role(node: &Node, member: &Member) -> MemberRole {
 pub(super) fn member_state(node: &Node, member: MemberId) -> NodeState {
     let live = member == node.me || node.view.latest().get(&member).is_some_and(|status| status.live);
     match (live, is_declared_down(node, member)) {
-        (true, _) if node.state().drained.contains(&member) => NodeState::Drained,
+        (true, _) if node.state().cluster.drained.contains(&member) => NodeState::Drained,
         (true, _) => NodeState::Up,
         (false, true) => NodeState::Down,
         (false, false) => NodeState::Suspect,
@@ -186,7 +187,8 @@ pub(super) fn member_state(node: &Node, member: MemberId) -> NodeState {
 
 /// Returns true if the leader has declared `member` down. Other hosts learn this from the leader's gossip.
 fn is_declared_down(node: &Node, member: MemberId) -> bool {
-    let Some(owner) = node.state().claim.as_ref().map(|claim| claim.member).filter(|owner| *owner != node.me) else {
+    let Some(owner) = node.state().cluster.claim.as_ref().map(|claim| claim.member).filter(|owner| *owner != node.me)
+    else {
         return node.down.latest().contains_key(&member);
     };
     let view = node.view.latest();
@@ -196,7 +198,7 @@ fn is_declared_down(node: &Node, member: MemberId) -> bool {
 
 /// Returns the status of every member, based on gossip.
 pub fn list_nodes(node: &Node) -> Vec<NodeStatus> {
-    node.state().members.values().map(|member| node_status(node, member)).collect()
+    node.state().cluster.members.values().map(|member| node_status(node, member)).collect()
 }
 
 fn gossip_facts(node: &Node, member: MemberId) -> Option<Facts> {
@@ -242,13 +244,13 @@ fn node_status(node: &Node, member: &Member) -> NodeStatus {
 }
 
 fn count_replicas(state: &State, member: MemberId) -> u32 {
-    let count = state.replicas.values().filter(|replica| replica.receiver() == member).count();
+    let count = state.vms.replicas.values().filter(|replica| replica.receiver() == member).count();
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 pub(super) fn find_member(state: &State, name: &NodeName) -> Result<Member, Refusal> {
-    state.member_named(name).cloned().ok_or_else(|| {
-        let host_names: Vec<&str> = state.members.values().map(|member| member.node.as_str()).collect();
+    state.cluster.member_named(name).cloned().ok_or_else(|| {
+        let host_names: Vec<&str> = state.cluster.members.values().map(|member| member.node.as_str()).collect();
         Refusal::not_found("node", name.as_str())
             .remedy(format!("choose one of this site's hosts: {}", host_names.join(", ")))
     })
@@ -285,7 +287,7 @@ pub fn show_node(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
 fn ensure_no_failovers(node: &Node, member: &Member) -> Result<(), Refusal> {
     let state = node.state();
     let mut failed_over =
-        state.failovers().filter(|vm| vm.promotion.is_some_and(|promotion| promotion.holder == member.id));
+        state.failovers().filter(|vm| vm.failover().is_some_and(|promotion| promotion.holder == member.id));
     let Some(spec) = failed_over.find_map(|vm| vm.spec()) else { return Ok(()) };
     let first_step = match member_view::liveness(node).get(&member.id) {
         Some(true) => {
@@ -326,7 +328,7 @@ pub async fn token_create(context: &AgentContext, request: TokenCreate) -> Resul
 pub fn token_list(node: &Node) -> Vec<TokenStatus> {
     let now = node.outside.clock.wall();
     let state = node.state();
-    let live = state.tickets.values().filter(|ticket| ticket.expires_at > now);
+    let live = state.cluster.tickets.values().filter(|ticket| ticket.expires_at > now);
     live.map(|ticket| {
         let (kind, replaces) = match &ticket.kind {
             TicketKind::Join { witness: true, replaces } => (TokenKind::JoinWitness, replaces.clone()),
@@ -347,7 +349,7 @@ pub fn token_list(node: &Node) -> Vec<TokenStatus> {
 
 /// Revokes a join token or pairing code.
 pub async fn token_revoke(node: &Node, id: TokenId) -> Result<TokenRevoked, Refusal> {
-    if !node.state().tickets.contains(&id.0) {
+    if !node.state().cluster.tickets.contains(&id.0) {
         return Err(Refusal::new(
             Class::NotFound,
             codes::NOT_FOUND,
@@ -369,7 +371,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn wait_for_quorum(node: &Node) -> Result<ClusterStatus, Refusal> {
     let deadline = Instant::now() + QUORUM_TIMEOUT;
     let mut states = node.consensus.watch_state();
-    let membership_applied = states.wait_for(|state| state.claim.is_some() && state.members.contains(&node.me));
+    let membership_applied =
+        states.wait_for(|state| state.cluster.claim.is_some() && state.cluster.members.contains(&node.me));
     drop(timeout(QUORUM_TIMEOUT, membership_applied).await);
     let mut consensus = node.consensus.watch_status();
     drop(tokio::time::timeout_at(deadline, consensus.wait_for(|status| status.leader.is_some())).await);

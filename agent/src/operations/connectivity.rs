@@ -57,7 +57,7 @@ pub(super) async fn probe_all_hosts(
     state: &State,
     deadline: Instant,
 ) -> Vec<(String, Fqdn, Option<HostProbe>)> {
-    let own_list = state.member_list();
+    let own_list = state.cluster.member_list();
     let peers = state.peers.values().map(|peer| (&peer.list, true));
     let lists: Vec<(&MemberList, bool)> = own_list.iter().map(|list| (list, false)).chain(peers).collect();
     let others = lists.into_iter().flat_map(|(list, peer)| {
@@ -94,7 +94,7 @@ async fn probe_host(node: &Node, list: &MemberList, member: &Member, label: &str
     probe.record_link([me, label], "control", control, outbound.map(|(_, path, _)| path));
     probe.record_link([me, label], "data", data, data_result);
     let [control, data] =
-        state.members.get(&node.me).map(|host| preferred_addresses(host, is_peer)).unwrap_or_default();
+        state.cluster.members.get(&node.me).map(|host| preferred_addresses(host, is_peer)).unwrap_or_default();
     let outcome = |Reach { mtu, fault, route }| fault.map_or(Ok(LinkInfo { mtu, route: route.0 }), Err);
     match inbound {
         Some(Ok(reached)) => {

@@ -185,7 +185,7 @@ fn add_probe_results(
 /// enabled, and advice otherwise.
 fn add_site_findings(node: &Node, state: &State, status: Option<&SiteStatus>, facts: &mut Facts) -> Vec<Finding> {
     let mut advice = failback_findings(state);
-    if state.site.protection.is_some() {
+    if state.peers.protection.is_some() {
         facts.vm_service_findings.append(&mut advice);
     }
     if let Some(status) = status {
@@ -199,10 +199,10 @@ fn add_site_findings(node: &Node, state: &State, status: Option<&SiteStatus>, fa
 
 /// Returns a finding for each replica site that is not authorized to fail VMs back to this site.
 fn failback_findings(state: &State) -> Vec<Finding> {
-    let primaries = state.primaries.values().filter(|primary| !is_selftest(primary.vm.id));
+    let primaries = state.vms.primaries.values().filter(|primary| !is_selftest(primary.vm.id));
     let sites: BTreeSet<&Fqdn> = primaries.map(|primary| &primary.to).collect();
     let missing = sites.into_iter().filter(|cap| state.peers.contains(cap)).filter_map(|cap| {
-        let refusal = state.permit(cap).err()?;
+        let refusal = state.site().permit(cap).err()?;
         Some(Finding {
             level: Level::Warning,
             code: codes::NO_WAY_HOME.to_owned(),
@@ -218,8 +218,8 @@ fn failback_findings(state: &State) -> Vec<Finding> {
 /// `links` are the probe results between this host and one host of `peer`.
 fn one_way_finding(context: &AgentContext, state: &State, peer: &Fqdn, links: &mut Vec<LinkFact>) -> Option<Finding> {
     let (own_site, me) = (state.cap()?, context.node.name.as_str());
-    let sends = state.primaries.values().any(|primary| primary.to == *peer);
-    let receives = state.replicas.values().any(|replica| replica.primary == *peer);
+    let sends = state.vms.primaries.values().any(|primary| primary.to == *peer);
+    let receives = state.vms.replicas.values().any(|replica| replica.primary == *peer);
     let dial_back_failed = links.iter().any(|link| link.to == me && link.port == "control" && link.outcome.is_err());
     if receives && !sends && context.monitor.lock().one_way.contains(peer) {
         links.retain(|link| link.from != me || link.outcome.is_ok());
@@ -237,14 +237,14 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let status = clusters::status(node)?;
     let live = member_view::liveness(node);
     let is_live = |member: &MemberId| live.get(member).copied().unwrap_or_default();
-    let is_host_live = |name: &NodeName| state.member_named(name).is_some_and(|member| is_live(&member.id));
+    let is_host_live = |name: &NodeName| state.cluster.member_named(name).is_some_and(|member| is_live(&member.id));
     let voters = node.consensus.status().voters;
     let candidates = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
     let own_expiry = certificate_expiry(node);
     let facts_of = |member: MemberId| node.view.latest().get(&member).and_then(|gossip| gossip.facts.clone());
     let now = node.outside.clock.wall();
     let are_settings_new = state.settings.history.iter().any(|change| is_recent_change(change.at, now));
-    let notices = state.farewells.iter().filter(|((vm, _), _)| !is_selftest(*vm));
+    let notices = state.vms.disable_notices.iter().filter(|((vm, _), _)| !is_selftest(*vm));
     Ok(Facts {
         now,
         cluster: ClusterFact {
@@ -270,19 +270,21 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
         }),
         cap_address: cap_address::doctor_fact(node, state, status.owner.as_ref()),
         duplicate_keys: state
+            .cluster
             .members
             .values()
             .filter_map(|member| Some((member.node.to_string(), facts_of(member.id)?)))
             .flat_map(|(node, facts)| facts.twins.into_iter().map(move |twin| (node.clone(), twin)))
             .collect(),
         rolled_back: rollback::rolled_back_nodes(node),
-        versions: (node.state().level, member_versions(node)),
+        versions: (node.state().cluster.level, member_versions(node)),
         quarantined: flapping::quarantined_nodes(node),
         pending_notices: notices.map(|((_, cap), row)| (row.name.to_string(), cap.clone())).collect(),
         unknown_storage: authorization::unknown_storage(node, state),
         certificates: own_expiry.map(|until| (node.name.to_string(), until)).into_iter().collect(),
         peers: state.peers.iter().map(|(cap, peer)| (cap.clone(), peer.confirmed_at)).collect(),
         unmapped_adapters: state
+            .vms
             .replicas
             .values()
             .flat_map(|replica| {
@@ -316,6 +318,7 @@ fn node_fact(
     let service = candidate.vm_service_fault.filter(|_| !candidate.witness).map(|why| (level, why));
     let locations = candidate.locations.into_iter().map(|location| StorageFact {
         replica_bytes: state
+            .vms
             .replicas
             .values()
             .filter(|replica| replica.storage == location.name)

@@ -70,7 +70,7 @@ async fn set_drained(node: &Node, name: &NodeName, is_drained: bool) -> Result<M
     let state = node.state();
     let member = find_member(&state, name)?;
     node.proposer.commit(Command::Drain { member: member.id, on: is_drained }).await?;
-    if state.drained.contains(&member.id) != is_drained {
+    if state.cluster.drained.contains(&member.id) != is_drained {
         let (kind, what) = match is_drained {
             true => ("node_drained", "is drained; its replicas are moving to other hosts, and it receives no new ones"),
             false => ("node_restored", "is no longer drained and can receive new replicas"),
@@ -82,7 +82,7 @@ async fn set_drained(node: &Node, name: &NodeName, is_drained: bool) -> Result<M
 
 fn drain_status(node: &Node, member: &Member) -> NodeDrained {
     let state = node.state();
-    let drained = state.drained.contains(&member.id);
+    let drained = state.cluster.drained.contains(&member.id);
     let replica_actions = if drained { drain_worker::remaining_replicas(node, &state, member.id) } else { Vec::new() };
     let (candidates, down) = (member_view::placement_candidates(node, VmId(uuid::Uuid::nil())), node.down.latest());
     let down = down.keys().copied().collect();
@@ -97,7 +97,7 @@ fn drain_status(node: &Node, member: &Member) -> NodeDrained {
         node: member.node.clone(),
         id: member.id,
         state: member_state(node, member.id),
-        owner: state.claim.is_some_and(|claim| claim.member == member.id),
+        owner: state.cluster.claim.is_some_and(|claim| claim.member == member.id),
         remaining: remaining.collect(),
         may_be_off: false,
         running: None,
@@ -113,8 +113,10 @@ async fn full_drain_status(node: &Node, member: &Member) -> NodeDrained {
     let status = drain_status(node, member);
     let is_redundant = !status.owner && status.remaining.iter().all(|replica| replica.kept_by.is_some());
     let is_idle = running.as_ref().is_some_and(Vec::is_empty);
-    let may_be_off =
-        is_redundant && is_idle && node.state().drained.contains(&member.id) && has_quorum_without(node, member.id);
+    let may_be_off = is_redundant
+        && is_idle
+        && node.state().cluster.drained.contains(&member.id)
+        && has_quorum_without(node, member.id);
     NodeDrained { may_be_off, running, ..status }
 }
 

@@ -110,7 +110,7 @@ impl Operations for Agent {
         clusters::wait_for_quorum(&membership.control.node).await?;
         let mut states = membership.control.node.consensus.watch_state();
         // A site begins at level 1. The leader raises it at once, and commands wait for that anyway.
-        drop(tokio::time::timeout(RAISE_DEADLINE, states.wait_for(|state| state.level == Level::OWN)).await);
+        drop(tokio::time::timeout(RAISE_DEADLINE, states.wait_for(|state| state.cluster.level == Level::OWN)).await);
         time_zone::init_from_host(&membership.control.node).await;
         clusters::status(&membership.control.node)
     }

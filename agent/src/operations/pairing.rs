@@ -77,7 +77,7 @@ pub async fn peer_accept(node: &Node, request: PeerAccept) -> Result<PeerStatus,
         peer.list = peers::with_manual_addresses(peer.list, &existing_peer.list);
     }
     given_address.iter().for_each(|given_address| record_manual_address(&mut peer.list, &key, given_address));
-    let peer = peer.known_at(node.state().level);
+    let peer = peer.known_at(node.state().cluster.level);
     node.proposer.commit(Command::Pair { peer: Box::new(peer.clone()), ticket: None }).await?;
     node.events.record(Happening::info("peer_paired", format!("paired with {cap}")).with("cap", &cap));
     if let Some(given_address) = given_address {

@@ -41,7 +41,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns the effective settings as strings, the form that a VM service receives. Omits settings without a value.
 fn settings_view(state: &State) -> SettingsView {
-    let values = &settings::at_level(state.settings_values(), state.level);
+    let values = &settings::at_level(state.settings_values(), state.cluster.level);
     let value =
         |declaration: &Declaration| Some((declaration.key.to_owned(), settings::effective(values, declaration.key)?));
     SettingsView { revision: state.revision(), settings: DECLARATIONS.iter().filter_map(value).collect() }
@@ -59,8 +59,10 @@ pub fn settings_show(node: &Node) -> Settings {
         };
         (key.to_owned(), value)
     };
-    let settings =
-        settings::show(&settings::at_level(state.settings_values(), state.level)).into_iter().map(value).collect();
+    let settings = settings::show(&settings::at_level(state.settings_values(), state.cluster.level))
+        .into_iter()
+        .map(value)
+        .collect();
     Settings { revision: state.revision(), settings }
 }
 
@@ -91,7 +93,7 @@ pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> 
 async fn wait_for_all_hosts(node: &Node, revision: Revision, wait: WaitSeconds) -> Result<(), Refusal> {
     let deadline = Instant::now() + wait.duration();
     let state = node.state();
-    let hosts = state.members.values().filter(|member| !member.witness);
+    let hosts = state.cluster.members.values().filter(|member| !member.witness);
     let waits = hosts.map(|member| async {
         wait_for_host(node, member, revision, deadline).await.err().map(|why| format!("{} ({why})", member.node))
     });
@@ -263,8 +265,8 @@ pub async fn peer_remove(node: &Node, cap: Fqdn) -> Result<PeerRemoved, Refusal>
         _ => Vec::new(),
     };
     let name = |vm| {
-        let name = before.replicas.get(&vm).map(|replica| &replica.vm.name);
-        name.or_else(|| before.primaries.get(&vm).map(|primary| &primary.vm.name)).map(ToString::to_string)
+        let name = before.vm(vm).replica().map(|replica| &replica.vm.name);
+        name.or_else(|| before.vm(vm).primary().map(|primary| &primary.vm.name)).map(ToString::to_string)
     };
     let stopped = stopped.into_iter().map(|vm| NamedVm { uuid: vm, name: name(vm).unwrap_or_default() }).collect();
     node.events.record(

@@ -65,7 +65,7 @@ async fn keep_connections_open(agent: &Agent, cap: &Fqdn) -> Option<()> {
     let (mut next_test, mut tested_versions) = (Instant::now(), None);
     loop {
         let (node, peer) = node_and_peer(agent, cap)?;
-        let list_versions = Some((peer.list.position, node.state().members_changed));
+        let list_versions = Some((peer.list.position, node.state().cluster.members_changed));
         if tested_versions != list_versions || next_test <= Instant::now() {
             tested_versions = list_versions;
             match can_peer_connect(&node, &peer).await {
@@ -109,7 +109,7 @@ async fn announce_members(agent: &Agent, cap: &Fqdn) -> Option<()> {
     let mut announced_version = None;
     loop {
         let (node, peer) = node_and_peer(agent, cap)?;
-        let list_version = Some(node.state().members_changed);
+        let list_version = Some(node.state().cluster.members_changed);
         if announced_version != list_version && uses_unlisted_address(&node, &peer) {
             match peers::sync_with_peer(&node, &peer).await {
                 Ok(()) => announced_version = list_version,

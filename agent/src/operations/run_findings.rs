@@ -7,7 +7,6 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::{SiteChange, SiteRun};
 use landfall_store::State;
-use landfall_store::state::imports::known_sites;
 
 use super::doctor;
 use crate::Agent;
@@ -51,7 +50,7 @@ pub(super) fn findings_for(state: &State, peer: &Fqdn, findings: &[(String, Stri
 }
 
 fn has_other_sites(state: &State, peer: &Fqdn) -> bool {
-    known_sites(state).iter().any(|site| *site != peer)
+    state.vm_records().known_sites().iter().any(|site| *site != peer)
 }
 
 /// Runs the checks now, and records their findings for `run`.
@@ -59,7 +58,7 @@ pub(super) async fn record_run_findings(context: &AgentContext, run: u64) -> Res
     let (report, state) = (doctor::run_checks(context, None).await?, context.node.state());
     let findings = report.causes.into_iter().chain(report.advice);
     let mut findings: Vec<_> = findings.map(|found| (found.about, found.code, found.message)).collect();
-    if let Some(peer) = state.site.runs.get(&run).map(|run| &run.peer).filter(|peer| has_other_sites(&state, peer)) {
+    if let Some(peer) = state.runs.get(&run).map(|run| &run.peer).filter(|peer| has_other_sites(&state, peer)) {
         // `doctor` refers to a VM by its name, which another site may use too.
         findings.retain(|(about, ..)| about == peer.as_str());
         let (vms, notes) = tokio::join!(Box::pin(status::list(context)), notes::collect(&context.node, None));

@@ -193,7 +193,7 @@ impl SiteOperations for Agent {
             None => Box::pin(record_run_findings(context, id)).await?,
         };
         let previous_findings = state
-            .site
+            .runs
             .runs_with(&run.peer)
             .filter(|(number, _)| *number < id)
             .find_map(|(_, run)| run.findings.as_deref());
@@ -203,9 +203,9 @@ impl SiteOperations for Agent {
         let report = Report {
             run: &run_view::run_status(&state, Some(id), run, None),
             target_seconds: state.resolved_settings().recovery_target.map(|target| target.as_secs()),
-            downtime_seconds: landfall_store::state::downtime::downtime_seconds(&state, id),
+            downtime_seconds: state.runs.downtime_seconds(id),
             screenshots: &screenshots,
-            steps: &Vec::from_iter(state.site.steps_of(id)),
+            steps: &Vec::from_iter(state.runs.hook_results(id)),
             findings: &findings_for(&state, &run.peer, &findings),
             previous_findings: &findings_for(&state, &run.peer, previous_findings.unwrap_or_default()),
         };
@@ -228,7 +228,7 @@ impl SiteOperations for Agent {
         let context = self.context()?;
         let state = context.node.state();
         let vm = state.vm(resolve(&context.node, &vm).await?);
-        let test = vm.test.ok_or_else(|| no_failover_error(vm.id))?;
+        let test = vm.test().ok_or_else(|| no_failover_error(vm.id))?;
         let MemberAnswer::Guest(signs) =
             ask_node(&context, test.node, MemberRequest::Guest(vm.id), REQUEST_TIMEOUT).await?
         else {
@@ -251,7 +251,7 @@ impl SiteOperations for Agent {
         let context = self.context()?;
         let (state, id) = (context.node.state(), resolve(&context.node, &vm).await?);
         let vm_starts =
-            state.site.runs.iter().filter(|(number, run)| run.arrives && wanted.0.is_none_or(|id| id == **number));
+            state.runs.iter().filter(|(number, run)| run.arrives && wanted.0.is_none_or(|id| id == **number));
         let vm_starts =
             vm_starts.filter_map(|(number, run)| Some((*number, run, run.row(id)?, run.row(id)?.progress.started_at?)));
         let not_found = || {
@@ -267,7 +267,7 @@ impl SiteOperations for Agent {
         let context = self.context()?;
         let state = context.node.state();
         let vm = state.vm(resolve(&context.node, &vm).await?);
-        let Some(member) = vm.replica.map(|replica| replica.holder).or_else(|| vm.primary?.sender) else {
+        let Some(member) = vm.replica().map(|replica| replica.holder).or_else(|| vm.primary()?.sender) else {
             return Ok(Vec::new());
         };
         let MemberAnswer::History(samples) =

@@ -16,7 +16,7 @@ use landfall_proto::replica_record::{FoundFolder, ImportReport, ImportRequest, I
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::imports::{UNKNOWN_HOME, imported, is_live};
+use landfall_store::state::UNKNOWN_HOME;
 
 use crate::codes;
 use crate::decide::replica_host::folder_origin::{has_trace, newest_copy};
@@ -94,22 +94,22 @@ pub(crate) async fn amend(node: &Node, vm: VmId, step: ImportStep) -> Result<(),
 /// Returns true if the replica of `vm` was imported without its lineage, which the site `home` may supply.
 pub(crate) fn awaits_confirmation(state: &State, home: &Fqdn, vm: VmId) -> bool {
     let may_be_home = |primary: &Fqdn| primary == home || primary.as_str() == UNKNOWN_HOME;
-    imported(state, vm).is_some_and(|import| !import.is_lineage_known)
-        && state.replicas.get(&vm).is_some_and(|replica| may_be_home(&replica.primary))
-        && state.permit(home).is_ok()
+    state.vm(vm).imported().is_some_and(|import| !import.is_lineage_known)
+        && state.vm(vm).replica().is_some_and(|replica| may_be_home(&replica.primary))
+        && state.site().permit(home).is_ok()
 }
 
 /// Imports the folder that another installation left of `vm`, about which the site `home` has sent a request. `place`
 /// is that request, if it is a placement. Does nothing if there is no such folder.
 pub(crate) async fn import_for(node: &Node, home: &Fqdn, vm: VmId, place: Option<&Place>) -> Result<(), Refusal> {
     let state = node.state();
-    if !is_selftest(vm) && !has_trace(&state, vm) && state.permit(home).is_ok() {
+    if !is_selftest(vm) && !has_trace(&state, vm) && state.site().permit(home).is_ok() {
         import_unknown(node, &state, home, vm, place).await?;
     }
     let state = node.state();
     if awaits_confirmation(&state, home, vm) {
         // A site that asks about a failover has accepted that failover's parent.
-        let lineage = place.map_or(state.lineage(vm), |place| place.lineage);
+        let lineage = place.map_or(state.vm(vm).lineage(), |place| place.lineage);
         amend(node, vm, ImportStep::Confirm(home.clone(), lineage)).await?;
     }
     Ok(())
@@ -125,7 +125,7 @@ async fn import_unknown(
     // A host that is down must not stop the replication of new VMs. Its folders are protected when it returns.
     let live = member_view::liveness(node);
     let is_asked = |host: &&Member| !host.witness && (place.is_none() || live.get(&host.id) != Some(&false));
-    let mut found = survey(node, state.members.values().filter(is_asked), vm..=vm, LOOKUP_TIMEOUT).await;
+    let mut found = survey(node, state.cluster.members.values().filter(is_asked), vm..=vm, LOOKUP_TIMEOUT).await;
     let here = state.cap().unwrap_or(home);
     if place.is_none() && !found.gaps.is_empty() {
         // The storage that cannot be listed may have a failover of the VM (R23).
@@ -134,7 +134,7 @@ async fn import_unknown(
         return Err(Refusal::new(Class::Unreachable, codes::NODE_UNREACHABLE, message).remedy(remedy));
     }
     let mut copies = found.copies.remove(&vm).unwrap_or_default();
-    let own = state.found.as_ref().map(|found| found.cluster_id);
+    let own = state.cluster.found.as_ref().map(|found| found.cluster_id);
     copies.retain(|(_, folder)| folder.newest.is_ok() && folder.installation != own);
     let Some((host, folder)) = newest_copy(&copies) else { return Ok(()) };
     let refuse = |why: &str| {
@@ -160,7 +160,7 @@ async fn import_unknown(
     match import_on(node, *host, request).await {
         Err(why) if why.class == Class::Unreachable => Err(why),
         // Another request may have imported the folder first. The error itself could reveal this site's paths.
-        Err(_) if !is_live(&node.state(), vm) => Err(refuse("they cannot be imported automatically")),
+        Err(_) if !node.state().vm(vm).is_live() => Err(refuse("they cannot be imported automatically")),
         _ => crate::node::quorum::confirm::catch_up(node).await,
     }
 }

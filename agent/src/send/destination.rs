@@ -37,7 +37,7 @@ impl Destination {
             Self::Peer(site) | Self::ThirdSite(site, _) => {
                 state.peers.get(site).map(|peer| peer.list.level.0).unwrap_or_default()
             }
-            Self::LocalReplica => state.level,
+            Self::LocalReplica => state.cluster.level,
         }
     }
 
@@ -45,7 +45,7 @@ impl Destination {
     pub(super) fn member<'a>(&self, state: &'a State, id: MemberId) -> Option<&'a Member> {
         match self {
             Self::Peer(site) | Self::ThirdSite(site, _) => state.peers.get(site).and_then(|peer| peer.list.by_id(id)),
-            Self::LocalReplica => state.members.get(&id),
+            Self::LocalReplica => state.cluster.members.get(&id),
         }
     }
 

@@ -15,9 +15,6 @@ use landfall_proto::message::control::HolderFigures;
 use landfall_proto::model::{Command, Outcome, Replica, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::extension;
-use landfall_store::state::extension::forwarding::{forwarding_site, refuse_direct};
-use landfall_store::state::storage_moves::permit_for;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::codes;
@@ -116,9 +113,9 @@ fn acting_primary<'a>(state: &'a State, caller: &'a Fqdn, request: &BrokerReques
         BrokerRequest::Respecify { vm, .. } => (vm.id, false, true),
         BrokerRequest::Probe | BrokerRequest::Remove { .. } => return Ok(caller),
     };
-    match extension(state, vm).map(|row| &row.chain.home) {
-        Some(home) if is_forwardable && forwarding_site(state, vm) == Some(caller) => Ok(home),
-        Some(home) if is_change && home == caller => refuse_direct(state, vm).map(|()| caller),
+    match state.vm(vm).extension().map(|row| &row.chain.home) {
+        Some(home) if is_forwardable && state.vm(vm).forwarding_site() == Some(caller) => Ok(home),
+        Some(home) if is_change && home == caller => state.vm(vm).refuse_direct().map(|()| caller),
         _ => Ok(caller),
     }
 }
@@ -126,9 +123,9 @@ fn acting_primary<'a>(state: &'a State, caller: &'a Fqdn, request: &BrokerReques
 fn probe(node: &Node, primary: &Fqdn) -> Result<BrokerAnswer, Refusal> {
     let state = node.state();
     let cap = state.cap().ok_or_else(no_quorum_error)?.clone();
-    let list = state.member_list().ok_or_else(no_quorum_error)?;
+    let list = state.cluster.member_list().ok_or_else(no_quorum_error)?;
     let agents = list.dialled().collect();
-    Ok(BrokerAnswer::Ready { cap, agents, authorized: state.permit(primary).map(drop) })
+    Ok(BrokerAnswer::Ready { cap, agents, authorized: state.site().permit(primary).map(drop) })
 }
 
 async fn locate(node: &Node, primary: &Fqdn, vm: VmId, at_least: Position) -> Result<BrokerAnswer, Refusal> {
@@ -150,18 +147,18 @@ async fn take_over(
     place: Place,
 ) -> Result<BrokerAnswer, Refusal> {
     let state = node.proposer.wait_applied(node.state().applied, Instant::now() + CATCH_UP_TIMEOUT).await?;
-    let Some(replica) = state.replicas.get(&place.vm.id).filter(|replica| replica.primary != *primary) else {
+    let Some(replica) = state.vm(place.vm.id).replica().filter(|replica| replica.primary != *primary) else {
         return place_or_forward(node, primary, place).await;
     };
     let mut retained = None;
     // A caller from another trust group is rejected when the command is applied.
-    if state.permit(primary)?.trust_group == replica.trust_group {
+    if state.site().permit(primary)?.trust_group == replica.trust_group {
         let holder = fetch_holder_status(node, local, replica).await?;
         let local_site = state.cap().ok_or_else(no_quorum_error)?;
         let since_contact = peer_contact::elapsed_in_cluster(node, &replica.primary).await;
         // The points are recent, but they come from a failover at the caller and not from the primary site.
         let is_marked =
-            extension(&state, replica.vm.id).is_some_and(|row| row.mark.is_some() && row.chain.near == *primary);
+            state.vm(replica.vm.id).extension().is_some_and(|row| row.mark.is_some() && row.chain.near == *primary);
         if !is_marked {
             take_over::check_takeover(replica, &holder, since_contact, local_site, node.retention_clock.after(0))?;
         }
@@ -215,7 +212,7 @@ async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<B
     let mut states = node.consensus.watch_state();
     loop {
         tenure.mark_unchanged();
-        let (leader, claim) = (status.latest_and_update().leader, states.latest_and_update().claim);
+        let (leader, claim) = (status.latest_and_update().leader, states.latest_and_update().cluster.claim);
         if node.owner.active_term().is_some() {
             return self::place(node, primary, place).await;
         }
@@ -227,7 +224,7 @@ async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<B
         let leader_changed = async {
             tokio::select! {
                 changed = status.wait_for(|status| status.leader != leader) => changed.is_ok(),
-                changed = states.wait_for(|state| state.claim != claim) => changed.is_ok(),
+                changed = states.wait_for(|state| state.cluster.claim != claim) => changed.is_ok(),
                 changed = tenure.changed() => changed.is_ok(),
             }
         };
@@ -276,11 +273,11 @@ pub async fn place_forwarded(node: &Node, primary: &Fqdn, place: Place) -> Resul
 /// Rejects a new replica of a VM that is running at this site, since every host would then block that VM from starting.
 async fn ensure_not_running_here(node: &Node, primary: &Fqdn, vm: &VmSpec) -> Result<(), Refusal> {
     let state = node.state();
-    if state.vm(vm.id).peer().is_some() || state.permit(primary).is_err() {
+    if state.vm(vm.id).peer().is_some() || state.site().permit(primary).is_err() {
         return Ok(());
     }
     let runs_on = vm_locations::recent_survey(node, MAX_REPORT_AGE).await.locate(vm.id).runs_on;
-    let Some(host) = runs_on.iter().find_map(|host| state.members.get(host)) else { return Ok(()) };
+    let Some(host) = runs_on.iter().find_map(|host| state.cluster.members.get(host)) else { return Ok(()) };
     let site = state.cap().unwrap_or(primary);
     let message = format!("a VM with the same UUID as {} is already running on {} at {site}", vm.name, host.node);
     Err(Refusal::new(Class::Refused, codes::VM_EXISTS, message)
@@ -299,10 +296,10 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
     for attempt in 0..MAX_PLACE_ATTEMPTS {
         let term = node.owner.active_term().ok_or_else(no_quorum_error)?;
         let state = node.state();
-        let storage = permit_for(&state, primary, place.vm.id)?.storage;
+        let storage = state.vm(place.vm.id).permit_for(primary)?.storage;
         // This is also checked when the entry is applied, but no host should be asked for a replica before that.
-        state.refuse_other_primary(place.vm.id, primary)?;
-        let existing = state.replicas.get(&place.vm.id);
+        state.vm(place.vm.id).refuse_other_primary(primary)?;
+        let existing = state.vm(place.vm.id).replica();
         except = except.or_else(|| existing.filter(|r| Some(r.epoch) == instead_of).map(Replica::receiver));
         let bytes = place.vm.disks.iter().fold(0u64, |sum, disk| sum.saturating_add(disk.bytes));
         let candidates = member_view::placement_candidates(node, place.vm.id);
@@ -400,7 +397,7 @@ async fn wait_for_registration(node: &Node, replica: &Replica, position: Positio
 /// Derives the random seed of a placement attempt. The same request on the same cluster always gets the same seed.
 fn placement_seed(state: &State, place: &Place, attempt: u32) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key("landfall 2026 placement draw");
-    hasher.update(&state.found.as_ref().map_or(0, |found| found.cluster_id).to_le_bytes());
+    hasher.update(&state.cluster.found.as_ref().map_or(0, |found| found.cluster_id).to_le_bytes());
     hasher.update(&place.request.session.to_le_bytes());
     hasher.update(&place.request.sequence.to_le_bytes());
     hasher.update(&attempt.to_le_bytes());

@@ -173,7 +173,7 @@ impl AgentContext {
         address_change::record_announcement(node, from, &command);
         let Some(term) = node.owner.active_term() else { return ControlAnswer::Refused(no_quorum_error()) };
         let state = node.state();
-        let is_already_committed = request.is_some_and(|request| state.remembers(request));
+        let is_already_committed = request.is_some_and(|request| state.sessions.remembers(request));
         if !is_already_committed && let Err(refusal) = proposal_rights::check_proposer(&state, from, &command) {
             node.events.turn_away("request_refused", from.node.as_str(), &refusal);
             return ControlAnswer::Applied { answer: Err(refusal), position: state.applied };

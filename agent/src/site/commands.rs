@@ -12,8 +12,6 @@ use landfall_proto::model::{Goal, PromotionId, PromotionState, RunChoices, RunOp
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::check_start;
-use landfall_store::state::imports::known_sites;
-use landfall_store::state::selftest::{is_selftest_run, refuse_mixed_selftest};
 use tokio::time::timeout;
 
 use super::ask_peer;
@@ -41,8 +39,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Determines the run's goal and the other site. A failover that names this site is a planned move.
 fn resolve_goal(state: &State, request: &RunRequest, scope: &FailbackScope) -> Result<(Goal, Fqdn), Refusal> {
     let named = request.peer.as_ref();
-    let receives = |cap: &Fqdn| state.replicas.values().any(|replica| replica.primary == *cap);
-    let sends = |cap: &Fqdn| state.primaries.values().any(|primary| primary.to == *cap);
+    let receives = |cap: &Fqdn| state.vms.replicas.values().any(|replica| replica.primary == *cap);
+    let sends = |cap: &Fqdn| state.vms.primaries.values().any(|primary| primary.to == *cap);
     let planned_move = || Ok((Goal::Move, pick_peer(state, named, "peer", sends)?));
     match (request.goal, request.site.as_deref()) {
         (Some(Goal::Failback), None) => Ok((Goal::Failback, scope.peer(state)?)),
@@ -51,7 +49,7 @@ fn resolve_goal(state: &State, request: &RunRequest, scope: &FailbackScope) -> R
         }
         (Some(Goal::Drill), None) => {
             // A drill needs nothing from the other site, so it also works for imported replicas.
-            let mut senders = known_sites(state);
+            let mut senders = state.vm_records().known_sites();
             senders.retain(|cap| receives(cap) && named.is_none_or(|named| named == *cap));
             let only = senders.first().filter(|_| senders.len() == 1).map(|cap| (*cap).clone());
             Ok((Goal::Drill, only.map_or_else(|| pick_peer(state, named, "peer", receives), Ok)?))
@@ -109,11 +107,11 @@ pub async fn start_run(
 ) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let keeps_own = request.name.as_ref().zip(state.cap()).is_some_and(|(name, here)| names_site(&state, name, here))
-        && state.failovers().any(|vm| state.is_recovered(vm.id));
+        && state.failovers().any(|vm| state.vm(vm.id).is_recovered());
     let with = resolve_all(node, &request.with).await?;
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
-    refuse_mixed_selftest(&state, &[&selection.only[..], &with[..]].concat())?;
+    state.vm_records().refuse_mixed_selftest(&[&selection.only[..], &with[..]].concat())?;
     let selftest = selection.selftest();
     let scope = FailbackScope {
         to: request.to.clone(),
@@ -130,16 +128,16 @@ pub async fn start_run(
     let begun_at = node.outside.clock.wall();
     let is_open = |run: &SiteRun| !run.cancelled && run.vms.iter().any(|row| !row.progress.step.is_over());
     let is_alike = |run: &SiteRun| run.goal == goal && run.peer == peer && selection.considers_run(run);
-    if let Some(active) = state.site.active().find(|(_, run)| is_alike(run) && is_open(run)) {
+    if let Some(active) = state.runs.active().find(|(_, run)| is_alike(run) && is_open(run)) {
         let requested = RunSelection { options, overcommit, only: &selection.only, except: &selection.except };
         repeated_commands::check_same_request(&state, active, &requested, begun_at)?;
         ensure_no_new_options(&state, active.0, &choices)?;
         if scope.with.iter().any(|vm| active.1.row(*vm).is_none()) {
-            state.refuse_run(&peer, goal)?;
+            state.vm_records().refuse_run(&peer, goal)?;
         }
         return status(context, RunSelector(Some(active.0)));
     }
-    state.refuse_run(&peer, goal)?;
+    state.vm_records().refuse_run(&peer, goal)?;
     let token = PromotionId(node.outside.random.u128());
     let is_home = goal == Goal::Failback && scope.to.is_none() && scope.departing_vms(&state, &peer).is_empty();
     let site_to_confirm = if goal == Goal::Move || is_home { state.cap().unwrap_or(&peer) } else { &peer };
@@ -243,10 +241,10 @@ pub(super) async fn commit_plan(
     }
     // Another host may have committed this site's record of the run, so wait until it is applied here.
     drop(
-        timeout(SYNC_TIMEOUT, node.consensus.watch_state().wait_for(|state| state.site.half(&peer, token).is_some()))
+        timeout(SYNC_TIMEOUT, node.consensus.watch_state().wait_for(|state| state.runs.half(&peer, token).is_some()))
             .await,
     );
-    let number = node.state().site.half(&peer, token).map(|(number, _)| number).ok_or_else(no_run_error)?;
+    let number = node.state().runs.half(&peer, token).map(|(number, _)| number).ok_or_else(no_run_error)?;
     node.events.record(
         Happening::info("run_begun", format!("a {} with {peer} started", goal_noun(goal))).with("run", &number),
     );
@@ -258,7 +256,7 @@ async fn before_conflict_error(context: &AgentContext, state: &State, run: &Site
     let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
     let unrewound_rows = run.taking_part().filter(|row| !repeated_commands::may_rewind(state, run, row.vm));
     for vm in unrewound_rows.map(|row| state.vm(row.vm)) {
-        let (Some(promotion), Some(replica)) = (vm.promotion, vm.replica) else { continue };
+        let (Some(promotion), Some(replica)) = (vm.failover(), vm.replica()) else { continue };
         let wanted_point = match failover::find_point(context, state, replica, Some(before), None).await {
             Ok(point) => point,
             Err(why) => return Some(failover::unknown_age_error(replica, before, &why)),
@@ -296,7 +294,7 @@ pub(super) fn plan_status(
     }
     if matches!(run.goal, Goal::Failover | Goal::Drill) {
         status.memory =
-            overview::memory_needs(context, state, run.taking_part().filter_map(|row| state.replicas.get(&row.vm))).0;
+            overview::memory_needs(context, state, run.taking_part().filter_map(|row| state.vm(row.vm).replica())).0;
         let drill = site::last_drill(state, &run.peer)
             .and_then(|(id, drill)| run_view::run_status(state, Some(id), drill, None).recovery_seconds);
         status.summary.extend(drill.map(|took| format!(" The last drill took {}.", format_duration(took))));
@@ -333,9 +331,8 @@ pub fn find_run(
     RunSelector(number): RunSelector,
     fits: impl Fn(&SiteRun) -> bool,
 ) -> Result<(u64, &SiteRun), Refusal> {
-    let is_default = |run: &SiteRun| fits(run) && !is_selftest_run(state, run);
-    let runs =
-        state.site.runs.iter().filter(|(id, run)| number.map_or_else(|| is_default(run), |number| number == **id));
+    let is_default = |run: &SiteRun| fits(run) && !state.vm_records().is_selftest_run(run);
+    let runs = state.runs.iter().filter(|(id, run)| number.map_or_else(|| is_default(run), |number| number == **id));
     runs.map(|(number, run)| (*number, run)).last().ok_or_else(no_run_error)
 }
 
@@ -357,7 +354,7 @@ pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<
 pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let (number, run) = repeated_commands::run_to_cancel(&state, selector.0)?;
-    state.refuse_released(run)?;
+    state.vm_records().refuse_released(run)?;
     let (selector, discards_writes) = (RunSelector(Some(number)), run.goal == Goal::Failover && !run.cancelled);
     if request.dry_run {
         let rows = run.vms.iter().filter(|row| repeated_commands::failover_started_by(&state, run, row).is_some());

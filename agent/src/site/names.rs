@@ -4,7 +4,6 @@ use landfall_proto::id::{ClusterName, Fqdn};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::imports::known_sites;
 
 use crate::codes;
 
@@ -14,8 +13,8 @@ fn matches_name(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
 }
 
 fn site_name<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
-    let own_name = state.found.as_ref().filter(|_| state.cap() == Some(cap)).map(|found| &found.cluster);
-    own_name.or_else(|| landfall_store::state::imports::site_name(state, cap))
+    let own_name = state.cluster.found.as_ref().filter(|_| state.cap() == Some(cap)).map(|found| &found.cluster);
+    own_name.or_else(|| state.vm_records().peer_name(cap))
 }
 
 /// Returns true if `text` is the name of the site `cap`, or its client access point (CAP), the name that other sites
@@ -26,7 +25,7 @@ pub(super) fn names_site(state: &State, text: &str, cap: &Fqdn) -> bool {
 
 /// Returns the site that `text` names unambiguously: this one, a paired one, or one whose replicas are here.
 pub(super) fn find_site<'a>(state: &'a State, text: &str) -> Option<&'a Fqdn> {
-    let sites = || known_sites(state).into_iter().chain(state.cap());
+    let sites = || state.vm_records().known_sites().into_iter().chain(state.cap());
     // A match by CAP takes precedence, because a peer can choose any name for itself.
     let by_cap = sites().find(|cap| matches_name(text, cap, None));
     let by_name: Vec<&Fqdn> = sites().filter(|cap| names_site(state, text, cap)).collect();
@@ -77,7 +76,7 @@ pub(super) fn confirm_site(state: &State, site: &Fqdn, typed: Option<&str>, yes:
 
 /// Returns the error for a failover from `site`, which [`find_site`] does not know.
 pub(super) fn unknown_site_error(state: &State, site: &str) -> Refusal {
-    let others = known_sites(state);
+    let others = state.vm_records().known_sites();
     Refusal::not_found("site", site).remedy(match others.is_empty() {
         true => "no site is paired; if this site was reinstalled, run `landfall storage import` first".to_owned(),
         false => format!("specify the site to fail over from: {}", join_caps(others.into_iter().chain(state.cap()))),

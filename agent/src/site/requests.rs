@@ -161,7 +161,7 @@ async fn read_guest_files(
 }
 
 fn vms_received_from<'a>(state: &'a State, from: &'a Fqdn) -> impl Iterator<Item = VmId> + Send + 'a {
-    state.replicas.values().filter(move |replica| replica.primary == *from).map(|replica| replica.vm.id)
+    state.vms.replicas.values().filter(move |replica| replica.primary == *from).map(|replica| replica.vm.id)
 }
 
 fn not_replicated_error(vm: VmId, with: &Fqdn) -> Refusal {
@@ -177,7 +177,7 @@ pub async fn handle_peer(
 ) -> Result<Option<SiteAnswer>, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     peers::expired_list_error(node, from).map_or(Ok(()), Err)?;
-    let half = |token| state.site.half(from, token).filter(|(_, run)| run.goal.has_two_halves());
+    let half = |token| state.runs.half(from, token).filter(|(_, run)| run.goal.has_two_halves());
     let change = match request {
         SiteRequest::Arrive { run, check } => {
             return Ok(Some(SiteAnswer::Plan(arrival::plan_arrival(context, from, *run, check.then(Vec::new)).await?)));
@@ -229,7 +229,7 @@ pub async fn handle_peer(
         SiteRequest::CheckStorage(vm) => {
             return crate::vms::actions::storage_checks::local_disk_damage(context, vm).await.map_or(Ok(None), Err);
         }
-        SiteRequest::Obeys(vm) => state.refuse_suspect_choice(vm).map(|()| None)?,
+        SiteRequest::Obeys(vm) => state.vm(vm).refuse_suspect_choice().map(|()| None)?,
         report => change_from_report(&state, from, report)?,
     };
     let Some(change) = change else { return Ok(None) };
@@ -239,41 +239,42 @@ pub async fn handle_peer(
 /// Returns the change to commit for a `report` from the site `from`, or `None` if, as in an hourly resend, nothing is
 /// new.
 fn change_from_report(state: &State, from: &Fqdn, report: SiteRequest) -> Result<Option<SiteChange>, Refusal> {
-    let site = &state.site;
     Ok(match report {
         SiteRequest::Plans(mut plans) => {
-            plans.retain(|(vm, plan)| state.vm(*vm).peer() == Some(from) && site.plans.get(vm) != Some(plan));
+            plans.retain(|(vm, plan)| state.vm(*vm).peer() == Some(from) && state.vms.plans.get(vm) != Some(plan));
             (!plans.is_empty()).then(|| SiteChange::Plans(from.clone(), plans))
         }
         SiteRequest::Proofs(mut proofs) => {
-            proofs.retain(|(vm, proven)| state.vm(*vm).peer() == Some(from) && site.proven.get(vm) != Some(proven));
+            proofs
+                .retain(|(vm, proven)| state.vm(*vm).peer() == Some(from) && state.vms.proven.get(vm) != Some(proven));
             (!proofs.is_empty()).then(|| SiteChange::Proofs(from.clone(), proofs))
         }
         // No replica limits these two reports, so pairing alone would let a site commit them without end. An error
         // would hold up the site's other reports.
-        SiteRequest::Unprotected(_) | SiteRequest::Unexempt(..) if state.permit(from).is_err() => None,
+        SiteRequest::Unprotected(_) | SiteRequest::Unexempt(..) if state.site().permit(from).is_err() => None,
         SiteRequest::Unprotected(names) => {
-            let is_new = site.unprotected.get(from).map_or(&[][..], Vec::as_slice) != names;
+            let is_new = state.peers.unprotected.get(from).map_or(&[][..], Vec::as_slice) != names;
             is_new.then(|| SiteChange::Unprotected(from.clone(), names))
         }
         SiteRequest::Unexempt(count) => {
-            (site.unexempt.get(from) != Some(&count)).then(|| SiteChange::Unexempt(from.clone(), count))
+            (state.peers.unexempt.get(from) != Some(&count)).then(|| SiteChange::Unexempt(from.clone(), count))
         }
         SiteRequest::HasRules(has_rules) => {
-            (site.has_rules.get(from) != Some(&has_rules)).then(|| SiteChange::HasRules(from.clone(), has_rules))
+            (state.peers.has_rules.get(from) != Some(&has_rules)).then(|| SiteChange::HasRules(from.clone(), has_rules))
         }
         SiteRequest::Provenances(mut entries) => {
-            entries.retain(|reported| state.is_new_provenance(from, reported));
+            entries.retain(|reported| state.vm_records().is_new_provenance(from, reported));
             (!entries.is_empty()).then(|| SiteChange::Provenances(from.clone(), entries))
         }
         SiteRequest::GuestNetworks(mut entries) => {
             entries.retain(|(vm, reported)| {
-                state.speaks_for_guest(from, *vm) && site.guest_networks.get(vm) != Some(reported)
+                state.vm_records().speaks_for_guest(from, *vm) && state.vms.guest_networks.get(vm) != Some(reported)
             });
             (!entries.is_empty()).then(|| SiteChange::GuestNetworks(from.clone(), entries))
         }
         SiteRequest::Gone(vms) => {
-            let is_new = vms_received_from(state, from).any(|vm| state.gone_since(vm).is_some() != vms.contains(&vm));
+            let is_new =
+                vms_received_from(state, from).any(|vm| state.vm(vm).gone_since().is_some() != vms.contains(&vm));
             is_new.then(|| SiteChange::Gone(from.clone(), vms))
         }
         _ => return Err(unsupported_error()),
@@ -283,7 +284,7 @@ fn change_from_report(state: &State, from: &Fqdn, report: SiteRequest) -> Result
 /// Marks `vms` as unable to replicate, and clears that flag on all other VMs of the site `from`.
 async fn record_stuck(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Result<(), Refusal> {
     let state = context.node.state();
-    for vm in vms_received_from(&state, from).filter(|vm| state.site.stuck.contains(vm) != vms.contains(vm)) {
+    for vm in vms_received_from(&state, from).filter(|vm| state.vms.stuck.contains(vm) != vms.contains(vm)) {
         context.node.proposer.commit_change(SiteChange::Stuck(vm, vms.contains(&vm))).await?;
     }
     Ok(())

@@ -11,7 +11,6 @@ use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_store::state::takeover::awaits_choice;
 
 use super::commands::resolve_all;
 use super::names::{confirm_site, find_site, join_caps};
@@ -34,13 +33,13 @@ struct Choice<'a> {
 impl Choice<'_> {
     /// Returns true if the version to keep is the one that the failover left behind.
     fn undoes_failover(&self) -> bool {
-        (self.keep == Side::Here) == self.vm.rival.is_some()
+        (self.keep == Side::Here) == self.vm.rival().is_some()
     }
 
     /// Returns true if that version is reported to be an old copy. Keeping it would set production back.
     fn keeps_old_copy(&self, state: &State) -> bool {
-        let is_chosen = self.vm.rival.is_some_and(|rival| rival.keep == Some(Side::Here));
-        let may_be_in_use = is_chosen || self.comparison.second.is_some() || awaits_choice(state, self.vm.id);
+        let is_chosen = self.vm.rival().is_some_and(|rival| rival.keep == Some(Side::Here));
+        let may_be_in_use = is_chosen || self.comparison.second.is_some() || state.vm(self.vm.id).awaits_choice();
         self.undoes_failover() && self.comparison.is_reported && !may_be_in_use
     }
 
@@ -156,7 +155,7 @@ async fn select<'a>(
 ) -> Result<Vec<Choice<'a>>, Refusal> {
     let side = if state.cap() == Some(keep) { Side::Here } else { Side::There };
     let is_split = |vm: &VmRecord<'_>| {
-        (vm.rival.is_some() || vm.promotion.is_some_and(Promotion::is_active_branch))
+        (vm.rival().is_some() || vm.failover().is_some_and(Promotion::is_active_branch))
             && (side == Side::Here || vm.peer() == Some(keep))
     };
     if let Some((text, _)) = named.iter().find(|(_, vm)| !is_split(&state.vm(*vm))) {

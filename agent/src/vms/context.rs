@@ -46,7 +46,7 @@ impl AgentContext {
         Figures {
             read_back_at: Since(scrub.map(|scrub| scrub.verified_at)),
             holder,
-            sender: match self.node.state().makes_own_points(vm) {
+            sender: match self.node.state().vm(vm).makes_own_points() {
                 true => self.senders.sender_status(vm),
                 false => self.senders.peer_sender_status(vm),
             },

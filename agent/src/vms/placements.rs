@@ -17,7 +17,7 @@ impl Placements {
     /// Stores the skipped hosts for `vm`, and drops the entries of VMs that are no longer replicated.
     pub fn record(&self, state: &State, vm: VmId, passed_over: Vec<PassedOver>) {
         let mut by_vm = self.0.lock();
-        by_vm.retain(|vm, _| state.primaries.contains(vm));
+        by_vm.retain(|vm, _| state.vms.primaries.contains(vm));
         by_vm.insert(vm, passed_over);
     }
 

@@ -54,7 +54,7 @@ async fn chaos(seed: u64) {
 fn assert_log_not_rolled_back(cluster: &TestCluster, all: &[MemberId], id: MemberId, seed: u64) {
     let kept = cluster.node(id).kept();
     for other in all.iter().filter(|other| **other != id).map(|other| cluster.node(*other)) {
-        let noted = other.state().marks.get(&id).copied().unwrap_or_default();
+        let noted = other.state().cluster.marks.get(&id).copied().unwrap_or_default();
         assert!(noted.vote <= kept.vote && noted.index <= kept.index, "seed {seed}: {noted} of {kept}");
         let led = other.status().led(id).unwrap_or_default();
         let holds = led.vote < kept.vote || led.index <= kept.index;
@@ -66,7 +66,7 @@ fn assert_log_not_rolled_back(cluster: &TestCluster, all: &[MemberId], id: Membe
 async fn try_mark(cluster: &TestCluster, id: MemberId) -> Option<()> {
     let half = Duration::from_millis(500);
     let node = cluster.node(id);
-    if node.state().claim.is_none_or(|claim| claim.member != id) {
+    if node.state().cluster.claim.is_none_or(|claim| claim.member != id) {
         tokio::time::timeout(half, cluster.propose_as(id, None, Command::Claim(id))).await.ok()?.ok()?.ok()?;
     }
     let marks = Command::Mark(node.status().marks(id), Default::default());
@@ -87,14 +87,14 @@ async fn put_back(id_at: usize, seed: u64) {
     cluster.wait_converged(&all).await;
     cluster.propose(ONE, Command::Mark(cluster.node(ONE).status().marks(ONE), Default::default())).await;
     cluster.wait_converged(&all).await;
-    let marks = cluster.node(ONE).state().marks.clone();
+    let marks = cluster.node(ONE).state().cluster.marks.clone();
     assert_eq!(marks.len(), 3);
     cluster.stop(id).await;
     cluster.kv(id).put_back(copy);
     cluster.start(id).await;
     let kept = cluster.node(id).kept();
     let noted = all
-        .map(|other| cluster.node(other).state().marks.get(&id).copied())
+        .map(|other| cluster.node(other).state().cluster.marks.get(&id).copied())
         .into_iter()
         .flatten()
         .max_by_key(|mark| mark.index);
@@ -103,7 +103,7 @@ async fn put_back(id_at: usize, seed: u64) {
     cluster.wait_converged(&all).await;
     cluster.wait_for_leader(&all).await;
     assert!(all.iter().all(|id| cluster.node(*id).status().fault.is_none()), "seed {seed}");
-    assert_eq!(cluster.node(id).state().marks.get(&id), marks.get(&id));
+    assert_eq!(cluster.node(id).state().cluster.marks.get(&id), marks.get(&id));
 }
 
 #[tokio::test(start_paused = true)]
@@ -117,7 +117,7 @@ async fn leader_survives_follower_restored_from_old_backup() {
 async fn try_set(cluster: &TestCluster, id: MemberId, value: u64) -> Option<Revision> {
     let half = Duration::from_millis(500);
     let node = cluster.node(id);
-    if node.state().claim.is_none_or(|claim| claim.member != id) {
+    if node.state().cluster.claim.is_none_or(|claim| claim.member != id) {
         tokio::time::timeout(half, cluster.propose_as(id, None, Command::Claim(id))).await.ok()?.ok()?.ok()?;
     }
     let changes = [("maximum_active_transfers".to_owned(), Some(value.to_string()))].into();

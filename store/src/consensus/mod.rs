@@ -248,7 +248,7 @@ impl Consensus {
     /// Commits `proposal` and returns the result of applying it. Waits indefinitely for a majority. If the future is
     /// dropped, the proposal may or may not be committed.
     pub async fn propose(&self, proposal: Proposal) -> Result<Applied, ProposeError> {
-        proposal_check::check_proposal(&proposal, self.state().level)?;
+        proposal_check::check_proposal(&proposal, self.state().cluster.level)?;
         let Ok(_permit) = self.inner.proposal_permits.try_acquire() else {
             return Err(ProposeError::Busy("too many changes are waiting for quorum"));
         };
@@ -262,7 +262,7 @@ impl Consensus {
             return Ok(self.state().applied);
         }
         match self.inner.raft.ensure_linearizable().await {
-            Ok(read) => Ok(Position::new(self.state().incarnation, read.index().unwrap_or_default())),
+            Ok(read) => Ok(Position::new(self.state().cluster.incarnation, read.index().unwrap_or_default())),
             Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
                 Err(ProposeError::NotLeader { leader: forward.leader_id.map(MemberId::from_number) })
             }

@@ -143,7 +143,7 @@ impl Machine {
 
     /// Applies one entry to `state`.
     fn apply_entry(&mut self, state: &mut State, entry: LogEntry) -> Applied {
-        let position = Position::new(state.incarnation, entry.log_id.index);
+        let position = Position::new(state.cluster.incarnation, entry.log_id.index);
         self.applied = Some(entry.log_id);
         let answer = match entry.payload {
             EntryPayload::Normal(proposal) => state.apply(position, &proposal),

@@ -89,7 +89,7 @@ async fn acknowledged_commits_survive_power_loss_on_all_nodes() {
     }
     for round in 0..12u64 {
         let leader = cluster.wait_for_leader(&all).await;
-        if cluster.node(leader).state().claim.is_none_or(|claim| claim.member != leader) {
+        if cluster.node(leader).state().cluster.claim.is_none_or(|claim| claim.member != leader) {
             cluster.claim(leader).await;
         }
         for step in 0..(3 + round % 5) {
@@ -115,7 +115,7 @@ async fn acknowledged_commits_survive_power_loss_on_all_nodes() {
         for id in all {
             let state = cluster.node(id).state();
             assert_eq!(state.settings, acknowledged.settings, "round {round}");
-            assert_eq!(state.members, acknowledged.members);
+            assert_eq!(state.cluster.members, acknowledged.cluster.members);
             assert_eq!(state.term(), acknowledged.term());
         }
     }
@@ -313,13 +313,13 @@ async fn forced_recovery_from_quorum_loss_starts_single_voter_cluster_with_same_
     cluster.start(two).await;
     assert_eq!(cluster.wait_for_leader(&[two]).await, two);
     let state = cluster.node(two).state();
-    assert_eq!((state.incarnation, state.claim), (1, None));
+    assert_eq!((state.cluster.incarnation, state.cluster.claim), (1, None));
     assert_eq!(state.settings.values, before.settings.values);
     assert!(state.revision() > before.revision());
     assert_eq!(cluster.node(two).status().voters, BTreeSet::from([two]));
     let term = cluster.claim(two).await;
     assert!(Some(term) > before.term());
-    assert_eq!(cluster.node(two).state().members.keys().copied().collect::<Vec<_>>(), [two]);
+    assert_eq!(cluster.node(two).state().cluster.members.keys().copied().collect::<Vec<_>>(), [two]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -338,7 +338,7 @@ async fn crash_during_recovery_from_quorum_loss_leaves_old_or_new_cluster_state_
         let begun = recover(Arc::new(kv.clone()), &survivor).await;
         kv.cut();
         cluster.start(two).await;
-        let life = cluster.node(two).state().incarnation;
+        let life = cluster.node(two).state().cluster.incarnation;
         if life > 0 {
             assert_eq!(cluster.wait_for_leader(&[two]).await, two);
             cluster.claim(two).await;

@@ -11,20 +11,21 @@ use landfall_proto::model::{
 };
 use uuid::Uuid;
 
-use super::{State, Survivor};
+use crate::state::State;
+use crate::state::vms::operation::rights::Survivor;
 
-pub(super) const R1: MemberId = Found::FOUNDER;
-pub(super) const HOUR: u64 = 3_600_000;
+pub(crate) const R1: MemberId = Found::FOUNDER;
+pub(crate) const HOUR: u64 = 3_600_000;
 
-pub(super) fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+pub(crate) fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
 
-pub(super) fn cap(letter: char) -> Fqdn {
+pub(crate) fn cap(letter: char) -> Fqdn {
     name(&format!("{letter}-broker-cap.contoso.com"))
 }
 
-pub(super) fn vm(number: u128) -> VmSpec {
+pub(crate) fn vm(number: u128) -> VmSpec {
     VmSpec {
         id: VmId(Uuid::from_u128(number)),
         name: name(&format!("VM {number}")),
@@ -35,7 +36,7 @@ pub(super) fn vm(number: u128) -> VmSpec {
 }
 
 /// Returns a new run of one VM that arrives from the site `p`.
-pub(super) fn site_run(goal: Goal, token: PromotionId, row: RunVm) -> SiteRun {
+pub(crate) fn site_run(goal: Goal, token: PromotionId, row: RunVm) -> SiteRun {
     SiteRun {
         token,
         goal,
@@ -52,7 +53,7 @@ pub(super) fn site_run(goal: Goal, token: PromotionId, row: RunVm) -> SiteRun {
     }
 }
 
-pub(super) fn member(id: MemberId, node: &str, key: u8) -> Member {
+pub(crate) fn member(id: MemberId, node: &str, key: u8) -> Member {
     Member {
         id,
         node: name(node),
@@ -65,7 +66,7 @@ pub(super) fn member(id: MemberId, node: &str, key: u8) -> Member {
     }
 }
 
-pub(super) fn peer(letter: char, position: u64) -> Peer {
+pub(crate) fn peer(letter: char, position: u64) -> Peer {
     let members = vec![member(MemberId::from_number(1), &format!("{letter}1"), 200)];
     Peer {
         cluster: name(&format!("Cluster-{letter}")),
@@ -82,7 +83,7 @@ pub(super) fn peer(letter: char, position: u64) -> Peer {
     }
 }
 
-pub(super) fn entry(pattern: &str, group: &str) -> AuthorizationEntry {
+pub(crate) fn entry(pattern: &str, group: &str) -> AuthorizationEntry {
     AuthorizationEntry { primary: name(pattern), storage: name("default"), trust_group: name(group) }
 }
 
@@ -101,26 +102,26 @@ pub(crate) fn founding() -> Found {
 
 /// A test bench that applies commands to one site's state, with a manual clock and a log of all proposals.
 #[derive(Clone, Debug)]
-pub(super) struct Bench {
-    pub(super) state: State,
-    pub(super) log: Vec<(Position, Proposal)>,
-    pub(super) at: u64,
+pub(crate) struct Bench {
+    pub(crate) state: State,
+    pub(crate) log: Vec<(Position, Proposal)>,
+    pub(crate) at: u64,
     index: u64,
 }
 
 impl Bench {
     /// Creates a site whose only host, r1, is the leader.
-    pub(super) fn founded() -> Self {
+    pub(crate) fn founded() -> Self {
         Self::founded_as(founding())
     }
 
     /// Like [`Bench::founded`], with the CA certificate `ca`.
-    pub(super) fn founded_with(ca: &[u8]) -> Self {
+    pub(crate) fn founded_with(ca: &[u8]) -> Self {
         Self::founded_as(Found { ca: ca.to_vec(), ..founding() })
     }
 
     /// Like [`Bench::founded`], initialized from `found`.
-    pub(super) fn founded_as(found: Found) -> Self {
+    pub(crate) fn founded_as(found: Found) -> Self {
         let mut bench = Self { state: State::default(), log: Vec::new(), at: 1_000_000, index: 1 };
         bench.ok(Command::Found(Box::new(found)));
         bench.ok(Command::Claim(R1));
@@ -128,7 +129,7 @@ impl Bench {
     }
 
     /// r1, r2 and r3; paired with p, which is authorized; replication enabled.
-    pub(super) fn ready() -> (Self, [MemberId; 3]) {
+    pub(crate) fn ready() -> (Self, [MemberId; 3]) {
         let mut bench = Self::founded();
         let (r2, r3) = (bench.join("r2", 2), bench.join("r3", 3));
         bench.ok(Command::Pair { peer: Box::new(peer('p', 5)), ticket: None });
@@ -137,14 +138,14 @@ impl Bench {
         (bench, [R1, r2, r3])
     }
 
-    pub(super) fn propose(&mut self, request: Option<RequestId>, command: Command) -> Answer {
+    pub(crate) fn propose(&mut self, request: Option<RequestId>, command: Command) -> Answer {
         let proposal = Proposal { request, at: UnixMillis(self.at), term: self.state.term(), command };
         self.apply(proposal)
     }
 
-    pub(super) fn apply(&mut self, proposal: Proposal) -> Answer {
+    pub(crate) fn apply(&mut self, proposal: Proposal) -> Answer {
         self.index += 1;
-        let position = Position::new(self.state.incarnation, self.index);
+        let position = Position::new(self.state.cluster.incarnation, self.index);
         let before = self.state.clone();
         let answer = self.state.apply(position, &proposal);
         if answer.is_err() && proposal.request.is_none() {
@@ -157,7 +158,7 @@ impl Bench {
 
     /// Simulates `cluster recover` on `member` from `state`, which may lack the latest commits. The member has a
     /// recovery point of each VM in `points`, and becomes the leader.
-    pub(super) fn recover(&mut self, state: State, member: MemberId, points: &[VmId]) {
+    pub(crate) fn recover(&mut self, state: State, member: MemberId, points: &[VmId]) {
         self.state = state;
         self.index += 1;
         let survivor = Survivor { member, points: points.iter().copied().collect(), at: UnixMillis(self.at) };
@@ -165,37 +166,37 @@ impl Bench {
         self.ok(Command::Claim(member));
     }
 
-    pub(super) fn run(&mut self, command: Command) -> Answer {
+    pub(crate) fn run(&mut self, command: Command) -> Answer {
         self.propose(None, command)
     }
 
-    pub(super) fn ok(&mut self, command: Command) -> Outcome {
+    pub(crate) fn ok(&mut self, command: Command) -> Outcome {
         self.run(command).unwrap()
     }
 
     /// Runs a command that must be refused, and returns its code.
-    pub(super) fn refused(&mut self, command: Command) -> String {
+    pub(crate) fn refused(&mut self, command: Command) -> String {
         self.run(command).unwrap_err().code
     }
 
-    pub(super) fn set(&mut self, pairs: &[(&str, &str)]) -> Outcome {
+    pub(crate) fn set(&mut self, pairs: &[(&str, &str)]) -> Outcome {
         let changes: BTreeMap<_, _> =
             pairs.iter().map(|(key, value)| ((*key).to_owned(), Some((*value).to_owned()))).collect();
         self.ok(Command::Set { changes, expect: None, by: "root".into() })
     }
 
-    pub(super) fn ticket(&mut self, id: u64, kind: TicketKind) -> Outcome {
+    pub(crate) fn ticket(&mut self, id: u64, kind: TicketKind) -> Outcome {
         let expires_at = UnixMillis(self.at + HOUR);
         self.ok(Command::AddTicket(Ticket { id, secret: [7; 32], kind, expires_at, used_by: None }))
     }
 
-    pub(super) fn join_command(&self, ticket: u64, node: &str, key: u8) -> Command {
+    pub(crate) fn join_command(&self, ticket: u64, node: &str, key: u8) -> Command {
         let member = member(R1, node, key);
         let Member { node, fqdn, key, control, data, .. } = member;
         Command::Join { ticket, key, node, fqdn, control, data }
     }
 
-    pub(super) fn join(&mut self, node: &str, key: u8) -> MemberId {
+    pub(crate) fn join(&mut self, node: &str, key: u8) -> MemberId {
         self.ticket(key.into(), TicketKind::Join { witness: false, replaces: None });
         match self.ok(self.join_command(key.into(), node, key)) {
             Outcome::Joined(id) => id,
@@ -203,7 +204,7 @@ impl Bench {
         }
     }
 
-    pub(super) fn witness(&mut self, node: &str, key: u8) -> MemberId {
+    pub(crate) fn witness(&mut self, node: &str, key: u8) -> MemberId {
         self.ticket(key.into(), TicketKind::Join { witness: true, replaces: None });
         match self.ok(self.join_command(key.into(), node, key)) {
             Outcome::Joined(id) => id,
@@ -211,7 +212,7 @@ impl Bench {
         }
     }
 
-    pub(super) fn place_command(&self, number: u128, primary: char, holder: MemberId) -> Command {
+    pub(crate) fn place_command(&self, number: u128, primary: char, holder: MemberId) -> Command {
         Command::Place {
             vm: Box::new(vm(number)),
             primary: cap(primary),
@@ -225,7 +226,7 @@ impl Bench {
     }
 
     /// Places VM `number` of p at `holder` and returns its epoch.
-    pub(super) fn place(&mut self, number: u128, holder: MemberId) -> Epoch {
+    pub(crate) fn place(&mut self, number: u128, holder: MemberId) -> Epoch {
         match self.ok(self.place_command(number, 'p', holder)) {
             Outcome::Placed { replica, created: true } => replica.epoch,
             other => panic!("{other:?}"),
@@ -233,7 +234,7 @@ impl Bench {
     }
 
     /// Like [`Bench::place`], with a first point that is also copied to the hosts in `also`.
-    pub(super) fn acknowledged(&mut self, number: u128, holder: MemberId, also: &[MemberId]) -> Epoch {
+    pub(crate) fn acknowledged(&mut self, number: u128, holder: MemberId, also: &[MemberId]) -> Epoch {
         let epoch = self.place(number, holder);
         self.ok(Command::Acknowledged { vm: vm(number).id, epoch });
         also.iter().for_each(|member| self.copied(number, *member));
@@ -241,19 +242,19 @@ impl Bench {
     }
 
     /// Has `member` copy VM `number`, and admits it.
-    pub(super) fn copied(&mut self, number: u128, member: MemberId) {
+    pub(crate) fn copied(&mut self, number: u128, member: MemberId) {
         let (vm, epoch) = (vm(number).id, self.replica(number).epoch);
         self.ok(Command::Copy { vm, epoch, to: Some(member) });
         let begun = self.replica(number).copying_since(member).unwrap();
         self.ok(Command::Admit { vm, epoch, member, begun });
     }
 
-    pub(super) fn replica(&self, number: u128) -> &Replica {
-        self.state.replicas.get(&vm(number).id).unwrap()
+    pub(crate) fn replica(&self, number: u128) -> &Replica {
+        self.state.vm(vm(number).id).replica().unwrap()
     }
 
     /// Enables replication of VM `number` to p.
-    pub(super) fn enable(&mut self, number: u128) {
+    pub(crate) fn enable(&mut self, number: u128) {
         self.ok(Command::Enable {
             vm: Box::new(vm(number)),
             to: cap('p'),
@@ -266,19 +267,19 @@ impl Bench {
         });
     }
 
-    pub(super) fn claims(&self, number: u128, member: MemberId, epoch: SenderEpoch, down: bool) -> Command {
+    pub(crate) fn claims(&self, number: u128, member: MemberId, epoch: SenderEpoch, down: bool) -> Command {
         Command::ClaimSender { vm: vm(number).id, member, epoch, down }
     }
 }
 
-pub(super) fn node(text: &str) -> NodeName {
+pub(crate) fn node(text: &str) -> NodeName {
     name(text)
 }
 
 /// A ticket for a new data node.
-pub(super) const JOIN: TicketKind = TicketKind::Join { witness: false, replaces: None };
+pub(crate) const JOIN: TicketKind = TicketKind::Join { witness: false, replaces: None };
 
 /// Returns a ticket for a host that replaces `name`.
-pub(super) fn replaces(name: &str) -> TicketKind {
+pub(crate) fn replaces(name: &str) -> TicketKind {
     TicketKind::Join { witness: false, replaces: Some(node(name)) }
 }

@@ -6,9 +6,9 @@ use landfall_proto::id::{Epoch, Fqdn, MemberId, RequestId, SenderEpoch, VmId};
 use landfall_proto::model::{Command, Frequency, Outcome, Replica, TicketKind, VmSpec};
 use proptest::prelude::*;
 
-use super::State;
-use super::fixture::{Bench, cap, entry, name, peer, vm};
 use crate::limits;
+use crate::state::State;
+use crate::state::fixture::{Bench, cap, entry, name, peer, vm};
 
 /// A command template. Its numbers select among the existing items, modulo their count.
 #[derive(Clone, Copy, Debug)]
@@ -58,14 +58,14 @@ impl World {
     }
 
     fn member(&self, number: u8) -> MemberId {
-        let ids: Vec<_> = self.bench.state.members.keys().copied().collect();
+        let ids: Vec<_> = self.bench.state.cluster.members.keys().copied().collect();
         // Occasionally return a member that does not exist.
         ids.get(number as usize % (ids.len() + 1)).copied().unwrap_or(MemberId::from_number(40_000))
     }
 
     /// Admits the host that is copying the replica, or else `one`, which was not asked to copy.
     fn admission(&self, vm: VmId, epoch: Epoch, one: MemberId) -> Command {
-        let replica = self.bench.state.replicas.get(&vm);
+        let replica = self.bench.state.vm(vm).replica();
         let member = replica.and_then(|replica| replica.joiner.map(|joiner| joiner.member)).unwrap_or(one);
         let begun = replica.and_then(|replica| replica.copying_since(member)).unwrap_or_default();
         Command::Admit { vm, epoch, member, begun }
@@ -75,7 +75,7 @@ impl World {
         let spec = Box::new(vm(step.vm.into()));
         let id = spec.id;
         let state = &self.bench.state;
-        let current = state.replicas.get(&id).map_or(Epoch::default(), |replica| replica.epoch);
+        let current = state.vm(id).replica().map_or(Epoch::default(), |replica| replica.epoch);
         let epoch = if step.current { current } else { Epoch::from_number(step.two.into()) };
         let primary = cap(if step.one.is_multiple_of(3) { 'q' } else { 'p' });
         let (one, two) = (self.member(step.one), self.member(step.two));
@@ -121,7 +121,7 @@ impl World {
             21 => enabling(vm(100 + u128::from(step.vm)), primary),
             22 => {
                 let vm = vm(100 + u128::from(step.vm)).id;
-                let epoch = state.primaries.get(&vm).map(|primary| primary.sender_epoch).unwrap_or_default();
+                let epoch = state.vm(vm).primary().map(|primary| primary.sender_epoch).unwrap_or_default();
                 Command::ClaimSender { vm, member: one, epoch, down: step.two.is_multiple_of(2) }
             }
             23 => Command::ReleaseSender { vm: vm(100 + u128::from(step.vm)).id, member: one },
@@ -148,18 +148,19 @@ impl World {
         if let Ok(Outcome::Placed { replica, created: true }) = &answer
             && request.is_none()
         {
-            assert_eq!(Some(&**replica), self.bench.state.replicas.get(&replica.vm.id));
+            assert_eq!(Some(&**replica), self.bench.state.vm(replica.vm.id).replica());
         }
     }
 
     fn check(&mut self, before: &State, command: &Command, removed: bool) {
         let state = &self.bench.state;
         assert!(state.applied > before.applied);
-        let hosts: Vec<_> = state.members.values().filter(|member| !member.witness).map(|member| member.id).collect();
-        assert!(!hosts.is_empty() && state.members.len() <= limits::MEMBERS);
-        let names: std::collections::BTreeSet<_> = state.members.values().map(|member| &member.node).collect();
-        assert_eq!(names.len(), state.members.len(), "names are unique");
-        for (id, replica) in state.replicas.iter() {
+        let hosts: Vec<_> =
+            state.cluster.members.values().filter(|member| !member.witness).map(|member| member.id).collect();
+        assert!(!hosts.is_empty() && state.cluster.members.len() <= limits::MEMBERS);
+        let names: std::collections::BTreeSet<_> = state.cluster.members.values().map(|member| &member.node).collect();
+        assert_eq!(names.len(), state.cluster.members.len(), "names are unique");
+        for (id, replica) in state.vms.replicas.iter() {
             assert!(hosts.contains(&replica.holder), "one holder, which is a data host: {command:?} {replica:?}");
             assert!(!replica.acknowledged || replica.in_sync.contains(&replica.holder), "{command:?}: {replica:?}");
             assert!(replica.in_sync.iter().all(|member| hosts.contains(member)));
@@ -169,22 +170,22 @@ impl World {
             assert!(replica.joiner.is_none_or(|joiner| joins(joiner.member)), "{command:?}: {replica:?}");
             let elsewhere = replica.handover.is_some() || replica.seeding.is_some();
             assert!(!(replica.joiner.is_some() && elsewhere), "{command:?}: {replica:?}");
-            assert!(!state.primaries.contains(id), "never both sides");
-            if let Some(old) = before.replicas.get(id) {
+            assert!(!state.vms.primaries.contains(id), "never both sides");
+            if let Some(old) = before.vms.replicas.get(id) {
                 Self::check_succession(old, replica, command);
             }
             let last = self.epochs.insert(*id, replica.epoch).unwrap_or_default();
             assert!(replica.epoch >= last, "epochs rise");
         }
-        for (id, _) in before.replicas.iter() {
-            assert!(removed || state.replicas.contains(id), "a replica goes only when it is removed");
+        for (id, _) in before.vms.replicas.iter() {
+            assert!(removed || state.vms.replicas.contains(id), "a replica goes only when it is removed");
         }
-        for (id, primary) in state.primaries.iter() {
+        for (id, primary) in state.vms.primaries.iter() {
             assert!(primary.sender.is_none_or(|sender| hosts.contains(&sender) && !primary.rivals.contains(&sender)));
             let last = self.sender_epochs.insert(*id, primary.sender_epoch).unwrap_or_default();
             let again = primary.sender_epoch == SenderEpoch::default();
             assert!(again || primary.sender_epoch >= last, "sender epochs rise");
-            let old = before.primaries.get(id).and_then(|old| old.sender);
+            let old = before.vms.primaries.get(id).and_then(|old| old.sender);
             if primary.sender.is_some() && primary.sender != old {
                 assert_eq!(primary.sender_epoch.0, state.applied, "another sender is another epoch");
             }

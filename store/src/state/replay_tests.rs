@@ -1,4 +1,4 @@
-//! Logs that version 0.7.0 has applied give the same answers and rows today. Hosts take snapshots at different
+//! Logs that earlier code has applied give the same answers and rows today. Hosts take snapshots at different
 //! positions, so they would diverge if an upgrade changed the effect of an old entry.
 //!
 //! `tests/versions/record` has made the logs. Never record them again to make this test pass. With `LANDFALL_LOGS=FILE`,
@@ -16,9 +16,11 @@ use landfall_proto::level::Level;
 use landfall_proto::model::{Answer, Command, Proposal, SiteChange};
 use serde::de::DeserializeOwned;
 
-use super::State;
-use super::snapshot::{Head, Row};
 use crate::rows::{RowReader, RowWriter};
+use crate::state::State;
+use crate::state::part::split_row;
+use crate::state::sessions::ANSWER_TAG;
+use crate::state::snapshot::Head;
 
 /// One recorded entry.
 struct Entry<'a> {
@@ -35,9 +37,9 @@ struct Log<'a> {
     entries: Vec<Entry<'a>>,
 }
 
-fn recording() -> Vec<u8> {
-    let committed = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/versions/stored/logs-9.zst");
-    let file = std::env::var("LANDFALL_LOGS").unwrap_or_else(|_| committed.to_owned());
+fn recording(level: u8) -> Vec<u8> {
+    let committed = format!("{}/../tests/versions/stored/logs-{level}.zst", env!("CARGO_MANIFEST_DIR"));
+    let file = std::env::var("LANDFALL_LOGS").unwrap_or(committed);
     zstd::decode_all(std::fs::File::open(file).unwrap()).unwrap()
 }
 
@@ -73,16 +75,23 @@ fn without_wording(answer: Answer) -> Answer {
 struct Normalizer(HashMap<Vec<u8>, Vec<u8>>);
 
 impl Normalizer {
-    fn row(&mut self, bytes: &[u8]) -> Vec<u8> {
-        let normalize = || {
-            let mut row: Row = codec::decode(bytes).unwrap();
-            if let Row::Answer { answer, .. } = &mut row {
-                **answer = without_wording((**answer).clone());
+    fn row(&mut self, head: &[u8], bytes: &[u8]) -> Vec<u8> {
+        let normalize = || match split_row(bytes).unwrap() {
+            (ANSWER_TAG, row) => {
+                let (session, sequence, answer): (u128, u64, Answer) = codec::decode(&row).unwrap();
+                codec::encode(&(ANSWER_TAG, session, sequence, without_wording(answer))).unwrap()
             }
-            codec::encode(&row).unwrap()
+            _ => split(&load(head, [bytes]).archive().unwrap()).1.next().expect("the row is written again").to_vec(),
         };
         self.0.entry(bytes.to_vec()).or_insert_with(normalize).clone()
     }
+}
+
+fn load<'a>(head: &'a [u8], rows: impl IntoIterator<Item = &'a [u8]>) -> State {
+    let mut snapshot = RowWriter::default();
+    snapshot.push(&1u32).unwrap();
+    [head].into_iter().chain(rows).for_each(|row| snapshot.push_raw(row).unwrap());
+    State::from_archive(&snapshot.finish()).unwrap()
 }
 
 fn normalized_head(bytes: &[u8]) -> Vec<u8> {
@@ -91,13 +100,10 @@ fn normalized_head(bytes: &[u8]) -> Vec<u8> {
 
 /// Describes the lines in which `state` differs from the state with `head` and `rows`.
 fn differences(state: &State, head: &[u8], rows: &BTreeSet<Vec<u8>>) -> String {
-    let mut snapshot = RowWriter::default();
-    snapshot.push(&1u32).unwrap();
     let mut rows = Vec::from_iter(rows.iter().map(Vec::as_slice));
-    // By variant, because a session must precede its answers.
+    // By tag, because a session must precede its answers.
     rows.sort_by_key(|row| row[1]);
-    [head].into_iter().chain(rows).for_each(|row| snapshot.push_raw(row).unwrap());
-    let recorded = State::from_archive(&snapshot.finish()).unwrap();
+    let recorded = load(head, rows);
     let mut counts = BTreeMap::<String, i32>::new();
     for (state, sign) in [(state, 1), (&recorded, -1)] {
         format!("{state:#?}").lines().for_each(|line| *counts.entry(line.trim().to_owned()).or_default() += sign);
@@ -112,7 +118,16 @@ fn differences(state: &State, head: &[u8], rows: &BTreeSet<Vec<u8>>) -> String {
 
 #[test]
 fn logs_of_the_last_release_replay_to_the_same_answers_and_rows() {
-    for (number, log) in logs(&recording()).enumerate() {
+    replay(9);
+}
+
+#[test]
+fn logs_of_level_10_replay_to_the_same_answers_and_rows() {
+    replay(10);
+}
+
+fn replay(level: u8) {
+    for (number, log) in logs(&recording(level)).enumerate() {
         let mut normalizer = Normalizer::default();
         let mut state = State::from_archive(log.snapshot).unwrap();
         let mut recorded: BTreeSet<&[u8]> = split(log.snapshot).1.collect();
@@ -124,8 +139,8 @@ fn logs_of_the_last_release_replay_to_the_same_answers_and_rows() {
             }
             let snapshot = state.archive().unwrap();
             let (actual_head, actual) = split(&snapshot);
-            let actual: BTreeSet<_> = actual.map(|row| normalizer.row(row)).collect();
-            let expected: BTreeSet<_> = recorded.iter().map(|row| normalizer.row(row)).collect();
+            let actual: BTreeSet<_> = actual.map(|row| normalizer.row(head, row)).collect();
+            let expected: BTreeSet<_> = recorded.iter().map(|row| normalizer.row(head, row)).collect();
             let is_same = actual == expected && normalized_head(actual_head) == normalized_head(head);
             assert!(is_same, "{}\n{}", place(), differences(&state, head, &expected));
         }
@@ -143,12 +158,12 @@ fn variant(value: &impl std::fmt::Debug) -> String {
 }
 
 #[test]
-fn recorded_logs_have_every_command_of_the_last_release_and_refusals_at_every_level() {
+fn recorded_logs_have_every_command_and_refusals_at_every_level() {
     let (mut commands, mut changes) = (variants::<Command>(), variants::<SiteChange>());
     assert!(commands.len() > 50 && changes.len() > 50);
     let mut refusals = BTreeMap::<Level, BTreeSet<String>>::new();
-    for log in logs(&recording()) {
-        let mut level = State::from_archive(log.snapshot).unwrap().level;
+    for log in logs(&[recording(9), recording(10)].concat()) {
+        let mut level = State::from_archive(log.snapshot).unwrap().cluster.level;
         for Entry { proposal, answer, .. } in log.entries {
             match (&proposal.command, answer) {
                 (_, Err(refusal)) => _ = refusals.entry(level).or_default().insert(refusal.code),
@@ -163,10 +178,6 @@ fn recorded_logs_have_every_command_of_the_last_release_and_refusals_at_every_le
             }
         }
     }
-    assert_eq!(
-        Vec::from_iter(commands.into_iter().chain(changes)),
-        ["RetentionExpired"],
-        "these are newer, or missing"
-    );
-    assert!((1..=9).all(|level| refusals[&Level(level)].len() >= 10), "{refusals:?}");
+    assert_eq!(Vec::from_iter(commands.into_iter().chain(changes)), [""; 0], "no recorded log has these");
+    assert!((1..=10).all(|level| refusals[&Level(level)].len() >= 10), "{refusals:?}");
 }

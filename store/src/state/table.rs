@@ -4,6 +4,11 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Refusal};
+
+use crate::codes;
+
 /// An ordered map that is cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table<K, V> {
@@ -77,7 +82,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     }
 
     /// Iterates over the rows in the range `keys`, in key order.
-    pub fn range(&self, keys: std::ops::RangeInclusive<K>) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+    pub fn range(&self, keys: impl std::ops::RangeBounds<K>) -> impl DoubleEndedIterator<Item = (&K, &V)> {
         self.rows.range(keys).map(|(key, row)| (key, &**row))
     }
 
@@ -135,6 +140,15 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         }
         Arc::make_mut(&mut self.rows).get_mut(key).map(Arc::make_mut)
     }
+}
+
+/// Fails if `count` has reached `limit`. `what` names the counted items in the error.
+pub(crate) fn check_limit(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
+    if count < limit || planted::is(Bug::TableUnbounded) {
+        return Ok(());
+    }
+    let message = format!("the site has reached its limit, with {count} {what}");
+    Err(Refusal::new(Class::Failed, codes::TOO_MANY, message).remedy(format!("remove {what} that are not needed")))
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 use landfall_proto::id::{MemberId, Position, RequestId, UnixMillis};
 use landfall_proto::model::{Command, Found, Outcome, Proposal, Ticket, TicketKind};
 
-use super::fixture::{Bench, HOUR, JOIN, R1, entry, founding, replaces};
-use super::*;
 use crate::limits;
+use crate::state::State;
+use crate::state::fixture::{Bench, HOUR, JOIN, R1, entry, founding, replaces};
 
 #[test]
 fn cluster_initialization_is_idempotent_and_rejects_different_id() {
@@ -14,7 +14,7 @@ fn cluster_initialization_is_idempotent_and_rejects_different_id() {
     assert_eq!(bench.ok(Command::Found(Box::new(same.clone()))), Outcome::Done);
     let other = Found { cluster_id: 10, ..same };
     assert_eq!(bench.refused(Command::Found(Box::new(other))), "already_founded");
-    assert_eq!(bench.state.member_list().unwrap().members.len(), 1);
+    assert_eq!(bench.state.cluster.member_list().unwrap().members.len(), 1);
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn witness_or_non_member_cannot_claim_leadership() {
     let witness = bench.witness("rw", 9);
     assert_eq!(bench.refused(Command::Claim(witness)), "witness");
     assert_eq!(bench.refused(Command::Claim(MemberId::from_number(77))), "not_a_member");
-    assert_eq!(bench.state.claim.unwrap().member, R1);
+    assert_eq!(bench.state.cluster.claim.unwrap().member, R1);
 }
 
 #[test]
@@ -101,8 +101,8 @@ fn least_recently_used_raft_client_session_is_evicted_first() {
     }
     bench.propose(Some(RequestId { session: 0, sequence: 1 }), Command::Probe).unwrap();
     bench.propose(Some(RequestId { session: 9999, sequence: 1 }), Command::Probe).unwrap();
-    assert_eq!(bench.state.sessions.len(), limits::SESSIONS);
-    assert!(bench.state.sessions.contains(&0) && !bench.state.sessions.contains(&1));
+    assert_eq!(bench.state.sessions.0.len(), limits::SESSIONS);
+    assert!(bench.state.sessions.0.contains(&0) && !bench.state.sessions.0.contains(&1));
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn numbers_of_join_tokens_authorizations_and_cluster_members_are_limited() {
     assert_eq!(bench.refused(Command::AddTicket(more)), "too_many");
     bench.at += HOUR;
     bench.ticket(1000, TicketKind::Pair);
-    assert_eq!(bench.state.tickets.len(), 1, "expired ones make room");
+    assert_eq!(bench.state.cluster.tickets.len(), 1, "expired ones make room");
     for number in 0..limits::AUTHORIZATION_ENTRIES {
         bench.ok(Command::Authorize(entry(&format!("p{number}.contoso.com"), "T")));
     }

@@ -131,9 +131,9 @@ impl History {
             Phase::Detached | Phase::Unprotected if is_here => "unprotected",
             Phase::Detached | Phase::Unprotected => "",
         };
-        let is_away = state.vm(id).is_home && ["branched", "leaving", "receiving"].contains(&phase);
+        let is_away = state.vm(id).is_home() && ["branched", "leaving", "receiving"].contains(&phase);
         let more =
-            [("guest", state.home_of(id).is_some()), ("away", is_away), ("in_run", state.site.run_of(id).is_some())];
+            [("guest", state.vm(id).home().is_some()), ("away", is_away), ("in_run", state.runs.run_of(id).is_some())];
         more.into_iter().filter(|(_, fits)| *fits).map(|(word, _)| word).chain([phase]).collect()
     }
 
@@ -207,7 +207,7 @@ impl History {
             "NODE" => self.world.nodes[self.random.one_of(self.world.hosts_of(site))?].name.clone(),
             "LOST" => {
                 let state = self.world.state(site)?;
-                let holder = &state.members.get(&state.vm(self.id(vm)).promotion?.holder)?.node;
+                let holder = &state.cluster.members.get(&state.vm(self.id(vm)).failover()?.holder)?.node;
                 Some(holder.to_string()).filter(|holder| *holder != self.world.nodes[host].name)?
             }
             "TIME" => date(Duration::from_secs(self.now().as_secs().saturating_sub(3 + self.random.below(50) as u64)))
@@ -303,7 +303,7 @@ impl History {
         let is_own_site = line.split(' ').nth(2).is_some_and(|word| cap(site).starts_with(&word.to_lowercase()));
         let is_recovered = named
             .zip(self.world.state(site))
-            .is_some_and(|(vm, state)| state.vm(self.id(vm)).unknown_right.is_some_and(|mark| mark.lost_run));
+            .is_some_and(|(vm, state)| state.vm(self.id(vm)).unknown_right().is_some_and(|mark| mark.lost_run));
         let (vms, permit) = match line {
             _ if is_recovered && line.contains("--keep here") => {
                 return Vec::from_iter(named.map(|vm| (vm, Permit::Restart { site })));
@@ -338,7 +338,7 @@ impl History {
         // A committed restore starts its VM itself, so a plain failover gets no permit for that VM.
         let is_being_restored = |vm: &usize| {
             permit == Permit::Failover { site, before: None }
-                && self.world.state(site).is_some_and(|state| state.rewinds_to(self.id(*vm)).is_some())
+                && self.world.state(site).is_some_and(|state| state.vm(self.id(*vm)).rewinds_to().is_some())
         };
         vms.into_iter().filter(|vm| is_concerned(vm) && !is_being_restored(vm)).map(|vm| (vm, permit)).collect()
     }

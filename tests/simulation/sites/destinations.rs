@@ -31,7 +31,7 @@ impl History {
     }
 
     fn is_reversing(&self) -> bool {
-        let promotion = self.world.state(AWAY).and_then(|state| state.vm(self.id(DB)).promotion.cloned());
+        let promotion = self.world.state(AWAY).and_then(|state| state.vm(self.id(DB)).failover().cloned());
         promotion.is_some_and(|promotion| promotion.state == PromotionState::Reversing)
     }
 

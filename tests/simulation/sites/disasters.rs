@@ -158,8 +158,8 @@ impl History {
         self.wait_until(60 * A_WHILE, |history| history.arrivals > arrivals || history.is_idle()).await;
         self.watch();
         assert!(self.arrivals > arrivals, "the clean point is lost");
-        let holder = self.world.state(AWAY).unwrap().replicas.get(&self.id(DB)).unwrap().holder;
-        let holder = self.world.state(AWAY).unwrap().members.get(&holder).unwrap().node.to_string();
+        let holder = self.world.state(AWAY).unwrap().vm(self.id(DB)).replica().unwrap().holder;
+        let holder = self.world.state(AWAY).unwrap().cluster.members.get(&holder).unwrap().node.to_string();
         let holder = self.world.nodes.iter().position(|node| node.name == holder).unwrap();
         let events = self.world.call(holder, "event tail --no-follow").await.stdout;
         assert!(events.contains("which is now also point"), "the restored blocks were replicated again: {events}");
@@ -297,7 +297,7 @@ fn restore_with_no_undo_keeps_last_point_if_a_disk_was_added() {
             let last = history.world.read(0, "point create db").await["point"].as_u64().unwrap();
             history.run_following_remedies(HOME, &format!("vm restore db --point {target} --no-undo")).await;
             let away = history.world.state(AWAY).unwrap();
-            let labels = Vec::from_iter(away.site.labels_of(id, Default::default()));
+            let labels = Vec::from_iter(away.vm(id).labels(Default::default()));
             assert!(labels.iter().any(|label| label.undoes && label.point.sequence >= last), "{labels:?}");
         })
         .await
@@ -328,7 +328,7 @@ fn restore_refused_at_commit_shortens_retention_of_its_target_point() {
                 }
                 let away = history.world.state(AWAY).unwrap();
                 let [started, refused] = points.map(|point| {
-                    let mut labels = away.site.labels_of(history.id(DB), Default::default());
+                    let mut labels = away.vm(history.id(DB)).labels(Default::default());
                     labels.find(|label| label.point.sequence == point && label.text.contains("target")).unwrap().until.0
                 });
                 assert!(refused + 60_000 < started, "the refused restore keeps its pin until {refused}");

@@ -45,12 +45,12 @@ const TROUBLES: u64 = 7;
 
 impl History {
     fn content_at_home(&self, vm: usize) -> Option<HomeContent> {
-        Some(self.world.state(HOME)?.site.inbound.get(&self.id(vm))?.content)
+        Some(self.world.state(HOME)?.vm(self.id(vm)).inbound()?.content)
     }
 
     /// Returns true if a restore has written some of the database's disks at home, but not all.
     fn is_half_restored(&self) -> bool {
-        let is_writing = self.world.state(HOME).is_some_and(|state| state.site.half_restored.contains(&self.id(DB)));
+        let is_writing = self.world.state(HOME).is_some_and(|state| state.vm(self.id(DB)).is_half_restored());
         let all = self.hypervisors();
         let is_torn =
             |domain: &Domain| !domain.definition.read().is_ok_and(|disks| all.ledger.time_of(DB, &disks).is_ok());
@@ -58,7 +58,7 @@ impl History {
     }
 
     pub(super) async fn until(&mut self, moment: Moment) {
-        let step_at = |state: &State| state.site.run_of(self.id(DB)).map(|(_, row)| row.progress.step);
+        let step_at = |state: &State| state.runs.run_of(self.id(DB)).map(|(_, row)| row.progress.step);
         let deadline = self.now() + 10 * MINUTE;
         while !match moment {
             Moment::Step { site, step } => self.world.state(site).is_some_and(|state| step_at(&state) >= Some(step)),
@@ -77,11 +77,11 @@ impl History {
         let state = self.world.state(AWAY).unwrap();
         for vm in self.vms().map(|vm| self.id(vm)) {
             assert_eq!(
-                state.replicas.get(&vm).map(|replica| replica.in_sync.len()),
+                state.vm(vm).replica().map(|replica| replica.in_sync.len()),
                 Some(2),
                 "the VM needs two in-sync copies"
             );
-            assert!(state.makes_own_points(vm) || !state.site.holds_release(vm), "the VM gets no more points");
+            assert!(state.vm(vm).makes_own_points() || !state.runs.holds_release(vm), "the VM gets no more points");
         }
     }
 
@@ -114,7 +114,7 @@ impl History {
         let writer = self
             .world
             .state(HOME)
-            .and_then(|state| Some(state.members.get(&state.inbound_host(self.id(DB))?)?.node.clone()));
+            .and_then(|state| Some(state.cluster.members.get(&state.vm(self.id(DB)).inbound_host()?)?.node.clone()));
         let host_home =
             self.world.nodes.iter().position(|node| node.name == writer.as_ref().unwrap().as_str()).unwrap();
         match kind {

@@ -67,7 +67,7 @@ impl History {
                 Phase::FailedOver { state, .. } => state.is_over(),
                 phase => phase == Phase::Returning,
             };
-            state.site.active().all(|(_, run)| run.options.keep) && !self.vms().any(is_moving)
+            state.runs.active().all(|(_, run)| run.options.keep) && !self.vms().any(is_moving)
         })
     }
 
@@ -77,7 +77,7 @@ impl History {
         let id = self.id(vm);
         let is_sent_from = |site: usize| {
             let state = self.world.state(site)?;
-            let to = state.vm(id).primary.filter(|_| state.vm(id).phase() == Phase::Sending)?.to.to_string();
+            let to = state.vm(id).primary().filter(|_| state.vm(id).phase() == Phase::Sending)?.to.to_string();
             let to = self.world.sites().find(|other| cap(*other) == to)?;
             let has_all = |host: usize| {
                 let folder = self.hypervisors().hosts[host].storage().join(id.to_string());

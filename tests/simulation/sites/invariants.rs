@@ -88,7 +88,7 @@ impl History {
 
     fn note_restores(&mut self) {
         for state in self.world.sites().filter_map(|site| self.world.state(site)) {
-            let writing = state.site.restores().filter(|(.., row)| row.progress.step >= RunStep::Released);
+            let writing = state.runs.restores().filter(|(.., row)| row.progress.step >= RunStep::Released);
             let targets = writing.filter_map(|(.., row)| Some((row.progress.point?.root, row.progress.taken_at?.0)));
             self.watch.restored.extend(targets);
         }
@@ -97,7 +97,7 @@ impl History {
     fn record_vms_kept_off(&self) {
         for (site, vm) in self.world.sites().flat_map(|site| self.vms().map(move |vm| (site, self.id(vm)))) {
             let is_kept_off = self.world.state(site).is_some_and(|state| {
-                state.stays_off(vm) && state.vm(vm).promotion.is_some_and(|promotion| !promotion.state.is_over())
+                state.vm(vm).stays_off() && state.vm(vm).failover().is_some_and(|promotion| !promotion.state.is_over())
             });
             for host in self.world.hosts_of(site).into_iter().filter(|_| is_kept_off) {
                 self.hypervisors().kept_off(host, vm);
@@ -147,7 +147,7 @@ impl History {
         let Arrival::SetBack { by, lost_since, replaced } = arrival else { return true };
         let Some(state) = self.world.state(self.world.nodes[*host].site) else { return false };
         let announced = match by {
-            Permit::Failover { .. } => state.vm(self.id(*vm)).promotion.map(|promotion| {
+            Permit::Failover { .. } => state.vm(self.id(*vm)).failover().map(|promotion| {
                 // The loss counts from the command. Its point may be read back before the failover is committed.
                 let typed_at = self.failovers_typed_at.iter().map(|at| WALL_START.0 + at.as_millis() as u64);
                 let typed_at = typed_at.rev().find(|at| *at <= promotion.started_at.0);
@@ -160,7 +160,7 @@ impl History {
             }),
             Permit::Restart { .. } => self.watch.announced.get(vm).map(|at| WALL_START.0 + at.as_millis() as u64),
             _ => {
-                let restores = state.site.runs.values().filter(|run| run.goal.is_restore());
+                let restores = state.runs.values().filter(|run| run.goal.is_restore());
                 restores.filter_map(|run| Some(run.row(self.id(*vm))?.progress.taken_at?.0)).min()
             }
         };
@@ -170,8 +170,7 @@ impl History {
             judged.unwrap_or_else(|fault| self.hypervisors().fault(fault));
         }
         // The other kind of restore keeps the replaced data as a branch.
-        let last =
-            state.site.runs.values().filter(|run| run.goal.is_restore() && run.row(self.id(*vm)).is_some()).last();
+        let last = state.runs.values().filter(|run| run.goal.is_restore() && run.row(self.id(*vm)).is_some()).last();
         if let Some(replaced) = replaced.as_ref().filter(|_| last.is_none_or(|run| run.goal == Goal::Restore)) {
             // The replaced data must be in the restore's undo point now. An operator may remove that point later.
             self.check_no_write_lost();
@@ -186,7 +185,7 @@ impl History {
         let is_quiet = self
             .world
             .state(site)
-            .is_some_and(|state| state.site.active().next().is_none() && state.rewinds_to(self.id(vm)).is_none());
+            .is_some_and(|state| state.runs.active().next().is_none() && state.vm(self.id(vm)).rewinds_to().is_none());
         let mut all = self.hypervisors();
         let runs =
             all.running(self.id(vm)).into_iter().any(|host| all.hosts[host].site == site && all.has_answered(host));
@@ -205,7 +204,7 @@ impl History {
             let (id, (site, _)) = (self.id(vm), self.hypervisors().ledger.counts_at(vm));
             let phases: Vec<Phase> = states.iter().map(|state| state.vm(id).phase()).collect();
             let is_in_run =
-                states.iter().any(|state| state.site.run_of(id).is_some() || state.rewinds_to(id).is_some());
+                states.iter().any(|state| state.runs.run_of(id).is_some() || state.vm(id).rewinds_to().is_some());
             let runs = self.hypervisors().running(id).iter().any(|host| self.world.nodes[*host].site == site);
             let is_sent =
                 phases[site] == Phase::Sending && phases.iter().filter(|phase| **phase == Phase::Sending).count() == 1;

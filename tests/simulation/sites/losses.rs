@@ -139,7 +139,7 @@ impl History {
         for host in 0..self.world.nodes.len() {
             let Some(state) = self.world.state(self.world.nodes[host].site) else { continue };
             let node = &mut self.world.nodes[host];
-            node.is_removed |= state.member_named(&node.name.parse().unwrap()).is_none();
+            node.is_removed |= state.cluster.member_named(&node.name.parse().unwrap()).is_none();
         }
     }
 

@@ -63,7 +63,7 @@ impl History {
     pub(super) async fn continue_failovers(&mut self, site: usize) {
         let is_waiting = |vm: &usize| {
             let state = self.world.state(site).unwrap();
-            landfall_store::state::imports::awaits_start(&state, self.id(*vm)).is_some()
+            state.vm(self.id(*vm)).awaits_start().is_some()
         };
         for vm in self.vms().filter(is_waiting).collect::<Vec<_>>() {
             self.run_command(self.world.agents_of(site)[0], &format!("vm start {}", self.name(vm)), false).await;
@@ -225,7 +225,7 @@ impl History {
         }
         // The protection rule has its turn.
         self.pass(8 * A_WHILE).await;
-        assert!(self.world.state(HOME).unwrap().primaries.is_empty());
+        assert!(self.world.state(HOME).unwrap().vms.primaries.is_empty());
         assert!(!self.hypervisors().hosts[HOME].bars(self.id(0)), "a report bars nothing");
         self.expect(HOME, "vm start db", 3).await
     }

@@ -64,8 +64,8 @@ impl History {
         let is_in = |site, phase: Phase| {
             self.world.state(site).is_some_and(|state| {
                 let is_unpaused = |id| {
-                    state.vm(id).primary.is_none_or(|primary| primary.paused.is_none())
-                        && state.vm(id).replica.is_none_or(|replica| replica.paused.is_none())
+                    state.vm(id).primary().is_none_or(|primary| primary.paused.is_none())
+                        && state.vm(id).replica().is_none_or(|replica| replica.paused.is_none())
                 };
                 self.vms.iter().all(|id| state.vm(*id).phase() == phase && is_unpaused(*id))
             })
@@ -193,8 +193,8 @@ impl History {
         let folder = self.hypervisors().hosts[host].storage().join(self.id(vm).to_string());
         let state = self.world.state(AWAY).unwrap();
         let in_a_week = date(self.now() + ALMOST_A_WEEK).0;
-        let labels = state.site.labels_of(self.id(vm), in_a_week).map(|label| label.point.sequence);
-        let holds = state.replaced_holds(self.id(vm), in_a_week).into_iter().map(|(point, _)| point);
+        let labels = state.vm(self.id(vm)).labels(in_a_week).map(|label| label.point.sequence);
+        let holds = state.vm(self.id(vm)).replaced_holds(in_a_week).into_iter().map(|(point, _)| point);
         let kept = Vec::from_iter(labels.chain(holds));
         let points = points_in(&folder).into_iter().filter(|point| kept.contains(&point.sequence));
         let is_kept = points.map(|point| read_point(&folder, &point).unwrap()).any(|disks| has_state(&disks));
@@ -402,7 +402,7 @@ fn failover_does_not_start_from_undo_point_of_host_restored_from_backup() {
                 let plan = history.expect(AWAY, &format!("site failover {} --dry-run", cap(HOME)), 0).await;
                 assert!(plan.contains("went back in time"), "{plan}");
                 history.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
-                let promotion = history.world.state(AWAY).unwrap().promotions.get(&history.id(0)).cloned();
+                let promotion = history.world.state(AWAY).unwrap().vm(history.id(0)).failover().cloned();
                 assert_eq!(promotion.unwrap().point.sequence, newer[0].0);
             }
         })

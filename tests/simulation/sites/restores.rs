@@ -73,7 +73,7 @@ impl History {
     /// Returns the step of the database's restore, which may have ended.
     fn last_restore_step(&self) -> Option<RunStep> {
         let state = self.world.state(HOME)?;
-        state.site.runs.values().filter(|run| run.goal == Goal::Restore).last().map(|run| run.vms[0].progress.step)
+        state.runs.values().filter(|run| run.goal == Goal::Restore).last().map(|run| run.vms[0].progress.step)
     }
 
     /// Accepts the loss that `--no-undo` announces: the writes of the stopped database that are in no point.
@@ -201,7 +201,7 @@ async fn history(seed: u64) -> String {
         history.run_command_at_site(HOME, "vm resume web").await;
         history.end().await;
         let home = history.world.state(HOME).unwrap();
-        assert!(!home.site.half_restored.contains(&history.id(DB)), "the images stay half written");
+        assert!(!home.vm(history.id(DB)).is_half_restored(), "the images stay half written");
     })
     .await
 }

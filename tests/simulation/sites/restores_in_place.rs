@@ -22,7 +22,7 @@ pub(super) const LOW_FREE_BYTES: u64 = 170 << 10;
 
 impl History {
     fn step_of_restore(&self) -> Option<RunStep> {
-        Some(self.world.state(HOME)?.site.restore_of(self.id(DB))?.2.progress.step)
+        Some(self.world.state(HOME)?.runs.restore_of(self.id(DB))?.2.progress.step)
     }
 
     /// The newest point of the database at the other site, which must have one host.
@@ -53,7 +53,7 @@ impl History {
             sleep(Duration::from_millis(1)).await;
         }
         let away = self.world.state(AWAY).unwrap();
-        let mut labels = away.site.labels_of(self.id(DB), Default::default());
+        let mut labels = away.vm(self.id(DB)).labels(Default::default());
         assert!(labels.any(|label| label.text.contains("target")), "the point that it needs may expire");
     }
 }

@@ -53,7 +53,7 @@ impl History {
         let (Some(mut seen), state) = (self.watch.holds.take(), self.world.state(AWAY)) else { return };
         for (vm, state) in self.vms().filter_map(|vm| Some((vm, state.as_ref()?))) {
             let holds = seen.0.entry(vm).or_default();
-            for (number, _) in state.replaced_holds(self.id(vm), date(self.now()).0) {
+            for (number, _) in state.vm(self.id(vm)).replaced_holds(date(self.now()).0) {
                 if holds.iter().all(|(known, _)| *known != number) {
                     holds.push((number, self.point_at_away(vm, number)));
                 }
@@ -221,7 +221,8 @@ fn newer_data_outlasts_an_image_from_a_backup_without_an_alert() {
             history.overwrite_images(0, DB, &backup, true);
             history.let_points_pass().await;
             assert_eq!(history.finding_at_away("unusual_change").await, None);
-            let (held, _) = history.world.state(AWAY).unwrap().replaced_holds(history.id(DB), date(history.now()).0)[0];
+            let (held, _) =
+                history.world.state(AWAY).unwrap().vm(history.id(DB)).replaced_holds(date(history.now()).0)[0];
             let has_held =
                 |host: &usize| points_in(&history.replica_folder(*host, DB)).iter().any(|point| point.sequence == held);
             assert_eq!(history.world.hosts_of(AWAY).into_iter().filter(has_held).count(), 2, "a copy lacks the point");
@@ -244,7 +245,7 @@ fn replaced_point_is_pinned_while_the_replica_site_has_no_quorum() {
             history.expect(AWAY, "settings set copies=1", 0).await;
             history.pass(A_WHILE).await;
             let state = history.world.state(AWAY).unwrap();
-            let holder = &state.members.get(&state.replicas.get(&history.id(DB)).unwrap().holder).unwrap().node;
+            let holder = &state.cluster.members.get(&state.vm(history.id(DB)).replica().unwrap().holder).unwrap().node;
             let (holder, others): (Vec<usize>, Vec<usize>) = history
                 .world
                 .hosts_of(AWAY)
@@ -262,7 +263,7 @@ fn replaced_point_is_pinned_while_the_replica_site_has_no_quorum() {
             while history.repair(1, true).await {}
             history.let_points_pass().await;
             let now = date(history.now() + Duration::from_secs(6 * 86_400)).0;
-            assert_eq!(history.world.state(AWAY).unwrap().replaced_holds(history.id(DB), now).len(), 1);
+            assert_eq!(history.world.state(AWAY).unwrap().vm(history.id(DB)).replaced_holds(now).len(), 1);
         })
         .await
     });

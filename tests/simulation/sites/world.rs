@@ -196,7 +196,7 @@ impl World {
         let is_known = |vm: &usize| {
             let (site, id) = (all.ledger.counts_at(*vm).0, all.vms[*vm].0);
             let has_failed_over = |state: Arc<State>| {
-                state.vm(id).promotion.is_some_and(|failover| !failover.state.is_over())
+                state.vm(id).failover().is_some_and(|failover| !failover.state.is_over())
                     && state.vm(id).peer().is_some_and(|peer| peer.as_str() == cap(home.site))
             };
             site != home.site

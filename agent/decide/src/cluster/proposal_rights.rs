@@ -118,8 +118,8 @@ pub fn allowed_proposer(command: &Command) -> AllowedProposer {
 
 /// Fails if `from` may not propose `command`. An unknown VM passes here and is rejected when the command is applied.
 pub fn check_proposer(state: &State, from: &Member, command: &Command) -> Result<(), Refusal> {
-    let receives = |vm: &VmId| state.replicas.get(vm).is_none_or(|replica| replica.receiver() == from.id);
-    let sends = |vm: &VmId| state.primaries.get(vm).is_none_or(|primary| primary.sender == Some(from.id));
+    let receives = |vm: &VmId| state.vms.replicas.get(vm).is_none_or(|replica| replica.receiver() == from.id);
+    let sends = |vm: &VmId| state.vms.primaries.get(vm).is_none_or(|primary| primary.sender == Some(from.id));
     let (is_allowed, required_proposer) = match allowed_proposer(command) {
         AllowedProposer::Anyone => (true, ""),
         AllowedProposer::DataNode => (!from.witness, "a host that can run VMs"),

@@ -22,7 +22,9 @@ pub enum Step {
 
 /// Returns the next step. The old CA is retired once all members and peers have switched, or the deadline passes.
 pub fn next_step(state: &State, now: UnixMillis) -> Step {
-    let (Some(rotation), Some((members, peers))) = (&state.ca.rotation, state.waits_for()) else { return Step::None };
+    let (Some(rotation), Some((members, peers))) = (&state.trust.ca.rotation, state.site().waits_for()) else {
+        return Step::None;
+    };
     let timed_out = u128::from(now.0.saturating_sub(rotation.begun_at.0)) >= ROTATION_MOST.as_millis();
     if timed_out || (members.is_empty() && peers.is_empty()) { Step::Retire } else { Step::Wait }
 }

@@ -95,19 +95,19 @@ impl GroupAdmission {
 /// Returns the VMs whose planned failover to the same site began before that of `primary`, and that may not be running
 /// there yet. Later ones do not count, or two VMs would each be refused because of the other.
 pub fn earlier_departures(state: &State, primary: &Primary) -> Vec<VmId> {
-    let own_departure = state.vm(primary.vm.id).departure;
+    let own_departure = state.vm(primary.vm.id).departure();
     let is_ahead = |vm: &VmId, departure: &Departure| {
         let is_under_way = match departure.state {
             DepartureState::Preparing | DepartureState::Released(_) => true,
-            DepartureState::Departed(_) => state.site.debts.contains(vm),
+            DepartureState::Departed(_) => state.vms.pending_starts.contains(vm),
             DepartureState::Recalling(_) => false,
         };
         is_under_way
             && own_departure.is_none_or(|own| departure.order < own.order)
-            && state.primaries.get(vm).is_some_and(|other| other.to == primary.to)
+            && state.vms.primaries.get(vm).is_some_and(|other| other.to == primary.to)
     };
-    let vms = state.primaries.keys().copied();
-    vms.filter(|vm| state.vm(*vm).departure.is_some_and(|departure| is_ahead(vm, departure))).collect()
+    let vms = state.vms.primaries.keys().copied();
+    vms.filter(|vm| state.vm(*vm).departure().is_some_and(|departure| is_ahead(vm, departure))).collect()
 }
 
 /// Returns the error that delays stopping a VM until the host or site `checker` has completed its preflight check.

@@ -6,7 +6,6 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{HomeContent, PromotionId, Side};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_store::state::takeover::is_barred_by_takeover;
 
 /// Where a VM exists and runs, as reported by the hosts of a site.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,15 +30,15 @@ impl ObservedHosts {
 /// Returns true if `host` must prevent `vm` from starting.
 pub fn is_barred(state: &State, vm: VmId, host: MemberId) -> bool {
     let record = state.vm(vm);
-    match record.replica {
-        Some(_) => held_promotion(&record, host).is_none() || is_barred_by_takeover(state, vm),
-        None => state.is_locked(vm),
+    match record.replica() {
+        Some(_) => held_promotion(&record, host).is_none() || state.vm(vm).is_barred_by_takeover(),
+        None => state.vm(vm).is_locked(),
     }
 }
 
 /// Returns the active failover that gives `host` the right to run `vm`, if any.
 pub fn held_promotion(vm: &VmRecord<'_>, host: MemberId) -> Option<PromotionId> {
-    vm.promotion
+    vm.failover()
         .filter(|promotion| promotion.holder == host && !promotion.state.is_over())
         .map(|promotion| promotion.id)
 }
@@ -48,18 +47,18 @@ pub fn held_promotion(vm: &VmRecord<'_>, host: MemberId) -> Option<PromotionId> 
 ///
 /// Excludes the host that imports the old disks into a replica, because the import sets the definition aside.
 pub fn is_old_copy(vm: &VmRecord<'_>, host: MemberId) -> bool {
-    let is_importing = |holder| vm.returning.is_some() && holder == host;
-    vm.lineage.is_some() && vm.replica.is_some_and(|replica| !is_importing(replica.holder))
+    let is_importing = |holder| vm.returning().is_some() && holder == host;
+    vm.lineage().is_some() && vm.replica().is_some_and(|replica| !is_importing(replica.holder))
 }
 
 /// Returns true if this site has committed to ending its local copies of `vm`, because it gave the VM up or the VM is
 /// arriving from the other site.
 pub fn must_end_local_copies(state: &State, vm: VmId) -> bool {
     let record = state.vm(vm);
-    let has_chosen_other = record.rival.is_some_and(|rival| rival.keep == Some(Side::There))
-        || record.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There));
-    let is_arriving = state.site.run_of(vm).is_some_and(|(run, _)| run.arrives && run.goal.has_two_halves());
-    let is_replaced = record.replica.is_some() && record.lineage.is_some() && (is_arriving || record.is_pinned());
+    let has_chosen_other = record.rival().is_some_and(|rival| rival.keep == Some(Side::There))
+        || record.unknown_right().is_some_and(|mark| mark.decided == Some(Side::There));
+    let is_arriving = state.runs.run_of(vm).is_some_and(|(run, _)| run.arrives && run.goal.has_two_halves());
+    let is_replaced = record.replica().is_some() && record.lineage().is_some() && (is_arriving || record.is_pinned());
     record.is_released() || has_chosen_other || is_replaced
 }
 
@@ -74,10 +73,10 @@ pub struct Arrival {
 
 /// Returns true if the site canceled the failover of a VM that is on `host`, without involving that host.
 pub fn is_failover_revoked(vm: &VmRecord<'_>, host: MemberId, arrival: Arrival) -> bool {
-    if vm.replica.is_none() || vm.returning.is_some() || vm.is_right_unknown() {
+    if vm.replica().is_none() || vm.returning().is_some() || vm.is_right_unknown() {
         return false;
     }
-    match vm.promotion {
+    match vm.failover() {
         Some(promotion) if promotion.holder == host => false,
         Some(promotion) if !arrival.was_started_here => promotion.state.is_over(),
         _ => !arrival.may_be_forgotten,
@@ -86,24 +85,23 @@ pub fn is_failover_revoked(vm: &VmRecord<'_>, host: MemberId, arrival: Arrival) 
 
 /// Returns the host that has the images which `vm` left at its home site, if that host is live and not drained.
 pub fn old_images_host(state: &State, vm: VmId, live: &BTreeSet<MemberId>) -> Option<MemberId> {
-    let definition = state.home_definition(vm).filter(|home| Some(home.left_by) == state.left_by(vm))?;
-    let host = state.member_named(&definition.node)?.id;
-    (live.contains(&host) && !state.drained.contains(&host)).then_some(host)
+    let definition = state.vm(vm).home_definition().filter(|home| Some(home.left_by) == state.vm(vm).left_by())?;
+    let host = state.cluster.member_named(&definition.node)?.id;
+    (live.contains(&host) && !state.cluster.drained.contains(&host)).then_some(host)
 }
 
 /// Returns true if a definition of `vm` on `host` would start from older disks than those that a failback wrote.
 pub fn is_outdated(state: &State, vm: VmId, host: MemberId) -> bool {
-    let is_written = state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
-    is_written && state.inbound_host(vm).is_some_and(|writer| writer != host)
+    let is_written = state.vm(vm).inbound().is_some_and(|inbound| inbound.content != HomeContent::Old);
+    is_written && state.vm(vm).inbound_host().is_some_and(|writer| writer != host)
 }
 
 #[cfg(test)]
 mod tests {
-    use landfall_proto::id::{Root, UnixMillis};
-    use landfall_proto::model::{FailoverKind, PointName, Promotion, PromotionState};
+    use landfall_api::shapes::next::Action;
 
     use super::*;
-    use crate::replica_host::copies::tests::replica;
+    use crate::vms::two_sites_tests::{Sites, VM};
 
     #[test]
     fn vm_is_off_only_if_last_host_reports_off_and_no_other_runs_it() {
@@ -118,27 +116,16 @@ mod tests {
 
     #[test]
     fn failed_over_vm_is_not_stopped_if_its_failover_may_have_been_lost_from_cluster_state() {
-        let (state, replica) = (State::default(), replica(&[1]));
-        let promotion = |state| Promotion {
-            id: PromotionId(1),
-            parent: None,
-            kind: FailoverKind::Unplanned,
-            point: PointName { sequence: 1, root: Root([0; 32]) },
-            holder: replica.holder,
-            order: None,
-            state,
-            started_at: UnixMillis(0),
-            loss: Default::default(),
-        };
-        let is_stopped = |promotion: Option<Promotion>, came| {
-            let vm = VmRecord { replica: Some(&replica), promotion: promotion.as_ref(), ..state.vm(replica.vm.id) };
-            is_failover_revoked(&vm, MemberId::from_number(2), came)
-        };
+        let at_rest = Sites::new();
+        let running = at_rest.given(1, Action::Unplanned).unwrap();
+        let cancelling = running.given(1, Action::Cancel).unwrap();
+        let is_stopped =
+            |sites: &Sites, came| is_failover_revoked(&sites.states[1].vm(VM), MemberId::from_number(2), came);
         let migrated = Arrival { was_started_here: false, may_be_forgotten: false };
-        assert!(!is_stopped(Some(promotion(PromotionState::Running)), migrated));
-        assert!(is_stopped(Some(promotion(PromotionState::Withdrawing)), migrated));
+        assert!(!is_stopped(&running, migrated));
+        assert!(is_stopped(&cancelling, migrated));
         let started = Arrival { was_started_here: true, may_be_forgotten: false };
-        assert!(is_stopped(None, started));
-        assert!(!is_stopped(None, Arrival { may_be_forgotten: true, ..started }));
+        assert!(is_stopped(&at_rest, started));
+        assert!(!is_stopped(&at_rest, Arrival { may_be_forgotten: true, ..started }));
     }
 }

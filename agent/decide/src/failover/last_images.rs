@@ -4,26 +4,26 @@ use landfall_proto::id::VmId;
 use landfall_proto::message::rounds::UNSTORED;
 use landfall_proto::model::{FailoverStep, PointName, PromotionId};
 use landfall_store::State;
-use landfall_store::state::last_images::{LastImages, images_to_resume, last_images};
+use landfall_store::state::LastImages;
 
 /// Returns the last images of `vm`, unless the current failover has taken them over.
 pub fn unused_images(state: &State, vm: VmId) -> Option<LastImages> {
-    let failover = state.vm(vm).promotion.map(|promotion| promotion.id);
-    last_images(state, vm).filter(|images| failover.is_none() || images.resumed_by != failover)
+    let failover = state.vm(vm).failover().map(|promotion| promotion.id);
+    state.vm(vm).last_images().filter(|images| failover.is_none() || images.resumed_by != failover)
 }
 
 /// Returns the last images of `vm` if the failover `id` has taken them over.
 pub fn resumed_images(state: &State, vm: VmId, id: PromotionId) -> Option<LastImages> {
-    last_images(state, vm).filter(|images| images.resumed_by == Some(id))
+    state.vm(vm).last_images().filter(|images| images.resumed_by == Some(id))
 }
 
 /// Returns the last images of `vm` if a failover can use them, and they are newer than the replica's `newest` point.
 pub fn images_newer_than(state: &State, vm: VmId, newest: PointName) -> Option<LastImages> {
-    let images = images_to_resume(state, vm, UNSTORED)?;
+    let images = state.vm(vm).images_to_resume(UNSTORED)?;
     // After a cancelled failover, a fork lists old content under a new number.
-    let origin = state.fork_of(vm).filter(|fork| fork.number == newest.sequence).map(|fork| fork.from);
+    let origin = state.vm(vm).fork().filter(|fork| fork.number == newest.sequence).map(|fork| fork.from);
     // After a second one, that content comes from the fork that ended the first, which had started from the images.
-    let ends_cancelled = |from: PointName| state.cancelled_at(vm, from.sequence.saturating_sub(1)).is_some();
+    let ends_cancelled = |from: PointName| state.vm(vm).cancelled_at(from.sequence.saturating_sub(1)).is_some();
     let is_relisted = origin.is_some_and(|from| {
         from.sequence <= images.newer_than
             || from.root == images.base.root

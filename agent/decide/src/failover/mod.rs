@@ -22,8 +22,8 @@ use landfall_proto::message::control::{Consistency, HandOffRequest, Point, Point
 use landfall_proto::message::reading::Note;
 use landfall_proto::message::rewind::TrailFigures;
 use landfall_proto::model::{
-    DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Primary, Promotion, PromotionId, Replica, RunStep,
-    SiteRun, VmSpec,
+    Departure, DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Primary, Promotion, PromotionId,
+    Replica, RunStep, SiteRun, VmSpec,
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -48,17 +48,18 @@ pub fn request_for_state(state: DepartureState) -> Option<HandOffRequest> {
 ///
 /// A site that already runs a diverged copy (branch) of the VM can never accept the handover. It is asked to decline
 /// instead, because an open handover blocks failback.
-pub fn handover_request(vm: &VmRecord<'_>) -> Option<HandOffRequest> {
-    let request = request_for_state(vm.departure?.state)?;
-    Some(if request == HandOffRequest::Take && vm.rival.is_some() { HandOffRequest::Decline } else { request })
+pub fn handover_request(vm: &VmRecord<'_>, departure: &Departure) -> Option<HandOffRequest> {
+    let request = request_for_state(departure.state)?;
+    Some(if request == HandOffRequest::Take && vm.rival().is_some() { HandOffRequest::Decline } else { request })
 }
 
 /// Returns true if the node that shut `vm` down must not release it to the other site yet. If the VM has failed in a
 /// site-wide move, it waits for that move to be canceled. It would otherwise move without the other VMs.
 pub fn is_release_blocked(state: &State, vm: VmId) -> bool {
     let has_failed = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.step == RunStep::Failed);
-    let mut outbound_runs = state.site.active().map(|(_, run)| run).filter(|run| !run.arrives);
-    state.site.holds_release(vm) || outbound_runs.any(|run| has_failed(run) && state.refuse_released(run).is_ok())
+    let mut outbound_runs = state.runs.active().map(|(_, run)| run).filter(|run| !run.arrives);
+    state.runs.holds_release(vm)
+        || outbound_runs.any(|run| has_failed(run) && state.vm_records().refuse_released(run).is_ok())
 }
 
 /// Returns the step that the primary site commits after a handover response. The response may be stale: `Taken` can

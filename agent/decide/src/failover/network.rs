@@ -14,7 +14,6 @@ use landfall_proto::model::{
 use landfall_proto::refusal::quoted;
 use landfall_proto::replica_record::MappingRule;
 use landfall_store::State;
-use landfall_store::state::imports::mapping_rules;
 
 /// A subnet mapping rule: (subnet at the primary site, subnet at this site), with equal prefix lengths.
 pub type SubnetRule = (Subnet, Subnet);
@@ -193,7 +192,7 @@ fn longest_match(rules: &[SubnetRule], covers: impl Fn(&Subnet) -> bool) -> Opti
 
 /// Plans the adapters' addresses for a failover of `replica`.
 pub fn plan_for_replica(state: &State, replica: &Replica) -> Vec<AdapterPlan> {
-    plan_for_vm(state, &replica.vm, &mapping_rules(state, replica.vm.id, &replica.primary))
+    plan_for_vm(state, &replica.vm, &state.vm(replica.vm.id).mapping_rules(&replica.primary))
 }
 
 fn subnet_rules(rules: &[MappingRule]) -> Vec<SubnetRule> {
@@ -201,21 +200,20 @@ fn subnet_rules(rules: &[MappingRule]) -> Vec<SubnetRule> {
 }
 
 fn plan_for_vm(state: &State, vm: &VmSpec, with_servers: &[MappingRule]) -> Vec<AdapterPlan> {
-    let home = state.homes.get(&vm.id).map_or(&[][..], Vec::as_slice);
+    let home = state.vm(vm.id).home_adapters().map_or(&[][..], Vec::as_slice);
     let rules = subnet_rules(with_servers);
-    let mut plans = plan_adapters(&vm.adapters, &state.addresses_of(vm.id).collect(), &rules, home);
+    let mut plans = plan_adapters(&vm.adapters, &state.vm(vm.id).addresses().collect(), &rules, home);
     // Only a report from Landfall's script in the guest is exact. The guest agent's own list lacks gateways and shows
     // leases as static.
     let is_from_script = |adapter: &GuestAdapter| !adapter.leased.is_empty() || !adapter.fixed.gateways.is_empty();
-    let script_report =
-        state.site.guest_networks.get(&vm.id).filter(|report| report.adapters.iter().any(is_from_script));
+    let script_report = state.vm(vm.id).guest_network().filter(|report| report.adapters.iter().any(is_from_script));
     for plan in &mut plans {
         let Some(report) = script_report.and_then(|report| report.adapter(&plan.adapter.mac)) else { continue };
         // A static address next to a lease is an alias or a floating address, and the adapter needs DHCP.
         let unleased = Family::BOTH.into_iter().filter(|family| !report.leased.has(*family));
         unleased.for_each(|family| plan.reported.extend(report.fixed.of(family)));
     }
-    let report = state.site.guest_networks.get(&vm.id).filter(|_| !state.homes.contains(&vm.id));
+    let report = state.vm(vm.id).guest_network().filter(|_| !state.vm(vm.id).is_home());
     for plan in plans.iter_mut().filter(|plan| plan.adapter.kind == AdapterKind::Synthetic) {
         for (family, planned) in &mut plan.families {
             // Addresses that the guest reported are used only if a rule matches. Otherwise the guest is left unchanged.
@@ -249,11 +247,11 @@ fn override_servers(addresses: &mut Addresses, RuleServers { gateways, dns }: &R
 /// Returns the addresses of `vm` that this site controls: from a setting, from its record as the VM's home, or within a
 /// rule's target subnet. Neither another site nor a guest can add any other address.
 pub fn locally_assigned_addresses(state: &State, vm: VmId, peer: &Fqdn) -> Vec<IpAddr> {
-    let rules = mapping_rules(state, vm, peer);
+    let rules = state.vm(vm).mapping_rules(peer);
     let is_in_mapped_subnet = |address: &HostAddress| rules.iter().any(|rule| rule.to.contains(&address.ip()));
-    let at_home = state.site.guest_networks.get(&vm).filter(|_| state.homes.contains(&vm));
+    let at_home = state.vm(vm).guest_network().filter(|_| state.vm(vm).is_home());
     let mut chosen = Vec::new();
-    for plan in state.replicated(vm).map(|spec| plan_for_vm(state, spec, &rules)).unwrap_or_default() {
+    for plan in state.vm(vm).spec().map(|spec| plan_for_vm(state, spec, &rules)).unwrap_or_default() {
         for (family, FamilyPlan { origin, addresses }) in plan.families {
             let is_set = matches!(origin, Origin::Setting | Origin::Home) && !addresses.is_empty();
             // A guest that returns home uses the addresses configured on its disk.
@@ -270,8 +268,8 @@ pub fn locally_assigned_addresses(state: &State, vm: VmId, peer: &Fqdn) -> Vec<I
 
 /// Returns a warning for each emulated adapter of `replica` that matches a rule but cannot be readdressed.
 pub fn emulated_adapter_warnings(state: &State, replica: &Replica) -> Vec<String> {
-    let rules = subnet_rules(&mapping_rules(state, replica.vm.id, &replica.primary));
-    let report = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id));
+    let rules = subnet_rules(&state.vm(replica.vm.id).mapping_rules(&replica.primary));
+    let report = state.vm(replica.vm.id).guest_network().filter(|_| !state.vm(replica.vm.id).is_home());
     let is_covered = |adapter: &&Adapter| {
         let addresses =
             report.and_then(|report| report.adapter(&adapter.mac)).map_or(&adapter.network, |report| &report.fixed);
@@ -284,7 +282,7 @@ pub fn emulated_adapter_warnings(state: &State, replica: &Replica) -> Vec<String
 
 /// Returns the cause and remedy if the planned addresses cannot be applied in the guest of `replica`.
 pub fn readdress_problem(state: &State, replica: &Replica) -> Option<(&'static str, &'static str)> {
-    let report = state.site.guest_networks.get(&replica.vm.id).filter(|_| !state.homes.contains(&replica.vm.id))?;
+    let report = state.vm(replica.vm.id).guest_network().filter(|_| !state.vm(replica.vm.id).is_home())?;
     let why = match report.readdressing {
         Readdressing::ByAgent | Readdressing::BySeed => return None,
         Readdressing::NoAgent => {

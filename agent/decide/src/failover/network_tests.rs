@@ -144,7 +144,7 @@ proptest! {
 /// A site with a rule for 10.1.0.0/16, and the replica of a VM whose one adapter has reported these addresses.
 fn reported(kind: AdapterKind, fixed: Addresses, leased: &[&str]) -> (State, Replica) {
     let [_, mut state] = Sites::new().states;
-    let mut replica = state.replicas.get(&VM).unwrap().clone();
+    let mut replica = state.vm(VM).replica().unwrap().clone();
     replica.vm.adapters = vec![adapter(kind, Addresses::default())];
     let (from, to) = rule("10.1.0.0/16", "10.9.0.0/16");
     let rule = NetworkRule { peer: replica.primary.clone(), from, to };

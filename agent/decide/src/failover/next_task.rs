@@ -4,7 +4,6 @@ use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{HomeContent, Promotion, PromotionState, RunStep, Side};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_store::state::takeover::{is_barred_by_takeover, may_be_taken_over};
 use landfall_vm::service::VmRole;
 
 use super::hosts::{is_old_copy, must_end_local_copies};
@@ -121,44 +120,48 @@ pub struct HostFacts {
 
 /// Returns true if a failed-over VM now belongs to this site, because it was reversed or detached from its origin.
 pub fn is_owned_by_site(state: &State, vm: VmId) -> bool {
-    state.primaries.contains(&vm) || state.is_detached(vm)
+    state.vm(vm).primary().is_some() || state.vm(vm).is_detached()
 }
 
 /// Returns true if a regular VM on `host` belongs elsewhere according to the committed state.
 pub fn is_stray(vm: &VmRecord<'_>, host: MemberId, is_running: bool) -> bool {
-    is_old_copy(vm, host) || (is_running && vm.primary.is_some_and(|primary| primary.sender != Some(host)))
+    is_old_copy(vm, host) || (is_running && vm.primary().is_some_and(|primary| primary.sender != Some(host)))
 }
 
 /// Returns true if the committed state has a replica of `vm` but no failover to `host`.
 pub fn is_unrecorded_failover(vm: &VmRecord<'_>, host: MemberId) -> bool {
-    vm.replica.is_some() && vm.promotion.is_none_or(|promotion| promotion.holder != host)
+    vm.replica().is_some() && vm.failover().is_none_or(|promotion| promotion.holder != host)
 }
 
 /// Returns the tasks that `host` has to perform for `vm`, highest priority first.
 pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostFacts) -> Vec<Task> {
     let id = vm.id;
-    let is_sender = vm.primary.is_some_and(|primary| primary.sender == Some(host));
-    let is_replica_host = vm.replica.is_some_and(|replica| replica.holder == host);
-    let has_copy = vm.replica.is_some_and(|replica| replica.in_sync.contains(&host));
-    let is_test_host = vm.test.is_some_and(|test| test.node == host);
-    let failover = vm.promotion.filter(|promotion| promotion.holder == host);
-    let is_elsewhere = vm.promotion.is_some() && failover.is_none();
+    let is_sender = vm.primary().is_some_and(|primary| primary.sender == Some(host));
+    let is_replica_host = vm.replica().is_some_and(|replica| replica.holder == host);
+    let has_copy = vm.replica().is_some_and(|replica| replica.in_sync.contains(&host));
+    let is_test_host = vm.test().is_some_and(|test| test.node == host);
+    let failover = vm.failover().filter(|promotion| promotion.holder == host);
+    let is_elsewhere = vm.failover().is_some() && failover.is_none();
     let is_stray = facts.role == Some(VmRole::Primary)
         && (is_stray(vm, host, facts.is_running) || super::hosts::is_outdated(state, id, host));
     let is_failed_over = facts.role == Some(VmRole::FailedOver);
-    let can_send = || state.sending(id).is_some_and(|sending| sending.sender.is_some() && sending.paused.is_none());
+    let can_send =
+        || state.vm(id).sending().is_some_and(|sending| sending.sender.is_some() && sending.paused.is_none());
     let must_delay_reversal = facts.is_sending_ahead || (next_destination(state, id).is_some() && !can_send());
     let is_reversing =
         failover.is_some_and(|promotion| promotion.state == PromotionState::Reversing) && !must_delay_reversal;
-    let is_given_up = vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There));
+    let is_given_up = vm.unknown_right().is_some_and(|mark| mark.decided == Some(Side::There));
 
     let mut due = Vec::new();
     due.extend(failover.filter(|_| facts.knows_history).and_then(|failover| failover_task(state, id, failover, facts)));
     let inbound = failback_task(state, id, host);
     due.extend(inbound);
     let mut add = |task, is_due: bool| due.extend(is_due.then_some(task));
-    add(Task::Vacate, state.members.get(&host).is_some_and(|member| state.ended_run(id, &member.node).is_some()));
-    add(Task::Lock, vm.primary.is_some() && facts.is_locked != Some(state.is_locked(id)));
+    add(
+        Task::Vacate,
+        state.cluster.members.get(&host).is_some_and(|member| state.vm(id).ended_run(&member.node).is_some()),
+    );
+    add(Task::Lock, vm.primary().is_some() && facts.is_locked != Some(state.vm(id).is_locked()));
     add(Task::EndOldCopy, is_stray && (!facts.is_running || must_end_local_copies(state, id)));
     add(Task::GiveWay, is_failed_over && is_unrecorded_failover(vm, host));
     add(Task::ReadHistory, is_test_host && !facts.knows_history);
@@ -168,18 +171,18 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     );
     // Until the VM is handed back, `Depart` and `ApplyResolution` could only wait for the other site, and their errors
     // would block the failback forever.
-    let is_coming_home = inbound == Some(Task::FetchRound) || state.inbound_step(id) == Some(RunStep::Stopped);
-    add(Task::Depart, is_sender && vm.departure.is_some() && !is_coming_home);
+    let is_coming_home = inbound == Some(Task::FetchRound) || state.vm(id).inbound_step() == Some(RunStep::Stopped);
+    add(Task::Depart, is_sender && vm.departure().is_some() && !is_coming_home);
     // Wait for verification, or undetected corruption could be replicated back as valid data.
     add(Task::Reverse, is_reversing && facts.run >= RunProgress::Up && !facts.is_verifying);
     add(Task::Adopt, is_failed_over && is_owned_by_site(state, id));
-    add(Task::TakeHome, is_replica_host && vm.returning.is_some());
+    add(Task::TakeHome, is_replica_host && vm.returning().is_some());
     add(Task::PrepareHome, is_replica_host && !facts.is_home_fresh && should_prepare_home_images(state, id));
-    add(Task::ApplyResolution, is_sender && vm.rival.is_some() && !is_coming_home);
+    add(Task::ApplyResolution, is_sender && vm.rival().is_some() && !is_coming_home);
     add(Task::StopGivenUp, is_sender && is_given_up && !vm.is_leaving_or_branched());
-    add(Task::Restore, vm.primary.is_some() && is_restoring_on(state, id, host));
+    add(Task::Restore, vm.primary().is_some() && is_restoring_on(state, id, host));
     add(Task::StartAgain, facts.is_start_due);
-    add(Task::RecordStart, failover.is_some() && facts.is_running && state.stays_off(id));
+    add(Task::RecordStart, failover.is_some() && facts.is_running && state.vm(id).stays_off());
     add(Task::BringUpTest, is_test_host && facts.knows_history && !facts.is_test_up);
     due.sort();
     due
@@ -187,39 +190,45 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
 
 /// Returns the next task of the host that runs `failover`.
 fn failover_task(state: &State, vm: VmId, failover: &Promotion, facts: &HostFacts) -> Option<Task> {
-    match state.running(vm) {
+    match state.vm(vm).running() {
         Some(_) if failover.state.is_over() => Some(Task::TakeBack),
         running if running.is_none_or(|running| running.point.is_none()) => Some(Task::FindNewestPoint),
-        _ if state.moves_in_as(vm).is_some() => Some(Task::MoveIn),
-        _ if state.planned_restart(vm).is_some() => Some(Task::HandToOtherHost),
-        _ if state.stops_for_failback(vm).is_some() => (!state.outbound(vm)?.is_last).then_some(Task::OfferHome),
+        _ if state.vm(vm).moves_in_as().is_some() => Some(Task::MoveIn),
+        _ if state.vm(vm).planned_restart().is_some() => Some(Task::HandToOtherHost),
+        _ if state.vm(vm).stops_for_failback().is_some() => {
+            (!state.vm(vm).outbound()?.is_last).then_some(Task::OfferHome)
+        }
         _ if facts.run < RunProgress::Settled => Some(Task::BringUp),
         // The VM's starts were blocked because of a takeover, and that block has ended.
-        _ if facts.is_locked == Some(true) && may_be_taken_over(state, vm) && !is_barred_by_takeover(state, vm) => {
+        _ if facts.is_locked == Some(true)
+            && state.vm(vm).may_be_taken_over()
+            && !state.vm(vm).is_barred_by_takeover() =>
+        {
             Some(Task::BringUp)
         }
-        _ => state.outbound(vm)?.point.is_none().then_some(Task::OfferHome),
+        _ => state.vm(vm).outbound()?.point.is_none().then_some(Task::OfferHome),
     }
 }
 
 /// Returns the next task of `host` for a VM that is failing back to it in rounds.
 fn failback_task(state: &State, vm: VmId, host: MemberId) -> Option<Task> {
-    let inbound = state.site.inbound.get(&vm).filter(|_| state.inbound_host(vm) == Some(host))?;
+    let inbound = state.vm(vm).inbound().filter(|_| state.vm(vm).inbound_host() == Some(host))?;
     match inbound.content {
-        _ if state.fetches_rounds(vm) => Some(Task::FetchRound),
+        _ if state.vm(vm).fetches_rounds() => Some(Task::FetchRound),
         HomeContent::Logged(_) => (inbound.host == host).then_some(Task::CompleteRound),
-        _ => state.is_back(vm).then_some(Task::Arrive),
+        _ => state.vm(vm).is_back().then_some(Task::Arrive),
     }
 }
 
 fn should_prepare_home_images(state: &State, vm: VmId) -> bool {
-    let step = state.site.run_of(vm).map(|(_, row)| row.progress.step);
+    let step = state.runs.run_of(vm).map(|(_, row)| row.progress.step);
     matches!(step, Some(RunStep::Writing | RunStep::Prepared)) && is_arriving(state, vm)
 }
 
 fn is_restoring_on(state: &State, vm: VmId, host: MemberId) -> bool {
-    state.site.restore_of(vm).is_some_and(|(.., row)| {
-        let is_here = state.members.get(&host).is_some_and(|member| row.progress.node.as_ref() == Some(&member.node));
+    state.runs.restore_of(vm).is_some_and(|(.., row)| {
+        let is_here =
+            state.cluster.members.get(&host).is_some_and(|member| row.progress.node.as_ref() == Some(&member.node));
         is_here && !matches!(RestoreStep::from_stored(row.progress.step), RestoreStep::Booting | RestoreStep::Booted)
     })
 }

@@ -8,15 +8,15 @@ use landfall_store::State;
 
 /// Returns true if a move or a failback is bringing `vm` to this site.
 pub fn is_arriving(state: &State, vm: VmId) -> bool {
-    state.site.run_of(vm).is_some_and(|(run, _)| run.arrives && run.goal.has_two_halves())
+    state.runs.run_of(vm).is_some_and(|(run, _)| run.arrives && run.goal.has_two_halves())
 }
 
 /// Returns true if the move or failback that brings `vm` here is about to reverse replication, so that the VM needs no
 /// recovery points at this site.
 pub fn is_reversed_by_run(state: &State, vm: VmId) -> bool {
     // A VM that failed over to its home already has local points. They continue until the other site has one (R21).
-    let has_points = state.vm(vm).promotion.is_some_and(|promotion| promotion.order.is_none());
-    is_arriving(state, vm) && !has_points && !state.site.stays_failed_over(vm)
+    let has_points = state.vm(vm).failover().is_some_and(|promotion| promotion.order.is_none());
+    is_arriving(state, vm) && !has_points && !state.runs.stays_failed_over(vm)
 }
 
 /// Returns the site that must have a recovery point of the failed-over `vm` before replication is reversed (invariant
@@ -24,29 +24,29 @@ pub fn is_reversed_by_run(state: &State, vm: VmId) -> bool {
 pub fn next_destination(state: &State, vm: VmId) -> Option<&Fqdn> {
     let record = state.vm(vm);
     record
-        .promotion
+        .failover()
         .filter(|promotion| promotion.state == PromotionState::Reversing && !is_reversed_by_run(state, vm))?;
-    state.destination(vm).or(record.peer())
+    state.vm(vm).destination().or(record.peer())
 }
 
 /// Returns true if the replica of the failed-over `vm` must be forked once the VM has started. A fork lists the start
 /// point again as the newest, so that new points can follow it.
 pub fn is_fork_due(state: &State, vm: VmId) -> bool {
-    let is_open = state.vm(vm).promotion.is_some_and(|promotion| !promotion.state.is_over());
-    is_open && !state.has_forked(vm) && !is_reversed_by_run(state, vm)
+    let is_open = state.vm(vm).failover().is_some_and(|promotion| !promotion.state.is_over());
+    is_open && !state.vm(vm).has_forked() && !is_reversed_by_run(state, vm)
 }
 
 /// Returns true if the points from before the failover of `vm` may be deleted. The fork must come first, because its
 /// sequence number must be higher than theirs.
 pub fn may_remove_earlier_points(state: &State, vm: VmId) -> bool {
-    let is_completed = state.vm(vm).promotion.is_some_and(|promotion| promotion.state == PromotionState::Completed);
-    is_completed && (state.has_forked(vm) || is_reversed_by_run(state, vm))
+    let is_completed = state.vm(vm).failover().is_some_and(|promotion| promotion.state == PromotionState::Completed);
+    is_completed && (state.vm(vm).has_forked() || is_reversed_by_run(state, vm))
 }
 
 /// Returns the `live` hosts with a second copy, on which the failed-over VM can restart. Drained hosts come last.
 pub fn restart_candidates(state: &State, replica: &Replica, live: &BTreeSet<MemberId>) -> Vec<MemberId> {
     let mut hosts: Vec<MemberId> =
         replica.in_sync.iter().copied().filter(|host| *host != replica.holder && live.contains(host)).collect();
-    hosts.sort_by_key(|host| state.drained.contains(host));
+    hosts.sort_by_key(|host| state.cluster.drained.contains(host));
     hosts
 }

@@ -4,7 +4,6 @@ use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::Debt;
-use landfall_store::state::takeover::is_barred_by_takeover;
 
 use crate::codes;
 
@@ -34,10 +33,9 @@ impl DeadlineClock {
 /// Returns the error that cancels a move or restore which has waited too long for the shutdown or final point of `vm`.
 pub fn overdue_error(state: &State, vm: VmId, now: DeadlineClock) -> Option<Refusal> {
     state
-        .site
-        .debts
-        .get(&vm)
-        .filter(|pending| now.is_overdue(pending) && state.awaits_shutdown(vm) == Some(pending.by))?;
+        .vm(vm)
+        .pending_start()
+        .filter(|pending| now.is_overdue(pending) && state.vm(vm).awaits_shutdown() == Some(pending.by))?;
     let message = format!(
         "the VM was asked to shut down {DEADLINE_MINUTES} minutes ago, but its final state has not reached the \
          other site"
@@ -51,19 +49,19 @@ pub fn overdue_error(state: &State, vm: VmId, now: DeadlineClock) -> Option<Refu
 /// Returns the host that must start `vm`.
 pub fn starting_host(state: &State, vm: VmId, pending: &Debt) -> MemberId {
     let record = state.vm(vm);
-    let current_host = record.promotion.map(|promotion| promotion.holder).or_else(|| record.primary?.sender);
+    let current_host = record.failover().map(|promotion| promotion.holder).or_else(|| record.primary()?.sender);
     current_host.unwrap_or(pending.host)
 }
 
 /// Returns true if nothing keeps `vm` off any more and no other operation is about to start it.
 pub fn is_due(state: &State, vm: VmId) -> bool {
     let is_replica =
-        state.replicas.contains(&vm) && state.vm(vm).promotion.is_none_or(|promotion| promotion.state.is_over());
+        state.vm(vm).replica().is_some() && state.vm(vm).failover().is_none_or(|promotion| promotion.state.is_over());
     !is_replica
-        && !is_barred_by_takeover(state, vm)
-        && !state.is_locked(vm)
-        && state.awaits_shutdown(vm).is_none()
-        && state.site.restore_of(vm).is_none()
+        && !state.vm(vm).is_barred_by_takeover()
+        && !state.vm(vm).is_locked()
+        && state.vm(vm).awaits_shutdown().is_none()
+        && state.runs.restore_of(vm).is_none()
 }
 
 /// The power state of a VM with a pending start, as observed by its host.

@@ -15,7 +15,7 @@ pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) ->
     let mut remedy =
         "check whether that site is down or only the link is, in which case its VMs are still running".to_owned();
     let can_fail_over = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
-    if state.replicas.values().any(can_fail_over) {
+    if state.vms.replicas.values().any(can_fail_over) {
         remedy += &format!(". If the site is down, run `landfall site failover {cap}` to start all its VMs here");
     }
     Finding {

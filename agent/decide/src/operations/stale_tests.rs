@@ -9,12 +9,12 @@ use crate::codes;
 
 /// Returns a warning for each test failover that has run for at least a day. `day_ms` is the length of a day.
 pub fn findings(state: &State, now: UnixMillis, day_ms: u64) -> Vec<Finding> {
-    let tests = state.failovers().filter_map(|record| Some((record.id, record.test?)));
+    let tests = state.failovers().filter_map(|record| Some((record.id, record.test()?)));
     let old = tests.filter(|(_, test)| now.0.saturating_sub(test.started_at.0) >= day_ms);
     old.map(|(vm, test)| Finding {
         level: Level::Warning,
         code: codes::TEST_FORGOTTEN.to_owned(),
-        about: state.replicas.get(&vm).map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string()),
+        about: state.vm(vm).replica().map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string()),
         message: format!(
             "a test failover has been running since {} and keeps recovery point {} from being pruned, so the \
              replica keeps growing",

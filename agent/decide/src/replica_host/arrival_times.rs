@@ -46,7 +46,7 @@ pub fn point_name(point: &Point) -> PointName {
 /// Returns the latest plausible arrival time known for `vm`. While this site's clock shows an earlier time, it is
 /// behind and must not be used to date points.
 pub fn latest_arrival(state: &State, vm: VmId, points: &[Point], seen: &[SeenPoint]) -> UnixMillis {
-    let committed = state.site.dates_of(vm).unwrap_or_default().iter().map(|(_, at)| *at);
+    let committed = state.vm(vm).dates().unwrap_or_default().iter().map(|(_, at)| *at);
     let latest_claimed_time = points.iter().map(|point| point.taken_at).max().unwrap_or_default();
     let dates = committed.chain(seen.iter().map(|entry| entry.seen_at));
     dates.filter(|at| !is_far_ahead(*at, latest_claimed_time)).max().unwrap_or_default()
@@ -63,9 +63,9 @@ pub fn dates_to_commit(
     now: UnixMillis,
     minute_ms: u64,
 ) -> Option<Dating> {
-    let (vm, dates) = (replica.vm.id, state.site.dates_of(replica.vm.id).unwrap_or_default());
+    let (vm, dates) = (replica.vm.id, state.vm(replica.vm.id).dates().unwrap_or_default());
     let is_undated = |entry: &&SeenPoint| dates.iter().all(|(point, _)| *point != entry.point);
-    let is_first = state.site.dates_of(vm).is_none();
+    let is_first = state.vm(vm).dates().is_none();
     let is_long_lived = |entry: &&SeenPoint| is_first || entry.stays || now.0.abs_diff(entry.seen_at.0) >= minute_ms;
     let with_arrival_time = |entry: &SeenPoint| {
         let earlier = known_arrival(state, vm, entry.point, entry.taken_at).filter(|_| entry.is_preexisting);
@@ -79,16 +79,16 @@ pub fn dates_to_commit(
 
 /// Returns the earliest time by which `point` is known to have been at this site.
 pub fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMillis) -> Option<UnixMillis> {
-    let site = &state.site;
-    let kept = site.kept_as(vm, point).map(|kept| kept.at);
-    if let Some(dates) = site.dates_of(vm) {
+    let vm = state.vm(vm);
+    let kept = vm.kept_as(point).map(|kept| kept.at);
+    if let Some(dates) = vm.dates() {
         // A kept point's date is in retention time, which is too early while the site catches up after an outage.
         let dated = dates.iter().find(|(dated, _)| *dated == point);
         return dated.map(|(_, at)| *at).or(kept.map(|at| at.max(taken_at)));
     }
     // Before version 0.3.0, the site only sampled the newest sequence number. The samples are valid within one replica.
-    let samples = || site.kept_of(vm).map(|(sequence, kept)| (sequence, kept.at)).chain(site.arrivals_of(vm).to_vec());
-    let since = state.replicas.get(&vm).map(|replica| replica.created_at).unwrap_or_default();
+    let samples = || vm.kept_points().map(|(sequence, kept)| (sequence, kept.at)).chain(vm.arrivals().to_vec());
+    let since = vm.replica().map(|replica| replica.created_at).unwrap_or_default();
     let covering = samples().filter(|(sequence, at)| *sequence >= point.sequence && *at >= since).map(|(_, at)| at);
     // Trust the sender's clock only for points from before this site recorded any arrival.
     let claimed_time = samples().all(|(sequence, _)| point.sequence <= sequence).then_some(taken_at);
@@ -97,7 +97,7 @@ pub fn known_arrival(state: &State, vm: VmId, point: PointName, taken_at: UnixMi
 
 /// Returns when this site received `point`, if it is a kept point.
 pub fn kept_at(state: &State, vm: VmId, point: &Point) -> Option<UnixMillis> {
-    let kept = state.site.kept_as(vm, point_name(point))?;
+    let kept = state.vm(vm).kept_as(point_name(point))?;
     known_arrival(state, vm, point_name(point), point.taken_at).max(Some(kept.at))
 }
 
@@ -122,7 +122,7 @@ pub fn newest_before<'a>(
 /// Fails if `vm` was started at this site after `point` and before `time`, so that `point` is not its state at `time`.
 pub fn check_not_failed_over_at(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Result<(), Refusal> {
     let covers = |stay: &Stay| stay.since <= time && stay.next.is_some_and(|next| point.sequence < next);
-    let Some((stay, here)) = state.own_stays(vm).into_iter().find(covers).zip(state.cap()) else { return Ok(()) };
+    let Some((stay, here)) = state.vm(vm).own_stays().into_iter().find(covers).zip(state.cap()) else { return Ok(()) };
     let message = format!(
         "at {} the VM was running at {here}, started from point {}; {here} has no recovery point of that time",
         Utc(time),
@@ -138,7 +138,7 @@ pub fn check_not_failed_over_at(state: &State, vm: VmId, time: UnixMillis, point
 
 /// Fails if `vm` ran at this site at `time` but was later rolled back. The newest earlier point may be far older.
 pub fn check_not_rolled_back(state: &State, vm: VmId, time: UnixMillis) -> Result<(), Refusal> {
-    let Some(until) = state.given_up_at(vm, time) else { return Ok(()) };
+    let Some(until) = state.vm(vm).given_up_at(time) else { return Ok(()) };
     let message =
         format!("the VM's state of {} was abandoned when the VM was rolled back at {}", Utc(time), Utc(until));
     let remedy = format!("run `landfall point list {vm}`, and choose a recovery point with --point");
@@ -154,7 +154,7 @@ pub fn check_not_undone(
     time: UnixMillis,
     point: &Point,
 ) -> Result<(), Refusal> {
-    let is_undo_point = state.site.labels_of(vm, time).any(|label| label.undoes && label.point == point_name(point));
+    let is_undo_point = state.vm(vm).labels(time).any(|label| label.undoes && label.point == point_name(point));
     if !is_undo_point || points.last() == Some(point) {
         return Ok(());
     }
@@ -170,7 +170,7 @@ pub fn check_not_undone(
 /// Returns a plan note if `time` selected `point` only because the later states of `vm` are abandoned.
 pub fn skipped_states_note(state: &State, vm: VmId, time: UnixMillis, point: &Point) -> Option<String> {
     let skips = |stay: &Stay| time < stay.since && stay.from == point.sequence;
-    let stay = state.own_stays(vm).into_iter().find(skips)?;
+    let stay = state.vm(vm).own_stays().into_iter().find(skips)?;
     Some(format!(
         "the VM was already restarted from this recovery point at {}, so the points in between are skipped; to \
          use one of them, pass --point with a number from `landfall point list {vm}`",

@@ -28,7 +28,7 @@ fn away() -> State {
 
 /// Commits the arrival times that are due at `now`. Returns true if there were any.
 fn date(state: &mut State, seen: &[SeenPoint], now: u64) -> bool {
-    let replica = state.replicas.get(&VM).unwrap().clone();
+    let replica = state.vm(VM).replica().unwrap().clone();
     let Some(dating) = dates_to_commit(state, &replica, seen, UnixMillis(now), MINUTE) else { return false };
     commit(state, Command::Site(Box::new(SiteChange::Dated(replica.holder, vec![dating])))).unwrap();
     true
@@ -57,17 +57,17 @@ fn recovery_point_with_reused_sequence_number_does_not_inherit_old_arrival_time(
     assert_eq!(before(&state, &again, 500), Some(1));
     date(&mut state, &[SeenPoint::new(&again[0], UnixMillis(800), true), arrived(&again[1], 900)], 900);
     assert_eq!([500, 900].map(|time| before(&state, &again, time)), [Some(1), Some(2)]);
-    assert_eq!(state.site.dates_of(VM).unwrap().len(), 2);
+    assert_eq!(state.vm(VM).dates().unwrap().len(), 2);
 }
 
 #[test]
 fn recovery_point_arrival_times_survive_upgrade_unless_they_predate_the_replica() {
     let (mut state, points) = (away(), [point(5, 5, 0), point(7, 7, 0)]);
     // The replica was made at 1: the VM has left and come back since number 9 was the newest.
-    state.site.arrive(VM, (5, UnixMillis(0)), None, &[]);
-    state.site.arrive(VM, (9, UnixMillis(0)), None, &[]);
+    state.vms.arrive(VM, (5, UnixMillis(0)), None, &[]);
+    state.vms.arrive(VM, (9, UnixMillis(0)), None, &[]);
     assert_eq!(before(&state, &points, 500), Some(5));
-    state.site.arrive(VM, (7, UnixMillis(600)), None, &[]);
+    state.vms.arrive(VM, (7, UnixMillis(600)), None, &[]);
     date(&mut state, &points.each_ref().map(|point| SeenPoint::new(point, UnixMillis(5000), true)), 5000);
     assert_eq!([500, 600].map(|time| before(&state, &points, time)), [Some(5), Some(7)], "an upgrade keeps the dates");
 }

@@ -22,7 +22,7 @@ use crate::codes;
 
 /// Returns true if all required copies of `replica` are in sync.
 pub fn has_all_copies(state: &State, replica: &Replica) -> bool {
-    let hosts = state.members.values().filter(|member| !member.witness).count();
+    let hosts = state.cluster.members.values().filter(|member| !member.witness).count();
     replica.in_sync.len() >= hosts.min(state.resolved_settings().copies)
 }
 

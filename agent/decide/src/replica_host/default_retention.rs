@@ -5,7 +5,6 @@ use landfall_proto::id::{MemberId, UnixMillis};
 use landfall_proto::message::point::Point;
 use landfall_proto::model::{HeldPoint, HoldReason, PointName, Replica};
 use landfall_store::State;
-use landfall_store::state::imports::imported_until;
 
 use super::arrival_times::point_name;
 use super::unusual_change::warning_status;
@@ -28,8 +27,8 @@ pub fn largest_safe_merge(free: u64, size: u64) -> u64 {
 
 /// Returns true if a VM of the primary site of `replica` is failed over to `host`.
 pub fn is_in_outage(state: &State, replica: &Replica, host: MemberId) -> bool {
-    let runs_here = |other: &&Replica| state.vm(other.vm.id).promotion.is_some_and(|failover| failover.holder == host);
-    state.replicas.values().filter(runs_here).any(|other| other.primary == replica.primary)
+    let runs_here = |other: &&Replica| state.vm(other.vm.id).failover().is_some_and(|failover| failover.holder == host);
+    state.vms.replicas.values().filter(runs_here).any(|other| other.primary == replica.primary)
 }
 
 /// Returns true if kept points of the primary site of `replica` may be pruned on `host` to make room for that replica.
@@ -39,9 +38,9 @@ pub fn is_in_outage(state: &State, replica: &Replica, host: MemberId) -> bool {
 pub fn may_prune_for(state: &State, replica: &Replica, host: MemberId, now: UnixMillis) -> bool {
     let shares_storage = |other: &Replica| other.storage == replica.storage && other.is_kept_at(host);
     let competitors =
-        || state.replicas.values().filter(|other| other.primary == replica.primary || shares_storage(other));
+        || state.vms.replicas.values().filter(|other| other.primary == replica.primary || shares_storage(other));
     let is_foreign_guest = |other: &Replica| other.primary != replica.primary && state.vm(other.vm.id).is_failed_over();
-    state.has_default_retention()
+    state.site().has_default_retention()
         && competitors().all(|other| warning_status(state, other.vm.id, now).is_none())
         && (is_in_outage(state, replica, host) || !competitors().any(is_foreign_guest))
 }
@@ -58,25 +57,25 @@ pub fn oldest_prunable(
     is_urgent: bool,
 ) -> Option<(UnixMillis, PointName)> {
     let vm = replica.vm.id;
-    let kept = points.iter().filter_map(|point| Some((state.site.kept_as(vm, point_name(point))?.at, point)));
+    let kept = points.iter().filter_map(|point| Some((state.vm(vm).kept_as(point_name(point))?.at, point)));
     let is_old = |at: UnixMillis| now.0.saturating_sub(at.0) >= day_ms;
     // In an outage, the earlier points may be the only clean ones, and a later one would pin all writes up to it.
-    let from_primary = kept.clone().filter(|(at, point)| is_old(*at) && !state.is_own_point(vm, point.sequence));
+    let from_primary = kept.clone().filter(|(at, point)| is_old(*at) && !state.vm(vm).is_own_point(point.sequence));
     let last_old = from_primary.max_by_key(|(at, _)| *at).map(|(_, point)| point.sequence);
     let is_hourly = |point: &Point| {
-        let is_own = |point: &Point| state.is_own_point(vm, point.sequence);
+        let is_own = |point: &Point| state.vm(vm).is_own_point(point.sequence);
         let later = points.iter().filter(|other| other.sequence > point.sequence && is_own(other) == is_own(point));
         point.stays && later.filter(|other| other.stays).count() < replica.recovery_points.into()
     };
     let is_only_kept = |point: &Point| {
         let mut reasons = holds.iter().filter(|held| held.point == point.sequence).flat_map(|held| &held.holds);
         reasons.all(|hold| matches!(hold.reason, HoldReason::Kept | HoldReason::BeforeFailover))
-            && imported_until(state, vm, point.sequence, now).is_none()
+            && state.vm(vm).imported_until(point.sequence, now).is_none()
     };
     // The files under a running VM can be merged only from the bottom, so a point above one that stays frees nothing.
     let frees_space = |point: &Point| {
         let is_oldest = points.first().is_some_and(|oldest| oldest.sequence == point.sequence);
-        is_oldest || !state.vm(vm).is_failed_over() || state.is_own_point(vm, point.sequence)
+        is_oldest || !state.vm(vm).is_failed_over() || state.vm(vm).is_own_point(point.sequence)
     };
     kept.filter(|(at, point)| (is_urgent || is_old(*at)) && Some(point.sequence) != last_old)
         .filter(|(_, point)| is_only_kept(point) && !is_hourly(point) && frees_space(point))

@@ -17,13 +17,13 @@ fn site() -> State {
     let [_, mut away] = Sites::at_level(feature::SAFE_DEFAULTS).and(OTHER, "db").states;
     for day in 1..=5 {
         let kept = KeptPoint { root: Root([0; 32]), at: UnixMillis(day * DAY), vm: replica(&away).vm };
-        away.site.arrive(VM, (day, kept.at), Some(kept), &[]);
+        away.vms.arrive(VM, (day, kept.at), Some(kept), &[]);
     }
     away
 }
 
 fn replica(state: &State) -> Replica {
-    state.replicas.get(&VM).unwrap().clone()
+    state.vm(VM).replica().unwrap().clone()
 }
 
 /// Prunes until no point is left to prune, and returns the order. Point 6 is the newest.
@@ -81,7 +81,7 @@ fn nothing_is_pruned_for_a_chosen_retention_an_unusual_change_or_the_outage_of_a
         assert!(!may_prune(&after(Command::Site(Box::new(SiteChange::Changes(vm, ChangeStep::Warn(change)))))));
     }
 
-    let (epoch, loss) = (site().replicas.get(&OTHER).unwrap().epoch, Loss::default());
+    let (epoch, loss) = (site().vm(OTHER).replica().unwrap().epoch, Loss::default());
     let step = FailoverStep::Promote { epoch, id: PromotionId(1), point: POINT, loss, if_died: Default::default() };
     let outage = after(Command::Failover { vm: OTHER, step: Box::new(step) });
     assert!(may_prune(&outage));
@@ -99,9 +99,9 @@ fn expiry_removes_a_disabled_replica_but_not_one_that_is_replicated() {
     let mut state = site();
     let expired = || Command::Site(Box::new(SiteChange::RetentionExpired(Form, VM)));
     commit(&mut state, expired()).unwrap();
-    assert!(state.replicas.contains(&VM) && !state.is_expiring(VM, NOW));
+    assert!(state.vm(VM).replica().is_some() && !state.vm(VM).is_expiring(NOW));
     commit(&mut state, Command::RemoveReplica { vm: VM, primary: Some(name("home.test")) }).unwrap();
-    assert!(state.is_expiring(VM, NOW));
+    assert!(state.vm(VM).is_expiring(NOW));
     commit(&mut state, expired()).unwrap();
-    assert!(!state.replicas.contains(&VM) && state.site.kept_of(VM).next().is_none());
+    assert!(!state.vm(VM).replica().is_some() && state.vm(VM).kept_points().next().is_none());
 }

@@ -3,9 +3,9 @@
 //! Points from version 0.3.0 record no disk identity. Their disks are matched by name unless there is evidence that
 //! they differ.
 
-use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{DiskSpec, KnownDisk, Overlap, SameDisk};
-use landfall_store::state::SiteState;
+use landfall_store::state::VmRecord;
 use landfall_vm::launching::is_disk_of_guest;
 
 /// A recovery point and its disks.
@@ -26,10 +26,8 @@ impl PointDisks {
 /// The recorded history of one VM's disks.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskHistory<'a> {
-    /// The site's committed state.
-    pub site: &'a SiteState,
     /// The VM.
-    pub vm: VmId,
+    pub vm: VmRecord<'a>,
     /// The VM's recovery points, oldest first.
     pub points: &'a [PointDisks],
 }
@@ -71,7 +69,7 @@ impl DiskHistory<'_> {
     }
 
     fn recorded_disk(&self, point: &PointDisks, target: &DiskTarget) -> Option<&KnownDisk> {
-        self.site.disks_at(self.vm, point.sequence)?.disks.iter().find(|disk| disk.target == *target)
+        self.vm.disks_at(point.sequence)?.disks.iter().find(|disk| disk.target == *target)
     }
 
     fn may_be_same(&self, then: &PointDisks, old: &DiskTarget, now: &PointDisks, new: &DiskTarget) -> bool {
@@ -79,11 +77,11 @@ impl DiskHistory<'_> {
             let mut between = self.points.iter().filter(|point| (then.sequence..=end).contains(&point.sequence));
             between.all(|point| point.disk_size(old).is_some())
         };
-        let is_forgotten = self.site.disks_at(self.vm, then.sequence).is_some_and(|row| row.disks.is_empty());
+        let is_forgotten = self.vm.disks_at(then.sequence).is_some_and(|row| row.disks.is_empty());
         match (self.recorded_disk(then, old), self.recorded_disk(now, new)) {
             (Some(old), Some(new)) => old.id == new.id,
             (None, None) => old == new && !is_forgotten && has_name_until(now.sequence),
-            (None, Some(new)) => self.site.disk_rows(self.vm).next().is_some_and(|row| {
+            (None, Some(new)) => self.vm.disk_rows().next().is_some_and(|row| {
                 let had_old_name_first = row.disks.iter().any(|first| first.target == *old && first.id == new.id);
                 then.sequence < row.first && had_old_name_first && has_name_until(row.first)
             }),
@@ -102,7 +100,8 @@ mod tests {
     }
 
     fn same_by_name(points: &[PointDisks], kept_bytes: u64) -> Vec<String> {
-        let history = DiskHistory { site: &SiteState::default(), vm: VmId(uuid::Uuid::nil()), points };
+        let state = landfall_store::State::default();
+        let history = DiskHistory { vm: state.vm(landfall_proto::id::VmId(uuid::Uuid::nil())), points };
         let compare = |_: &DiskTarget, _: &DiskTarget| Some(Overlap { kept_bytes, differing_bytes: 160, new_bytes: 0 });
         let same = history.same_disks(&points[0], points.last().unwrap(), &compare, |_| false);
         same.iter().map(|disk| disk.now.to_string()).collect()

@@ -15,7 +15,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::foreign::StoredRun;
 use landfall_replica::folder::{Manifest, PointEntry};
 use landfall_store::limits::PROPOSAL_BYTES;
-use landfall_store::state::imports::UNKNOWN_HOME;
+use landfall_store::state::UNKNOWN_HOME;
 use landfall_vm::launching::{MACHINE_DISK, Starter, is_disk_of_guest, launch};
 
 use super::unusual_change::HOLD_DAYS;

@@ -7,8 +7,6 @@ use landfall_proto::model::{Command, FailoverStep, Found, Label, SiteChange};
 use landfall_proto::replica_record::{ForkRecord, ImportStep, KeptRecord, StayRecord};
 use landfall_proto::unusual_change::ChangeHold;
 use landfall_replica::folder::DiskEntry;
-use landfall_store::state::imports::imported_until;
-use landfall_store::state::replica_record::replica_record;
 
 use super::*;
 use crate::vms::two_sites_tests::{POINT, Sites, VM, commit, name};
@@ -43,12 +41,12 @@ fn libvirt_launch(path: &str) -> Launch {
 fn record(is_failed_over: bool) -> ReplicaRecord {
     let [_, mut away] = Sites::new().states;
     if is_failed_over {
-        let epoch = away.vm(VM).replica.unwrap().epoch;
+        let epoch = away.vm(VM).replica().unwrap().epoch;
         let step =
             FailoverStep::Promote { epoch, id: RUN, point: POINT, loss: Loss::default(), if_died: Default::default() };
         commit(&mut away, Command::Failover { vm: VM, step: Box::new(step) }).unwrap();
     }
-    let mut record = replica_record(&away, VM, UnixMillis(1), DAY).unwrap();
+    let mut record = away.vm(VM).replica_record(UnixMillis(1), DAY).unwrap();
     record.vm.launch = libvirt_launch("/srv/web.qcow2");
     record
 }
@@ -112,11 +110,11 @@ fn replica_import_without_metadata_uses_defaults_and_keeps_recovery_points_for_3
 fn replica_import_without_metadata_is_accepted_by_the_cluster_state_machine() {
     let [_, mut away] = Sites::new().states;
     commit(&mut away, Command::RemoveReplica { vm: VM, primary: None }).unwrap();
-    away.level = Level(9);
+    away.cluster.level = Level(9);
     let step = ImportStep::Import(Box::new(plan(&folder(None, &[stored_run()])).0));
     commit(&mut away, Command::Site(Box::new(SiteChange::Import(VM, step)))).unwrap();
-    assert_eq!(imported_until(&away, VM, 4, UnixMillis(NOW)), Some(UnixMillis(NOW + 35 * DAY)));
-    assert_eq!(away.runs_from(VM), Some(POINT));
+    assert_eq!(away.vm(VM).imported_until(4, UnixMillis(NOW)), Some(UnixMillis(NOW + 35 * DAY)));
+    assert_eq!(away.vm(VM).runs_from(), Some(POINT));
 }
 
 #[test]

@@ -4,24 +4,23 @@ use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::replica_record::{FoundFolder, ReplicaRecord, Standing};
 use landfall_store::State;
 use landfall_store::state::Phase;
-use landfall_store::state::imports::{imported, is_live};
 
 /// Returns true if this installation wrote `record`.
 pub fn is_own(state: &State, record: &ReplicaRecord) -> bool {
-    state.found.as_ref().is_some_and(|found| record.installation == Some(found.cluster_id))
+    state.cluster.found.as_ref().is_some_and(|found| record.installation == Some(found.cluster_id))
 }
 
 /// Returns true if the committed state shows that this installation has, or has had, `vm` or a replica of it.
 pub fn has_trace(state: &State, vm: VmId) -> bool {
     let record = state.vm(vm);
-    record.phase() != Phase::Unprotected || record.is_home || state.site.disk_rows(vm).next().is_some()
+    record.phase() != Phase::Unprotected || record.is_home() || state.vm(vm).disk_rows().next().is_some()
 }
 
 /// Returns true if a folder with `record`, whose newest point is `newest`, has data of another installation that no
 /// import has brought into this site. Such a folder must not be written, replaced or deleted automatically (R23).
 pub fn is_foreign(state: &State, record: &ReplicaRecord, newest: Option<u64>) -> bool {
     let Some(newest) = newest.filter(|_| !is_own(state, record)) else { return false };
-    imported(state, record.vm.id).is_none_or(|import| {
+    state.vm(record.vm.id).imported().is_none_or(|import| {
         import.installation != record.installation || (import.epoch, import.newest) < (record.epoch, newest)
     })
 }
@@ -31,8 +30,8 @@ pub fn is_foreign(state: &State, record: &ReplicaRecord, newest: Option<u64>) ->
 pub fn predates_replica(state: &State, vm: VmId, changed_at: UnixMillis) -> bool {
     let record = state.vm(vm);
     // An import, a failover and a returning VM all continue from an existing folder.
-    let reuses_folder = imported(state, vm).is_some() || record.is_pinned();
-    !reuses_folder && record.replica.is_some_and(|replica| changed_at < replica.created_at)
+    let reuses_folder = state.vm(vm).imported().is_some() || record.is_pinned();
+    !reuses_folder && record.replica().is_some_and(|replica| changed_at < replica.created_at)
 }
 
 /// Returns whether the folder of `vm` on `host` is up to date. Only this installation's folders can be judged by its
@@ -43,10 +42,10 @@ pub fn standing(state: &State, host: MemberId, vm: VmId, record: Option<&Replica
         return recorded;
     }
     let was_failed_over = record.is_some_and(|record| record.failover.is_some());
-    match state.replicas.get(&vm) {
-        Some(replica) if !replica.is_kept_at(host) && is_live(state, vm) => Standing::Moved,
+    match state.vm(vm).replica() {
+        Some(replica) if !replica.is_kept_at(host) && state.vm(vm).is_live() => Standing::Moved,
         None if recorded != Standing::Current => recorded,
-        None if was_failed_over && (state.primaries.contains(&vm) || state.is_detached(vm)) => Standing::Local,
+        None if was_failed_over && (state.vm(vm).primary().is_some() || state.vm(vm).is_detached()) => Standing::Local,
         None => Standing::Ended,
         Some(_) => recorded,
     }

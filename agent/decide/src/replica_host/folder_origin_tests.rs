@@ -4,7 +4,6 @@ use landfall_proto::id::{Epoch, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::model::{Command, FailoverStep, Found, Loss, PromotionId, SiteChange};
 use landfall_proto::replica_record::{FolderImport, ImportStep};
-use landfall_store::state::replica_record::replica_record;
 
 use super::*;
 use crate::vms::two_sites_tests::{POINT, Sites, VM, commit, name};
@@ -13,7 +12,7 @@ const HOLDER: MemberId = Found::FOUNDER;
 const OTHER_HOST: MemberId = MemberId::from_number(77);
 
 fn record_of(state: &State) -> ReplicaRecord {
-    replica_record(state, VM, UnixMillis(1), 86_400_000).unwrap()
+    state.vm(VM).replica_record(UnixMillis(1), 86_400_000).unwrap()
 }
 
 fn without_replica(mut state: State) -> State {
@@ -86,7 +85,7 @@ fn replica_folder_of_failed_over_vm_that_became_primary_is_classed_as_local_vm_s
     // Both sites of the fixture have one cluster ID, so the home site stands in for the other after a reversal.
     let [primary, mut away] = Sites::new().states;
     assert_eq!(standing(&primary, HOLDER, VM, Some(&record_of(&away))), Standing::Ended);
-    let epoch = away.vm(VM).replica.unwrap().epoch;
+    let epoch = away.vm(VM).replica().unwrap().epoch;
     let id = PromotionId(1);
     let step = FailoverStep::Promote { epoch, id, point: POINT, loss: Loss::default(), if_died: Default::default() };
     commit(&mut away, Command::Failover { vm: VM, step: Box::new(step) }).unwrap();
@@ -124,7 +123,7 @@ fn after_import_only_newer_or_unrelated_replica_folders_still_count_as_not_impor
     let [_, away] = Sites::new().states;
     let record = ReplicaRecord { installation: Some(1), epoch: Epoch::from_number(10), ..record_of(&away) };
     let mut state = without_replica(away);
-    state.level = Level(9);
+    state.cluster.level = Level(9);
     let step = ImportStep::Import(Box::new(FolderImport {
         host: HOLDER,
         storage: name("default"),

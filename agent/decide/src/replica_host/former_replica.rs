@@ -19,7 +19,8 @@ pub fn placeholder_replica(
     let primary = record.peer().or(state.cap())?.clone();
     let (name, disks, adapters) = (vm.to_string().parse().ok()?, Vec::new(), Vec::new());
     let fallback_spec = VmSpec { id: vm, name, disks, adapters, launch: Default::default() };
-    let trust_group = state.permit(&primary).map(|permit| permit.trust_group).or_else(|_| DEFAULT_TRUST_GROUP.parse());
+    let trust_group =
+        state.site().permit(&primary).map(|permit| permit.trust_group).or_else(|_| DEFAULT_TRUST_GROUP.parse());
     Some(Replica {
         vm: record.spec().cloned().unwrap_or(fallback_spec),
         primary,

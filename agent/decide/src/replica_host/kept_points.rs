@@ -1,9 +1,9 @@
 //! Chooses the daily and weekly recovery points to retain for `keep_days`. Uses this site's retention time, because a
 //! primary can lie about its clock.
 
-use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::id::UnixMillis;
 use landfall_proto::message::point::{Point, PointState};
-use landfall_store::state::SiteState;
+use landfall_store::state::VmRecord;
 
 /// Daily points are retained for this many days. Older points are thinned to this spacing.
 const DAYS_PER_WEEK: u64 = 7;
@@ -31,8 +31,8 @@ pub struct RetentionPolicy {
 
 impl RetentionPolicy {
     /// Returns the change to commit for `newest`, the newest point of `vm`, if one is due.
-    pub fn next_change(self, site: &SiteState, vm: VmId, newest: &Point, now: UnixMillis) -> Option<RetentionChange> {
-        let mut kept: Vec<(u64, UnixMillis)> = site.kept_of(vm).map(|(sequence, point)| (sequence, point.at)).collect();
+    pub fn next_change(self, vm: VmRecord<'_>, newest: &Point, now: UnixMillis) -> Option<RetentionChange> {
+        let mut kept: Vec<(u64, UnixMillis)> = vm.kept_points().map(|(sequence, point)| (sequence, point.at)).collect();
         // Sort by time, because sequence numbers restart lower if the VM returns into another directory.
         kept.sort_by_key(|(_, at)| *at);
         if self.days == 0 {
@@ -42,7 +42,7 @@ impl RetentionPolicy {
         let is_due = |last: Option<&(u64, UnixMillis)>, pause: u64| {
             last.is_none_or(|(sequence, at)| newest.sequence != *sequence && now.0.abs_diff(at.0) >= pause)
         };
-        let is_not_kept_yet = site.kept(vm, newest.sequence).is_none();
+        let is_not_kept_yet = vm.kept_point(newest.sequence).is_none();
         // The nearest date counts, because a wrong clock may have left one in the future.
         let nearest = kept.iter().min_by_key(|(_, at)| now.0.abs_diff(at.0));
         if newest.state == PointState::Listed && is_not_kept_yet && is_due(nearest, self.day_ms) {
@@ -51,18 +51,18 @@ impl RetentionPolicy {
                 drop: self.expired_points(&kept, now).take(DROPPED_MAX).collect(),
             });
         }
-        if site.dates_of(vm).is_some() {
+        if vm.dates().is_some() {
             return None;
         }
         // Points from before 0.3.0 have no dates, only samples. Sample a retained point within minutes, because
         // `--before` only selects points that are known to be older than its time.
         let pause = self.day_ms / if newest.stays { 96 } else { 24 };
-        is_due(site.arrivals_of(vm).last(), pause).then_some(RetentionChange { keep: false, drop: Vec::new() })
+        is_due(vm.arrivals().last(), pause).then_some(RetentionChange { keep: false, drop: Vec::new() })
     }
 
     /// Returns the kept points of `vm` that this policy does not retain.
-    pub fn unretained(self, site: &SiteState, vm: VmId, now: UnixMillis) -> Vec<u64> {
-        let mut kept: Vec<(u64, UnixMillis)> = site.kept_of(vm).map(|(sequence, point)| (sequence, point.at)).collect();
+    pub fn unretained(self, vm: VmRecord<'_>, now: UnixMillis) -> Vec<u64> {
+        let mut kept: Vec<(u64, UnixMillis)> = vm.kept_points().map(|(sequence, point)| (sequence, point.at)).collect();
         kept.sort_by_key(|(_, at)| *at);
         match self.days {
             0 => kept.iter().map(|(sequence, _)| *sequence).collect(),

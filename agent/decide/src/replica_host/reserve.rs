@@ -43,13 +43,13 @@ pub fn is_worth_pruning(bytes: u64, threshold: u64) -> bool {
 pub fn low_space_finding(state: &State, member: MemberId, space: &StorageRoom) -> Option<Finding> {
     let StorageRoom { storage, free, reserve } = space;
     let replicas =
-        || state.replicas.values().filter(|replica| replica.storage == *storage && replica.is_kept_at(member));
+        || state.vms.replicas.values().filter(|replica| replica.storage == *storage && replica.is_kept_at(member));
     if free >= reserve || replicas().next().is_none() {
         return None;
     }
-    let node = &state.members.get(&member)?.node;
-    let has_failover =
-        replicas().any(|replica| state.vm(replica.vm.id).promotion.is_some_and(|promotion| promotion.holder == member));
+    let node = &state.cluster.members.get(&member)?.node;
+    let has_failover = replicas()
+        .any(|replica| state.vm(replica.vm.id).failover().is_some_and(|promotion| promotion.holder == member));
     let (level, code, message) = match has_failover {
         true => (
             Level::Critical,

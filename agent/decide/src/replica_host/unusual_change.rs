@@ -12,8 +12,7 @@ use landfall_proto::model::PointName;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::unusual_change::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
 use landfall_store::State;
-use landfall_store::state::replaced_points::REPLACED_POINT_MS;
-use landfall_store::state::unusual_change::{CHANGE_HISTORY_DAYS, ChangeHistory, change_history, change_holds};
+use landfall_store::state::{CHANGE_HISTORY_DAYS, ChangeHistory, REPLACED_POINT_MS};
 
 use crate::codes;
 use crate::failover::own_disks::overwrite_options;
@@ -165,10 +164,10 @@ impl ChangeRule {
     pub fn notes(self, state: &State, vm: VmId, now: UnixMillis) -> Vec<String> {
         let mut notes: Vec<String> = match finding(state, vm, now) {
             Some(finding) => vec![format!("{}; {}", finding.message, finding.remedy)],
-            None => change_holds(state, vm, now).iter().map(describe_hold).collect(),
+            None => state.vm(vm).change_holds(now).iter().map(describe_hold).collect(),
         };
-        let until = change_history(state, vm).and_then(|history| self.learns_until(history));
-        if self.factor.is_some() && state.replicas.contains(&vm) && until.is_none_or(|until| now < until) {
+        let until = state.vm(vm).change_history().and_then(|history| self.learns_until(history));
+        if self.factor.is_some() && state.vm(vm).replica().is_some() && until.is_none_or(|until| now < until) {
             let end = until.map_or_else(|| "after its first week".to_owned(), |until| format!("at {}", Utc(until)));
             notes.push(format!(
                 "this site is learning how much the VM changes; detection of unusual changes starts {end}"
@@ -184,7 +183,7 @@ fn describe_hold(hold: &ChangeHold) -> String {
 }
 
 fn data_loss(state: &State, vm: VmId) -> Option<&DataLoss> {
-    change_history(state, vm)?.loss.0.as_ref()
+    state.vm(vm).change_history()?.loss.0.as_ref()
 }
 
 fn describe_loss(loss: &DataLoss) -> String {
@@ -206,15 +205,15 @@ pub fn loss_note(state: &State, vm: VmId, point: PointName) -> Option<String> {
 /// Returns the points that are held because a disk of `vm` lost its data afterwards, oldest first.
 fn points_before_loss(state: &State, vm: VmId) -> Vec<u64> {
     // These holds do not expire, so the time does not matter.
-    let holds = change_holds(state, vm, UnixMillis(0)).into_iter();
+    let holds = state.vm(vm).change_holds(UnixMillis(0)).into_iter();
     holds.filter(|hold| hold.until == ChangeHold::UNTIL_ACKNOWLEDGED).map(|hold| hold.point.sequence).collect()
 }
 
 fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
     let (loss, record) = (data_loss(state, vm)?, state.vm(vm));
-    let (spec, holds) = (record.spec()?, change_holds(state, vm, now));
+    let (spec, holds) = (record.spec()?, state.vm(vm).change_holds(now));
     let parts = Vec::from_iter([describe_loss(loss)].into_iter().chain(holds.iter().map(describe_hold)));
-    let place = record.replica.filter(|_| !record.is_failed_over()).map(|replica| format!(" at {}", replica.primary));
+    let place = record.replica().filter(|_| !record.is_failed_over()).map(|replica| format!(" at {}", replica.primary));
     let place = place.unwrap_or_default();
     let points = points_before_loss(state, vm);
     let mut steps = vec![match points.first() {
@@ -250,10 +249,10 @@ pub fn warning_status(state: &State, vm: VmId, now: UnixMillis) -> Option<Unusua
         status.emptied_disks.clone_from(&loss.disks);
         return Some(status);
     }
-    let change = change_history(state, vm)?.warning.filter(|change| now < change.until)?;
+    let change = state.vm(vm).change_history()?.warning.filter(|change| now < change.until)?;
     let mut status =
         UnusualChangeStatus::new(Utc(change.since), change.bytes, change.previous_maximum, Utc(change.until));
-    let mut held = change_holds(state, vm, now).into_iter().map(|hold| hold.point);
+    let mut held = state.vm(vm).change_holds(now).into_iter().map(|hold| hold.point);
     status.point = held.find(|held| change.point.is_some_and(|(point, _)| point == *held)).map(|point| point.sequence);
     Some(status)
 }
@@ -264,10 +263,10 @@ pub fn finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
 }
 
 fn volume_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
-    let change = change_history(state, vm)?.warning.filter(|change| now < change.until)?;
+    let change = state.vm(vm).change_history()?.warning.filter(|change| now < change.until)?;
     // The primary site can cause a reversal, which must not end the warning.
     let name = state.vm(vm).spec()?.name.to_string();
-    let holds = change_holds(state, vm, now);
+    let holds = state.vm(vm).change_holds(now);
     let own_hold = holds.iter().find(|hold| change.point.is_some_and(|(point, _)| point == hold.point));
     let mut parts = vec![format!(
         "{name} changed {} since {}; its previous maximum was {}",
@@ -278,7 +277,7 @@ fn volume_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
     parts.extend(own_hold.is_none().then(|| "no recovery point could be held for this change".to_owned()));
     parts.extend(holds.iter().map(describe_hold));
     let inspect = match own_hold.or(holds.last()) {
-        Some(hold) if !state.replicas.contains(&vm) => {
+        Some(hold) if !state.vm(vm).replica().is_some() => {
             format!("run `landfall point export {vm} DIR --point {}` to inspect that point", hold.point.sequence)
         }
         Some(hold) => {
@@ -297,7 +296,7 @@ fn volume_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
 
 /// Returns the warnings about all VMs.
 pub fn findings(state: &State, now: UnixMillis) -> Vec<Finding> {
-    state.replicas.keys().chain(state.primaries.keys()).filter_map(|vm| finding(state, *vm, now)).collect()
+    state.vms.replicas.keys().chain(state.vms.primaries.keys()).filter_map(|vm| finding(state, *vm, now)).collect()
 }
 
 #[cfg(test)]
@@ -443,7 +442,7 @@ mod tests {
     #[test]
     fn change_rate_warning_and_the_recovery_point_it_protects_survive_reverse_replication() {
         let [_, mut away] = Sites::new().states;
-        away.level = landfall_proto::level::Level::OLDEST_LIVE;
+        away.cluster.level = landfall_proto::level::Level::OLDEST_LIVE;
         let (now, until, id) = (UnixMillis(DAY), UnixMillis(7 * DAY), PromotionId(1));
         let held = PointName { sequence: POINT.sequence - 1, ..POINT };
         let change =
@@ -453,7 +452,7 @@ mod tests {
         let before = finding(&away, VM, now).unwrap();
         assert!(before.remedy.contains(&format!("failover test {VM} --point 2`")), "{before:?}");
 
-        let epoch = away.vm(VM).replica.unwrap().epoch;
+        let epoch = away.vm(VM).replica().unwrap().epoch;
         for step in [
             FailoverStep::Promote { epoch, id, point: POINT, loss: Loss::default(), if_died: Default::default() },
             FailoverStep::Complete { id },
@@ -462,8 +461,8 @@ mod tests {
         ] {
             commit(&mut away, Command::Failover { vm: VM, step: Box::new(step) }).unwrap();
         }
-        assert!(away.primaries.contains(&VM) && !away.replicas.contains(&VM));
-        assert_eq!(change_history(&away, VM).unwrap().warning, Some(change));
+        assert!(away.vm(VM).primary().is_some() && !away.vm(VM).replica().is_some());
+        assert_eq!(away.vm(VM).change_history().unwrap().warning, Some(change));
         assert!(committed_holds(&away, VM, held.sequence, now, DAY).contains(&HoldReason::UnusualChange.until(until)));
         let after = finding(&away, VM, now).unwrap();
         assert_eq!(after.message, before.message);

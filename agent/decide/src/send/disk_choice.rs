@@ -2,7 +2,6 @@
 
 use landfall_proto::model::Primary;
 use landfall_store::State;
-use landfall_store::state::behind::ordered_resync;
 
 /// Returns true if an operator has requested a resync since the host in `sending` became the VM's sender.
 ///
@@ -10,7 +9,7 @@ use landfall_store::state::behind::ordered_resync;
 pub fn is_resync_ordered(state: &State, sending: &Primary) -> bool {
     let vm = sending.vm.id;
     // A failed-over VM has no automatic resyncs.
-    let ordered = if state.primaries.contains(&vm) { ordered_resync(state, vm) } else { sending.resync };
+    let ordered = if state.vm(vm).primary().is_some() { state.vm(vm).ordered_resync() } else { sending.resync };
     ordered > Some(sending.sender_epoch.0)
 }
 
@@ -26,12 +25,12 @@ mod tests {
     #[test]
     fn automatic_resync_after_split_brain_is_not_an_operator_request() {
         let [mut home, _] = Sites::new().after(1, Action::Unplanned).after(0, Action::KeepHere).states;
-        home.level = landfall_proto::level::Level::OLDEST_LIVE;
-        let primary = home.primaries.get(&VM).unwrap();
+        home.cluster.level = landfall_proto::level::Level::OLDEST_LIVE;
+        let primary = home.vm(VM).primary().unwrap();
         assert!(primary.resync > Some(primary.sender_epoch.0), "no automatic resync was requested");
         assert!(!is_resync_ordered(&home, primary));
 
         commit(&mut home, Command::Resync(VM)).unwrap();
-        assert!(is_resync_ordered(&home, home.primaries.get(&VM).unwrap()));
+        assert!(is_resync_ordered(&home, home.vm(VM).primary().unwrap()));
     }
 }

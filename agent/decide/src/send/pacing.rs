@@ -9,8 +9,6 @@ use std::time::Duration;
 use landfall_proto::model::Primary;
 use landfall_proto::seam::Time;
 use landfall_store::State;
-use landfall_store::state::extension::extensions;
-use landfall_store::state::extension::forwarding::forwarding_target;
 
 use crate::failover::own_points::next_destination;
 
@@ -62,12 +60,12 @@ pub fn sending_nodes(state: &State) -> usize {
     let is_sending =
         |primary: &&Primary| primary.rivals.is_empty() && primary.stopped.is_none() && primary.paused.is_none();
     let senders: BTreeSet<_> =
-        state.primaries.values().filter(is_sending).filter_map(|primary| primary.sender).collect();
+        state.vms.primaries.values().filter(is_sending).filter_map(|primary| primary.sender).collect();
     let outbound_vms =
-        state.failovers().filter(|vm| state.outbound(vm.id).is_some() || next_destination(state, vm.id).is_some());
-    let forwarded_vms = extensions(state).filter(|(vm, _)| forwarding_target(state, *vm).is_some());
+        state.failovers().filter(|vm| state.vm(vm.id).outbound().is_some() || next_destination(state, vm.id).is_some());
+    let forwarded_vms = state.vm_records().extensions().filter(|(vm, _)| state.vm(*vm).forwarding_target().is_some());
     let outbound_vms = outbound_vms.chain(forwarded_vms.map(|(vm, _)| state.vm(vm)));
-    senders.len() + outbound_vms.filter_map(|vm| Some(vm.replica?.holder)).collect::<BTreeSet<_>>().len()
+    senders.len() + outbound_vms.filter_map(|vm| Some(vm.replica()?.holder)).collect::<BTreeSet<_>>().len()
 }
 
 #[cfg(test)]

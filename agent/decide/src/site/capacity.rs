@@ -54,9 +54,9 @@ impl VmAssignment {
 
 /// Returns the replicas of `peer` in boot order, except that of a self-test.
 pub fn replicas_in_boot_order<'a>(state: &'a State, peer: &Fqdn) -> Vec<&'a Replica> {
-    let mut replicas: Vec<&Replica> = state.replicas.values().filter(|replica| replica.primary == *peer).collect();
+    let mut replicas: Vec<&Replica> = state.vms.replicas.values().filter(|replica| replica.primary == *peer).collect();
     replicas.retain(|replica| !is_selftest(replica.vm.id));
-    replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, &replica.vm.name));
+    replicas.sort_by_key(|replica| (state.vm(replica.vm.id).boot().order, &replica.vm.name));
     replicas
 }
 
@@ -66,7 +66,7 @@ pub fn vm_memory(state: &State, vm: VmId) -> u64 {
 }
 
 fn vm_resources(state: &State, vm: VmId) -> (u64, u32) {
-    state.site.plans.get(&vm).map_or((0, 0), |plan| (plan.profile.memory, plan.profile.processors))
+    state.vm(vm).plan().map_or((0, 0), |plan| (plan.profile.memory, plan.profile.processors))
 }
 
 /// Assigns each of `replicas`, in order, to its replica host or, if that lacks memory, to a node with a second copy.
@@ -106,7 +106,7 @@ pub fn assign_vms<'a>(
 /// Returns the nodes whose replicas would use all their memory. Placement avoids these nodes if possible.
 pub fn full_nodes(state: &State, offers: &NodeCapacities) -> Vec<MemberId> {
     let replica_memory = |member| {
-        let replicas = state.replicas.values().filter(|replica| replica.holder == member);
+        let replicas = state.vms.replicas.values().filter(|replica| replica.holder == member);
         replicas.fold(0_u64, |sum, replica| sum.saturating_add(vm_resources(state, replica.vm.id).0))
     };
     let is_full =

@@ -8,7 +8,6 @@ use landfall_proto::model::{Goal, Moment, RunStep, RunVm, SiteRun, StepFile};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
 use landfall_store::State;
-use landfall_store::state::selftest::is_selftest_run;
 use serde_json::{Value, json};
 
 use super::run::RunAction;
@@ -20,11 +19,11 @@ use crate::failover::network::locally_assigned_addresses;
 /// Adds the hook scripts that are due to `actions`, and removes the actions that must wait for them.
 pub fn schedule_hooks(state: &State, number: u64, run: &SiteRun, mut actions: Vec<RunAction>) -> Vec<RunAction> {
     // Scripts change real systems, such as DNS.
-    let is_selftest = is_selftest_run(state, run) && !planted::is(Bug::SelftestRunsHooks);
+    let is_selftest = state.vm_records().is_selftest_run(run) && !planted::is(Bug::SelftestRunsHooks);
     if is_selftest || run.cancelled || actions.iter().any(|action| matches!(action, RunAction::Cancel(_))) {
         return actions;
     }
-    let is_due = |moment| !state.site.has_stepped(number, moment);
+    let is_due = |moment| !state.runs.has_stepped(number, moment);
     let has_booted =
         |row: &&RunVm| row.progress.step == RunStep::Booted && !row.progress.stays_off && row.progress.fault.is_none();
     let ready = run.vms.iter().filter(has_booted).map(|row| row.vm).filter(|vm| is_due(Moment::VmReady(*vm)));

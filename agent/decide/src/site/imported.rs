@@ -4,15 +4,14 @@ use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::{SiteAction, SiteStep};
 use landfall_proto::id::Fqdn;
 use landfall_store::State;
-use landfall_store::state::imports::awaits_start;
 
 use super::suggest_step;
 
 /// Returns the step for the site `cap` if imported failovers wait for their start, or if it is not paired and none of
 /// its VMs is failed over.
 pub(super) fn next_step(state: &State, cap: &Fqdn) -> Option<SiteStep> {
-    let vms = || state.replicas.values().filter(|replica| replica.primary == *cap).map(|replica| replica.vm.id);
-    let is_waiting = vms().any(|vm| awaits_start(state, vm).is_some());
+    let vms = || state.vms.replicas.values().filter(|replica| replica.primary == *cap).map(|replica| replica.vm.id);
+    let is_waiting = vms().any(|vm| state.vm(vm).awaits_start().is_some());
     if state.peers.contains(cap) {
         let sentence = format!("run `landfall site failover {cap}` to start the VMs whose failover was imported");
         return suggest_step(Need::Due, SiteAction::Failover, sentence).filter(|_| is_waiting);

@@ -25,8 +25,6 @@ use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_store::state::selftest::{active_real_runs, real_runs_with};
-use landfall_store::state::takeover::awaits_choice;
 
 use crate::codes;
 use crate::failover::network::{emulated_adapter_warnings, readdress_problem};
@@ -45,7 +43,7 @@ const ABORTED_RUN_REPORT_MS: u64 = 24 * 3600 * 1000;
 /// Returns the latest drill of `peer` that has succeeded or failed, with its run number.
 pub fn last_drill<'a>(state: &'a State, peer: &Fqdn) -> Option<(u64, &'a SiteRun)> {
     let has_result = |run: &SiteRun| matches!(run_state(run), RunState::Succeeded | RunState::Failed);
-    real_runs_with(state, peer).find(|(_, run)| run.goal == Goal::Drill && has_result(run))
+    state.vm_records().real_runs_with(peer).find(|(_, run)| run.goal == Goal::Drill && has_result(run))
 }
 
 /// Returns the latest scheduled drill time up to `until`, if the schedule and a replica of `peer` existed by then.
@@ -53,15 +51,16 @@ fn last_scheduled_drill(state: &State, peer: &Fqdn, until: UnixMillis) -> Option
     let time = state.resolved_settings().drill?.last(until);
     let changes = state.settings.history.iter().filter(|change| change.changes.contains_key("drill"));
     let mut replicas =
-        state.replicas.values().filter(|replica| replica.primary == *peer && !is_selftest(replica.vm.id));
+        state.vms.replicas.values().filter(|replica| replica.primary == *peer && !is_selftest(replica.vm.id));
     let has_replica = replicas.any(|replica| replica.created_at <= time && !state.vm(replica.vm.id).is_pinned());
     (has_replica && changes.map(|change| change.at).all(|at| at <= time)).then_some(time)
 }
 
 /// Returns true if a scheduled drill of `peer` should start now. Peers take turns, because their drills share memory.
 pub fn is_drill_due(state: &State, peer: &Fqdn, now: UnixMillis) -> bool {
-    let has_begun = |time| real_runs_with(state, peer).any(|(_, run)| run.goal == Goal::Drill && run.begun_at >= time);
-    let is_idle = active_real_runs(state).all(|(_, run)| run.peer != *peer && run.goal != Goal::Drill);
+    let has_begun =
+        |time| state.vm_records().real_runs_with(peer).any(|(_, run)| run.goal == Goal::Drill && run.begun_at >= time);
+    let is_idle = state.vm_records().active_real_runs().all(|(_, run)| run.peer != *peer && run.goal != Goal::Drill);
     is_idle
         && last_scheduled_drill(state, peer, now)
             .is_some_and(|time| now.0 - time.0 < DRILL_WINDOW_MS && !has_begun(time))
@@ -72,13 +71,13 @@ pub fn drill_overdue_since(state: &State, peer: &Fqdn, now: UnixMillis) -> Optio
     let time = last_scheduled_drill(state, peer, UnixMillis(now.0.saturating_sub(DRILL_WINDOW_MS)))?;
     let is_recent_drill =
         |run: &SiteRun| run.goal == Goal::Drill && run.begun_at >= time && run_state(run) != RunState::Cancelled;
-    (!real_runs_with(state, peer).any(|(_, run)| is_recent_drill(run))).then_some(time)
+    (!state.vm_records().real_runs_with(peer).any(|(_, run)| is_recent_drill(run))).then_some(time)
 }
 
 /// Returns the VMs that were failed over from `peer` back to this site, their home.
 pub fn vms_failed_over_home<'a>(state: &'a State, peer: &'a Fqdn) -> impl Iterator<Item = VmId> + 'a {
-    let is_home_from_peer = move |vm: &VmId| state.homes.contains(vm) && state.vm(*vm).peer() == Some(peer);
-    state.failovers().filter(|vm| vm.promotion.is_some()).map(|vm| vm.id).filter(is_home_from_peer)
+    let is_home_from_peer = move |vm: &VmId| state.vms.homes.contains(vm) && state.vm(*vm).peer() == Some(peer);
+    state.failovers().filter(|vm| vm.failover().is_some()).map(|vm| vm.id).filter(is_home_from_peer)
 }
 
 /// The remedy for having more VMs than one site operation can handle.
@@ -96,7 +95,7 @@ pub fn deleted_vm_error(
     is_late: bool,
 ) -> Option<Refusal> {
     let vm = replica.vm.id;
-    let gone_since = state.gone_since(vm).filter(|since| *since <= time);
+    let gone_since = state.vm(vm).gone_since().filter(|since| *since <= time);
     // Two hosts may have unrelated VMs of one name, so a namesake alone proves nothing (R23).
     let replacement = namesake::describe_at(state, replica, time).filter(|_| is_late || gone_since.is_some());
     let why = match (replacement, gone_since) {
@@ -119,7 +118,7 @@ fn suggest_step(need: Need, action: SiteAction, sentence: String) -> Option<Site
 
 /// Returns the suggested next step for one paired site. `is_refusing` is true if that site refuses this one.
 pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteStep> {
-    let is_idle = active_real_runs(state).all(|(_, run)| run.peer != peer.cap);
+    let is_idle = state.vm_records().active_real_runs().all(|(_, run)| run.peer != peer.cap);
     match is_idle.then(|| imported::next_step(state, &peer.cap)) {
         Some(step) if step.is_some() || !state.peers.contains(&peer.cap) => step,
         _ => usual_step(state, peer, is_refusing),
@@ -130,20 +129,21 @@ fn usual_step(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteS
     let (cap, is_unreachable) = (&peer.cap, peer.silent_since.is_some());
     let peer_flag = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
     let failback = format!("`landfall site failback{peer_flag}`");
-    let records = || state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
+    let records = || state.vms.primaries.keys().chain(state.vms.replicas.keys()).map(|vm| state.vm(*vm));
     let related = || records().filter(|vm| vm.peer() == Some(cap) && !is_selftest(vm.id));
-    let guests = || state.guests().filter(|(_, home)| *home == cap).map(|(vm, _)| state.vm(vm));
+    let guests = || state.vm_records().guests().filter(|(_, home)| *home == cap).map(|(vm, _)| state.vm(vm));
     // These VMs run at their home site again, and only that site can start a failback.
-    let has_returned = guests().any(|vm| vm.rival.is_some());
-    let is_kept_here = |vm: &VmRecord<'_>| vm.rival.is_some_and(|rival| rival.keep == Some(Side::Here));
-    let has_left = |vm: VmRecord<'_>| vm.is_home && vm.rival.is_some() && !is_kept_here(&vm);
+    let has_returned = guests().any(|vm| vm.rival().is_some());
+    let is_kept_here = |vm: &VmRecord<'_>| vm.rival().is_some_and(|rival| rival.keep == Some(Side::Here));
+    let has_left = |vm: VmRecord<'_>| vm.is_home() && vm.rival().is_some() && !is_kept_here(&vm);
     let is_split = guests().any(|vm| vm.is_failed_over()) || related().any(has_left);
     let is_back = vms_failed_over_home(state, cap).any(|vm| !is_selftest(vm));
-    let is_away =
-        guests().next().is_some() || related().any(|vm| vm.lineage.is_some() && vm.is_home && vm.replica.is_some());
-    let may_take_over = is_unreachable && peer.received > 0 && state.refuse_run(cap, Goal::Failover).is_ok();
-    let undecided: Vec<VmId> = related().map(|vm| vm.id).filter(|vm| awaits_choice(state, *vm)).collect();
-    match active_real_runs(state).find(|(_, run)| run.peer == *cap) {
+    let is_away = guests().next().is_some()
+        || related().any(|vm| vm.lineage().is_some() && vm.is_home() && vm.replica().is_some());
+    let may_take_over =
+        is_unreachable && peer.received > 0 && state.vm_records().refuse_run(cap, Goal::Failover).is_ok();
+    let undecided: Vec<VmId> = related().map(|vm| vm.id).filter(|vm| state.vm(*vm).awaits_choice()).collect();
+    match state.vm_records().active_real_runs().find(|(_, run)| run.peer == *cap) {
         _ if may_take_over && peer.failed_over == 0 => suggest_step(
             Need::Due,
             SiteAction::Failover,
@@ -203,7 +203,7 @@ fn usual_step(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteS
 /// Withdraws the advice to fail back to a site while a failed-over VM of that site has a split-brain alert.
 pub fn withhold_disputed_failbacks(state: &State, vms: &[VmStatus], status: &mut SiteStatus) {
     let has_alert = |vm: &&VmStatus| vm.health_details.iter().any(|detail| detail.code == codes::BRANCHED);
-    let disputed = vms.iter().filter(has_alert).map(|vm| state.vm(vm.uuid)).filter(VmRecord::is_failed_over);
+    let disputed = vms.iter().filter(has_alert).map(|vm| state.vm(vm.uuid)).filter(|vm| vm.is_failed_over());
     let sites: Vec<&Fqdn> = disputed.filter_map(|vm| vm.peer()).collect();
     for peer in status.peers.iter_mut().filter(|peer| sites.contains(&&peer.cap)) {
         peer.next.take_if(|step| step.action == SiteAction::Failback && step.need == Need::Due);
@@ -230,16 +230,17 @@ pub fn next_site_step(state: &State, peers: &[SitePeer], unprotected: &[Unprotec
         SiteAction::Protect,
         format!("run `landfall site protect` to protect {} without a replica", format_vm_count(count)),
     );
-    let protect = protect.filter(|_| count > 0 && !peers.is_empty() && state.site.protection.is_none());
-    let unpaired_home_step = state.guests().find(|(_, home)| !state.peers.contains(home)).and_then(|(_, home)| {
-        let ways = "pair that site again, pair another site and run `landfall site failback --to SITE`, or run \
+    let protect = protect.filter(|_| count > 0 && !peers.is_empty() && state.peers.protection.is_none());
+    let unpaired_home_step =
+        state.vm_records().guests().find(|(_, home)| !state.peers.contains(home)).and_then(|(_, home)| {
+            let ways = "pair that site again, pair another site and run `landfall site failback --to SITE`, or run \
              `landfall site adopt` to keep the VMs here";
-        suggest_step(
-            Need::Waiting,
-            SiteAction::Failback,
-            format!("VMs of {home} are at this site, but that site is not paired; {ways}"),
-        )
-    });
+            suggest_step(
+                Need::Waiting,
+                SiteAction::Failback,
+                format!("VMs of {home} are at this site, but that site is not paired; {ways}"),
+            )
+        });
     peers
         .iter()
         .filter_map(|peer| peer.next.clone())
@@ -275,8 +276,8 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
         let remedy = format!("{first_remedy}; if the VM needs no protection, run `landfall vm disable {}`", vm.uuid);
         findings.push(warning(codes::VM_UNPROTECTED, &vm.name, format!("the VM has no replica{why}"), remedy));
     }
-    for (vm, at) in state.site.ended.iter().filter(|(vm, _)| !state.is_expiring(**vm, now)) {
-        let Some(Replica { vm: spec, primary, .. }) = state.replicas.get(vm) else { continue };
+    for (vm, at) in state.vms.ended.iter().filter(|(vm, _)| !state.vm(**vm).is_expiring(now)) {
+        let Some(Replica { vm: spec, primary, .. }) = state.vms.replicas.get(vm) else { continue };
         let message = format!(
             "{primary} disabled the VM's replication at {}; the replica remains because of retention \
                  (`keep_days`, `rewind`, a label or a held point)",
@@ -285,7 +286,7 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Findin
         let remedy = format!("if that was intended, run `landfall vm disable {vm}` at this site too");
         findings.push(warning(codes::REPLICATION_ENDED, &spec.name, message, remedy));
     }
-    for replica in state.replicas.values() {
+    for replica in state.vms.replicas.values() {
         findings.extend(readdress_problem(state, replica).map(|(why, remedy)| {
             let message = format!("the VM has failover addresses, but {why}, so only cloud-init could set them");
             warning(codes::ADDRESSES_OUT_OF_REACH, &replica.vm.name, message, remedy.to_owned())
@@ -326,8 +327,11 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding
             format!("{count} VMs replicate with that site, but a site failover or drill can handle only {limit}");
         findings.push(warning(codes::RUN_TOO_LARGE, cap, message, RUN_LIMIT_REMEDY));
     }
-    let failed =
-        peer.drill.as_ref().map(|drill| failed_drill_vms(drill, |vm| state.replicas.contains(&vm))).unwrap_or_default();
+    let failed = peer
+        .drill
+        .as_ref()
+        .map(|drill| failed_drill_vms(drill, |vm| state.vm(vm).replica().is_some()))
+        .unwrap_or_default();
     if let Some(id) = peer.drill.as_ref().and_then(|drill| drill.id).filter(|_| !failed.is_empty()) {
         let remedy = format!(
             "run `landfall site report {id} > drill.html` to see the cause, fix it, then run `landfall site \
@@ -370,7 +374,7 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
     let mut findings = Vec::new();
     let staying_vms: Vec<String> =
         site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();
-    if let Some((_, home)) = state.guests().next().filter(|_| !staying_vms.is_empty()) {
+    if let Some((_, home)) = state.vm_records().guests().next().filter(|_| !staying_vms.is_empty()) {
         let message = format!(
             "a failback to that site would leave these VMs behind without a replica: {}",
             summarize_names(&staying_vms)
@@ -380,12 +384,12 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
         findings.push(warning(codes::VM_STAYS_BEHIND, home, message, remedy));
     }
     // Only libvirt hosts read the disks through QEMU's backup jobs.
-    for primary in state.primaries.values().filter(|_| !runs_commands) {
+    for primary in state.vms.primaries.values().filter(|_| !runs_commands) {
         findings.extend(stall_advice(&primary.vm.name.to_string(), &primary.vm.disks, primary.frequency));
     }
     for peer in site.peers.iter().filter(|peer| peer.received > 0) {
         let cap = &peer.cap;
-        if state.resolved_settings().keep_days > 0 && state.is_trusted(cap) {
+        if state.resolved_settings().keep_days > 0 && state.trust.is_trusted(cap) {
             let remedy = match runs_commands {
                 true => {
                     "store that site's replicas on libvirt hosts, which never run a primary site's commands".to_owned()
@@ -397,7 +401,7 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Find
                 .to_owned();
             findings.push(warning(codes::KEPT_POINTS_EXPOSED, cap, message, remedy));
         }
-        if state.resolved_settings().keep_days == 0 && state.rewind_span().is_none() {
+        if state.resolved_settings().keep_days == 0 && state.site().rewind_span().is_none() {
             let message = format!(
                 "the VMs of {cap} have only hourly recovery points, so damage on a Friday night cannot be undone \
                  on Monday"

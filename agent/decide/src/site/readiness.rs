@@ -13,8 +13,6 @@ use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::message::reading::Note;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::forwarding::forwarding_target;
-use landfall_store::state::imports::{is_definition_trusted, untrusted_sender};
 use landfall_vm::launching::Starter;
 
 use super::run_view::format_vm_count;
@@ -145,7 +143,7 @@ impl ReadinessInputs<'_> {
     /// VMs.
     pub fn host_loss_verdict(&self) -> Option<Readiness> {
         let vms: Vec<&VmStatus> = self.vms.iter().filter(|vm| self.state.vm(vm.uuid).is_failed_over()).collect();
-        let replicas = || vms.iter().filter_map(|vm| self.state.replicas.get(&vm.uuid));
+        let replicas = || vms.iter().filter_map(|vm| self.state.vm(vm.uuid).replica());
         let interval = replicas().map(|replica| u32::from(replica.frequency)).max()?;
         let here = self.state.cap()?;
         let reason = |code: &str, problem: &str| {
@@ -167,11 +165,11 @@ impl ReadinessInputs<'_> {
             reason(codes::POINTS_STOPPED, "stopped getting complete recovery points"),
         ];
         let reasons: Vec<Finding> = reasons.into_iter().flatten().collect();
-        let without_point = vms.iter().filter(|vm| !self.state.makes_own_points(vm.uuid));
+        let without_point = vms.iter().filter(|vm| !self.state.vm(vm.uuid).makes_own_points());
         let without_point: Vec<String> = without_point.map(|vm| vm.name.clone()).collect();
         let single_copy = replicas().filter(|replica| replica.in_sync.len() == 1);
         let single_copy: Vec<String> = single_copy.map(|replica| replica.vm.name.to_string()).collect();
-        let total_loss = match vms.iter().all(|vm| forwarding_target(self.state, vm.uuid).is_some()) {
+        let total_loss = match vms.iter().all(|vm| self.state.vm(vm.uuid).forwarding_target().is_some()) {
             true => "so losing a host would lose the writes that have not been forwarded to the third site",
             false => "so losing a host would lose all writes since the failover",
         };
@@ -195,7 +193,7 @@ impl ReadinessInputs<'_> {
     fn vms_in_direction(&self, peer: &SitePeer, receives: bool) -> Vec<&VmStatus> {
         let phases: &[Phase] = if receives { &[Phase::Receiving, Phase::Returning] } else { &[Phase::Sending] };
         let is_relevant = |vm: &&VmStatus| {
-            let is_disabled = self.state.site.ended.contains(&vm.uuid);
+            let is_disabled = self.state.vm(vm.uuid).ended_at().is_some();
             vm.connection_point.as_ref() == Some(&peer.cap)
                 && vm.phase.is_some_and(|phase| phases.contains(&phase))
                 && !is_disabled
@@ -240,7 +238,7 @@ impl ReadinessInputs<'_> {
         let (peer, local_unprotected) = (problems.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
         // The count is missing until the peer has sent it.
         let peer_unprotected =
-            self.state.site.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
+            self.state.peers.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
         let (count, site) =
             if receives { (peer_unprotected, peer.cluster.as_str()) } else { (local_unprotected.count(), "this site") };
         if count > 0 {
@@ -288,11 +286,11 @@ impl ReadinessInputs<'_> {
     /// Adds a reason if hosts refuse VMs whose start commands come from an untrusted site.
     fn check_trust(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus]) {
         let untrusted_site = |vm: &VmStatus| {
-            let replica = self.state.replicas.get(&vm.uuid)?;
+            let replica = self.state.vm(vm.uuid).replica()?;
             let is_refused = matches!(Starter::of(&replica.vm.launch.command), Starter::Program(_))
                 && vm.health_details.iter().any(|detail| detail.code == codes::REPLICA_FAULT)
-                && !is_definition_trusted(self.state, replica);
-            untrusted_sender(self.state, replica).filter(|_| is_refused)
+                && !self.state.vm_records().is_definition_trusted(replica);
+            self.state.vm_records().untrusted_sender(replica).filter(|_| is_refused)
         };
         let Some(site) = vms.iter().find_map(|vm| untrusted_site(vm)) else { return };
         problems.add_for_vms(
@@ -370,7 +368,7 @@ impl ReadinessInputs<'_> {
         );
         // Drills do not boot VMs that are off.
         let is_running =
-            |vm: &VmStatus| self.state.site.plans.get(&vm.uuid).is_none_or(|plan| plan.profile.off_since.is_none());
+            |vm: &VmStatus| self.state.vm(vm.uuid).plan().is_none_or(|plan| plan.profile.off_since.is_none());
         let is_proven =
             |vm: &VmStatus| vm.proven_at.is_some_and(|at| self.now.0.saturating_sub(at.0.0) <= PROOF_DAYS * DAY_MS);
         let unproven = || vms.iter().filter(|vm| !is_proven(vm) && is_running(vm));

@@ -9,7 +9,6 @@ use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::Primary;
 use landfall_store::State;
-use landfall_store::state::extension::live_chain;
 
 /// The bandwidth that illustrates a duration if the site has no limit, in kbit/s.
 const EXAMPLE_KBIT: u64 = 100_000;
@@ -30,7 +29,7 @@ pub struct ElsewhereVm {
 impl ElsewhereVm {
     /// Describes the VM of `primary`, whose disks have `bytes`, for a move to the site `to`.
     pub fn new(state: &State, primary: &Primary, bytes: u64, to: &Fqdn) -> Self {
-        let chain = live_chain(state, primary.vm.id);
+        let chain = state.vm(primary.vm.id).live_chain();
         Self {
             name: primary.vm.name.to_string(),
             site: primary.to.clone(),
@@ -89,7 +88,7 @@ mod tests {
     /// Returns the warnings about the VM of `home`, which has 1 GiB, for `site protect --to` at 2.5 Mbit/s.
     fn warnings_at(home: &State, to: &str, moves: bool) -> Vec<String> {
         let to = name(to);
-        warnings(&[ElsewhereVm::new(home, home.vm(VM).primary.unwrap(), 1 << 30, &to)], &to, Some(2_500), moves)
+        warnings(&[ElsewhereVm::new(home, home.vm(VM).primary().unwrap(), 1 << 30, &to)], &to, Some(2_500), moves)
     }
 
     #[test]

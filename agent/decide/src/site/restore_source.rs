@@ -21,11 +21,11 @@ pub struct Arrival {
 /// Returns how `vm` arrived, or `None` if it is replicated from its home or does not run at this site.
 pub fn arrival(state: &State, vm: VmId) -> Option<Arrival> {
     let record = state.vm(vm);
-    if let Some(promotion) = record.promotion.filter(|promotion| !promotion.state.is_over()) {
+    if let Some(promotion) = record.failover().filter(|promotion| !promotion.state.is_over()) {
         return Some(Arrival { at: promotion.started_at, from: Some(promotion.point.sequence), is_failed_over: true });
     }
-    let primary = record.primary.filter(|_| record.lineage.is_some() && !record.is_home)?;
-    let stay = state.present_stay(vm);
+    let primary = record.primary().filter(|_| record.lineage().is_some() && !record.is_home())?;
+    let stay = state.vm(vm).present_stay();
     let at = stay.map_or(primary.created_at, |stay| stay.since);
     Some(Arrival { at, from: stay.map(|stay| stay.from), is_failed_over: false })
 }
@@ -55,7 +55,7 @@ pub fn matching_restore(
     point: Option<u64>,
     before: Option<UnixMillis>,
 ) -> Result<Option<u64>, Refusal> {
-    let mut restores = state.site.active().filter(|(_, run)| run.goal.is_restore());
+    let mut restores = state.runs.active().filter(|(_, run)| run.goal.is_restore());
     let Some((number, run, row)) = restores.find_map(|(number, run)| Some((number, run, run.row(vm)?))) else {
         return Ok(None);
     };
@@ -63,7 +63,7 @@ pub fn matching_restore(
     if point.map_or(run.options.before == before, |point| point == active_point) {
         return Ok(Some(number));
     }
-    if state.restore_that_gives_way(vm).is_some() {
+    if state.vm(vm).restore_that_gives_way().is_some() {
         return Ok(None);
     }
     let message = format!("{} is already being restored to point {active_point} (run {number})", row.name);

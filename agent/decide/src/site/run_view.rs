@@ -8,10 +8,6 @@ use landfall_proto::model::{Goal, Primary, Progress, RunChoices, RunStep, RunVm,
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::departure_in;
-use landfall_store::state::downtime::downtime_seconds;
-use landfall_store::state::extension::live_chain;
-use landfall_store::state::run_options::choices_of;
-use landfall_store::state::takeover::awaits_choice;
 
 use super::run::obstacles;
 use super::summarize_names;
@@ -56,14 +52,14 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
     let is_peer_down = silent_since.is_some();
     let silent_since = silent_since.filter(|since| run.goal == Goal::Failover && *since <= run.begun_at);
     let unprotected =
-        state.site.unprotected.get(&run.peer).filter(|_| matches!(run.goal, Goal::Failover | Goal::Drill));
+        state.peers.unprotected.get(&run.peer).filter(|_| matches!(run.goal, Goal::Failover | Goal::Drill));
     let mut status = RunStatus {
         id,
         // Both restore methods are shown as a restore, because Landfall chooses between them.
         goal: if run.goal.is_restore() { Goal::Restore } else { run.goal },
         state: match id {
             None => RunState::Planned,
-            Some(id) if run.ended_at.is_none() && state.site.awaits_steps(id) => RunState::Running,
+            Some(id) if run.ended_at.is_none() && state.runs.awaits_steps(id) => RunState::Running,
             Some(_) => run_state(run),
         },
         from,
@@ -82,7 +78,7 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         blockers: Vec::new(),
         confirm_with: None,
         fault: run.fault.clone().map(Into::into),
-        downtime_seconds: id.and_then(|id| downtime_seconds(state, id)),
+        downtime_seconds: id.and_then(|id| state.runs.downtime_seconds(id)),
         cancellable: id.is_some() && super::run::repeated_commands::can_cancel(state, run),
     };
     if status.state == RunState::Failed && !run.has_failed() {
@@ -91,7 +87,7 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         status.fault = Some(unprotected_error(run).unwrap_or(nothing).into());
     }
     status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
-        Some(row) => restore_summary(run, row, status.state, state.primaries.get(&row.vm), &choices_of(state, run)),
+        Some(row) => restore_summary(run, row, status.state, state.vm(row.vm).primary(), &state.runs.choices_of(run)),
         None => run_summary(state, run, &status, is_peer_down),
     };
     let is_timed = has_downtime(run.goal) && status.state != RunState::Running;
@@ -240,7 +236,7 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
         result: vm_result(progress),
         words: describe_progress(run, progress, ready_seconds),
         node: progress.node.clone(),
-        memory_bytes: state.site.plans.get(&row.vm).map(|plan| plan.profile.memory).filter(|bytes| *bytes > 0),
+        memory_bytes: state.vm(row.vm).plan().map(|plan| plan.profile.memory).filter(|bytes| *bytes > 0),
         point: progress
             .point
             .map(|point| point.sequence)
@@ -252,7 +248,7 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
             .filter(|taken_at| run.goal.has_two_halves() || known_age_ms(*taken_at, run.begun_at).is_some())
             .map(|taken_at| seconds_between(taken_at, run.begun_at)),
         loss_if_died: if_died.map(Into::into),
-        proven_at: state.site.proven.get(&row.vm).map(|proven| proven.at.into()),
+        proven_at: state.vm(row.vm).proven().map(|proven| proven.at.into()),
         started_at: progress.started_at.map(Into::into),
         ready_seconds,
         proof: progress.proof.as_ref().map(|(_, proof)| proof.clone()),
@@ -358,7 +354,9 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: b
             "{vm_count} moved to {to}. Replication of {} has not resumed, because a disk is full.",
             summarize_names(&unprotected)
         ),
-        (_, Goal::Move, _) if run.options.keep && run.taking_part().any(|row| live_chain(state, row.vm).is_some()) => {
+        (_, Goal::Move, _)
+            if run.options.keep && run.taking_part().any(|row| state.vm(row.vm).live_chain().is_some()) =>
+        {
             format!("{vm_count} moved to {to}, which keeps forwarding to the third site. Replication is not reversed.")
         }
         _ => format!("{vm_count} moved to {to}, protected by {}.", status.from),
@@ -370,7 +368,7 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: b
 fn after_failover(state: &State, run: &SiteRun, is_peer_down: bool) -> String {
     let peer = &run.peer;
     let lead = if is_peer_down { format!("Once {peer} is back, run") } else { "Next, run".to_owned() };
-    if run.vms.iter().any(|row| awaits_choice(state, row.vm)) {
+    if run.vms.iter().any(|row| state.vm(row.vm).awaits_choice()) {
         format!("{peer} has its own version too (split brain); run `landfall status` to see how to choose one.")
     } else if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) {
         format!("{lead} `landfall status` to see how to keep this site's version.")

@@ -4,7 +4,6 @@ use landfall_api::shapes::doctor::Finding;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::selftest::{SELFTEST_DAY_DIVISOR, is_selftest};
 use landfall_store::State;
-use landfall_store::state::selftest::selftests;
 
 use super::warning;
 use crate::codes;
@@ -13,18 +12,18 @@ use crate::codes;
 pub fn expired(state: &State, now: UnixMillis, day_ms: u64) -> Vec<VmId> {
     let has_expired = |vm: &VmId| {
         let record = state.vm(*vm);
-        let created_at = record.replica.map(|row| row.created_at).or(record.primary.map(|row| row.created_at));
+        let created_at = record.replica().map(|row| row.created_at).or(record.primary().map(|row| row.created_at));
         // A clock that was set back must not extend the lifetime without limit.
         created_at.is_some_and(|at| now.0.abs_diff(at.0) >= day_ms / SELFTEST_DAY_DIVISOR)
     };
-    selftests(state).filter(has_expired).collect()
+    state.vm_records().selftests().filter(has_expired).collect()
 }
 
 /// Returns advice about `vm` if it is a self-test VM whose home is this site. Only the command knows whether it is still
 /// running, so this is never a finding.
 pub fn leftover_advice(state: &State, vm: VmId, name: &str) -> Option<Finding> {
     let record = state.vm(vm);
-    (is_selftest(vm) && (record.is_home || record.peer().is_none())).then(|| {
+    (is_selftest(vm) && (record.is_home() || record.peer().is_none())).then(|| {
         let remedy = "if no self-test is running, run `landfall site selftest --clean` on the host that started it";
         warning(codes::SELFTEST_LEFT, &name, "this is the temporary VM of a self-test".to_owned(), remedy)
     })
@@ -50,7 +49,7 @@ mod tests {
     /// Returns a replica site at which a self-test VM was placed at the time 1.
     fn replica_site() -> State {
         let [_, mut state] = Sites::new().states;
-        state.level = Level::OWN;
+        state.cluster.level = Level::OWN;
         let disks = vec![DiskSpec { target: name("vda"), bytes: 64 << 20 }];
         let vm =
             VmSpec { id: selftest_id(1), name: name("selftest"), disks, adapters: vec![], launch: Default::default() };

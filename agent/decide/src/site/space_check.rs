@@ -8,7 +8,6 @@ use landfall_proto::id::{Fqdn, MemberId, VmName};
 use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::storage_moves::permit_for;
 
 use crate::codes;
 use crate::failover::own_disks::FileUsage;
@@ -20,10 +19,10 @@ const LISTED_MAX: usize = 12;
 /// Returns the host on which to count a VM from the site `from` that has no host yet: the one with the most free space
 /// in the VM's storage location. Subtracts the VM's data from that host's entry in `hosts`.
 pub fn assume_host(state: &State, from: &Fqdn, load: &VmLoad, hosts: &mut [Candidate]) -> Option<MemberId> {
-    let earlier = permit_for(state, from, load.vm).ok()?.storage;
+    let earlier = state.vm(load.vm).permit_for(from).ok()?.storage;
     // As in placement, the site's usual location applies if no host has the earlier one any more.
     let exists = hosts.iter().flat_map(|host| &host.locations).any(|location| location.name == earlier);
-    let storage = if exists { earlier } else { state.permit(from).ok()?.storage };
+    let storage = if exists { earlier } else { state.site().permit(from).ok()?.storage };
     let usable = hosts.iter_mut().filter(|host| host.state == NodeState::Up && !host.drained);
     let (member, location) = usable
         .filter_map(|host| Some((host.member, host.locations.iter_mut().find(|location| location.name == storage)?)))
@@ -168,7 +167,7 @@ mod tests {
     #[test]
     fn space_check_counts_a_relocated_replica_against_its_new_storage_location() {
         let [_, mut state] = Sites::new().states;
-        state.level = landfall_proto::level::Level::OWN;
+        state.cluster.level = landfall_proto::level::Level::OWN;
         for step in [StorageStep::Request(name("large")), StorageStep::Arrived(Found::FOUNDER, name("large"))] {
             commit(&mut state, step.command(VM)).unwrap();
         }

@@ -12,8 +12,7 @@ use landfall_proto::id::{Fqdn, Root, UnixMillis, VmId};
 use landfall_proto::model::{FailoverStep, PointName, PromotionId, Rival};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::home::{bar_of, is_new_bar, is_other_replica_site};
-use landfall_store::state::extension::{ChainRole, chain_role, extension, superseded_failovers};
+use landfall_store::state::ChainRole;
 
 use crate::codes;
 use crate::site::summarize_names;
@@ -49,31 +48,30 @@ pub enum BarChange {
 ///
 /// An answer is ignored if the site's bar has changed meanwhile, because it may describe a handover that has since ended.
 pub fn bar_change(before: &State, after: &State, site: &Fqdn, report: &ClaimReport) -> Option<BarChange> {
-    let (vm, bar) = (report.vm, bar_of(after, report.vm, site));
-    let is_home = chain_role(after, vm) == Some(ChainRole::Home) && before.vm(vm).peer() == after.vm(vm).peer();
-    if !is_home || !report.is_current || bar_of(before, vm, site) != bar {
+    let (vm, bar) = (report.vm, after.vm(report.vm).bar_at(site));
+    let is_home = after.vm(vm).chain_role() == Some(ChainRole::Home) && before.vm(vm).peer() == after.vm(vm).peer();
+    if !is_home || !report.is_current || before.vm(vm).bar_at(site) != bar {
         return None;
     }
-    let is_other = is_other_replica_site(after, vm, site);
+    let is_other = after.vm(vm).is_other_replica_site(site);
     let set = |id, parent, point| BarChange::Set(FailoverStep::Branch(Box::new(Rival::new(site, id, parent, point))));
     match (report.failover, report.mark.filter(|mark| is_other && is_unknown_outage(after, vm, *mark))) {
         // The destination's bar is replaced and lifted as with two sites.
-        (Some(new), _) if !report.is_ending && (is_other || bar.is_none()) && is_new_bar(after, vm, site, new.id) => {
+        (Some(new), _) if !report.is_ending && (is_other || bar.is_none()) && after.vm(vm).is_new_bar(site, new.id) => {
             Some(set(new.id, new.parent, new.point))
         }
         (Some(_), _) => None,
         // A mark names no point. Only a choice needs one, and takes it from the winner's report.
-        (None, Some(mark)) => {
-            (bar != Some(mark)).then(|| set(mark, after.lineage(vm), PointName { sequence: 0, root: Root([0; 32]) }))
-        }
+        (None, Some(mark)) => (bar != Some(mark))
+            .then(|| set(mark, after.vm(vm).lineage(), PointName { sequence: 0, root: Root([0; 32]) })),
         (None, None) => bar.filter(|_| is_other).map(|id| BarChange::Lift(ExtensionStep::Over(site.clone(), id))),
     }
 }
 
 /// Returns true if Home neither knows that the failover of the outage `mark` is over, nor bars `vm` for its destination.
 fn is_unknown_outage(state: &State, vm: VmId, mark: PromotionId) -> bool {
-    let is_unknown_at = |near| bar_of(state, vm, near).is_none() && is_new_bar(state, vm, near, mark);
-    state.vm(vm).peer().is_some_and(is_unknown_at) && !superseded_failovers(state, vm).contains(&mark)
+    let is_unknown_at = |near| state.vm(vm).bar_at(near).is_none() && state.vm(vm).is_new_bar(near, mark);
+    state.vm(vm).peer().is_some_and(is_unknown_at) && !state.vm(vm).superseded_failovers().contains(&mark)
 }
 
 /// Returns `report` without its outage mark if the answer of the VM's destination in `views` says that this failover is
@@ -191,7 +189,7 @@ pub fn check_failover(facts: FailoverFacts<'_>) -> PlanCheck {
 
 /// Returns the note for a failover at a marked Far while `vm` is off at its `home`, whose disks may be the older ones.
 pub fn marked_note(state: &State, vm: VmId, home: &Fqdn) -> Option<String> {
-    let near = &extension(state, vm).filter(|row| row.mark.is_some())?.chain.near;
+    let near = &state.vm(vm).extension().filter(|row| row.mark.is_some())?.chain.near;
     Some(format!(
         "the VM is off at {home}, and the points here come from its failover at {near}; `landfall status` shows which \
          site has the newest data"
@@ -218,7 +216,7 @@ pub fn check_transfer(home: &Fqdn, third: &Fqdn, view: &SiteView) -> PlanCheck {
 
 /// Checks that `to`, one of the sites of `vm`, would accept data as its destination.
 pub fn check_new_destination(state: &State, vm: VmId, to: &Fqdn, view: &SiteView) -> PlanCheck {
-    let Some(home) = extension(state, vm).map(|row| &row.chain.home).filter(|home| *home != to) else {
+    let Some(home) = state.vm(vm).extension().map(|row| &row.chain.home).filter(|home| *home != to) else {
         return PlanCheck::default();
     };
     let blocker = match &view.report {
@@ -226,12 +224,12 @@ pub fn check_new_destination(state: &State, vm: VmId, to: &Fqdn, view: &SiteView
             Some(why.clone().remedy(format!("repeat the command once `landfall status` shows {to} as reachable")))
         }
         Ok(report) if report.claim.is_some() => check_transfer(home, to, view).blocker,
-        Ok(report) if report.mark.is_some_and(|id| superseded_failovers(state, vm).contains(&id)) => {
+        Ok(report) if report.mark.is_some_and(|id| state.vm(vm).superseded_failovers().contains(&id)) => {
             let message = format!("{to} still has the outage mark of a failover that is over");
             let remedy = format!("run `landfall site resolve --keep {home}` at {to}, then repeat this command");
             Some(Refusal::new(Class::Refused, codes::OUTAGE_MARKED, message).remedy(remedy))
         }
-        Ok(report) if report.mark.is_some() && state.primaries.contains(&vm) => {
+        Ok(report) if report.mark.is_some() && state.vm(vm).primary().is_some() => {
             let message = format!("{to} has recovery points of a failover, which may be newer than the VM's disks");
             Some(Refusal::new(Class::Refused, codes::OUTAGE_MARKED, message).remedy(format!(
                 "to use that data, run `landfall site failover {home}` at {to}; to give it up, run `landfall site \

@@ -66,7 +66,7 @@ fn after(home: &State, site: &str, report: &ClaimReport) -> State {
 }
 
 fn bar(home: &State, site: &str) -> Option<u128> {
-    bar_of(home, VM, &name(site)).map(|id| id.0)
+    home.vm(VM).bar_at(&name(site)).map(|id| id.0)
 }
 
 /// Checks a failover at Far from a point that was captured at 10 s.
@@ -100,21 +100,21 @@ fn claim_is_a_split_brain_only_if_this_site_had_one_and_the_same_claim_around_th
 fn outage_mark_bars_home_until_it_is_cleared_or_its_failover_is_known_to_be_over() {
     let marked = ClaimReport { mark: Some(PromotionId(1)), ..idle() };
     let mut home = after(&extended_home(), FAR, &marked);
-    assert!(home.is_locked(VM) && home.vm(VM).rival.is_none(), "a mark only blocks starts");
+    assert!(home.vm(VM).is_locked() && home.vm(VM).rival().is_none(), "a mark only blocks starts");
     assert_eq!(change(&home, FAR, &marked), None);
-    assert!(!after(&home, FAR, &idle()).is_locked(VM));
+    assert!(!after(&home, FAR, &idle()).vm(VM).is_locked());
     assert_eq!(bar(&after(&home, FAR, &ClaimReport { mark: marked.mark, ..failed_over(2) }), FAR), Some(2));
 
     let returned = after(&home, NEAR, &failed_over(1));
     assert_eq!((bar(&returned, FAR), change(&returned, FAR, &marked)), (None, None), "Near's own bar takes its place");
 
     let ended = SiteViews::from([((VM, name(NEAR)), view(ClaimReport { superseded: vec![PromotionId(1)], ..idle() }))]);
-    assert!(!after(&home, FAR, &without_ended_mark(&home, &ended, &marked)).is_locked(VM));
+    assert!(!after(&home, FAR, &without_ended_mark(&home, &ended, &marked)).vm(VM).is_locked());
     let forgotten = SiteViews::from([((VM, name(NEAR)), view(idle()))]);
     assert_eq!(without_ended_mark(&home, &forgotten, &marked), marked, "Near may have lost its record");
 
     apply(&mut home, ExtensionStep::Overrule(None));
-    assert_eq!((home.is_locked(VM), change(&home, FAR, &marked)), (false, None));
+    assert_eq!((home.vm(VM).is_locked(), change(&home, FAR, &marked)), (false, None));
 }
 
 #[test]

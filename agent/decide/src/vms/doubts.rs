@@ -4,7 +4,6 @@ use landfall_proto::id::VmId;
 use landfall_proto::message::control::Point;
 use landfall_proto::model::Replica;
 use landfall_store::State;
-use landfall_store::state::exclusions::exclusions;
 
 use super::reason::{Reasons, Verdict};
 use crate::codes;
@@ -13,7 +12,7 @@ use crate::send::behind;
 
 /// Adds a warning for each disk of the primary `vm` that is replicated although it has the name of an excluded disk.
 pub fn with_reused_names(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
-    let Some(exclusions) = exclusions(state, vm) else { return verdict };
+    let Some(exclusions) = state.vm(vm).exclusions() else { return verdict };
     let mut reasons = Reasons::new(vm);
     reasons.extend(verdict.details);
     for name in &exclusions.reused {

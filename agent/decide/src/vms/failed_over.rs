@@ -9,10 +9,6 @@ use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{PromotionState, Replica};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_store::state::extension::forwarding::forwarding_target;
-use landfall_store::state::imports::awaits_start;
-use landfall_store::state::second_version::second_version;
-use landfall_store::state::takeover::{is_barred_by_takeover, takeover_at_home};
 
 use super::next_step::{describe_restart, lost_host_remedy};
 use super::reason::{CHECK_LOG_REMEDY, Reasons, Verdict, missing_copy_remedy};
@@ -29,16 +25,16 @@ const LATE_SECONDS_MIN: u64 = 60;
 /// Returns the seconds since the failed-over `vm` last made a recovery point (at `taken_at`), or since it began making
 /// them if that is later.
 pub fn seconds_without_point(state: &State, vm: VmId, taken_at: UnixMillis, now: UnixMillis) -> Option<u64> {
-    let fork = state.fork_of(vm).filter(|_| state.makes_own_points(vm))?;
+    let fork = state.vm(vm).fork().filter(|_| state.vm(vm).makes_own_points())?;
     Some(now.0.saturating_sub(taken_at.max(fork.at).0) / 1000)
 }
 
 /// Returns the health of a failed-over VM. Its primary sends nothing, so only the errors of the replica's hosts and
 /// copies are kept from `replication`.
 pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
-    let Some((promotion, replica)) = vm.promotion.zip(vm.replica) else { return replication };
+    let Some((promotion, replica)) = vm.failover().zip(vm.replica()) else { return replication };
     let (mut reasons, status) = (Reasons::new(vm.id), format!("landfall failover status {}", vm.id));
-    let host = state.members.get(&promotion.holder).map(|member| &member.node);
+    let host = state.cluster.members.get(&promotion.holder).map(|member| &member.node);
     let mut is_silent = false;
     for detail in replication.details {
         match detail.code.as_str() {
@@ -48,7 +44,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
                 reasons.set_remedy(Some(lost_host_remedy(state, vm.id)));
                 is_silent = true;
             }
-            codes::COPY_DAMAGED | codes::COPY_FAULT if state.has_forked(vm.id) => reasons.extend(vec![detail]),
+            codes::COPY_DAMAGED | codes::COPY_FAULT if state.vm(vm.id).has_forked() => reasons.extend(vec![detail]),
             _ => {}
         }
     }
@@ -73,7 +69,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
 fn add_other_versions(reasons: &mut Reasons, state: &State, replica: &Replica, reports: &Reports) {
     let (vm, home) = (replica.vm.id, &replica.primary);
     let choose = "(split brain), and you must choose which version to keep";
-    let message = match (takeover_at_home(state, vm), second_version(state, vm), &reports.seen.dispute) {
+    let message = match (state.vm(vm).takeover_at_home(), state.vm(vm).second_version(), &reports.seen.dispute) {
         (Some(at), ..) => format!("{home} started its own version of the VM at {} {choose}", Utc(at)),
         (None, Some(second), _) => format!("the VM {} {choose}", describe_second(second, home)),
         (None, None, Some(why)) => format!(
@@ -102,7 +98,7 @@ fn add_runtime_errors(reasons: &mut Reasons, state: &State, vm: VmId, reports: &
         );
         reasons.set_remedy(Some(restart));
     }
-    if awaits_start(state, vm).is_some() {
+    if state.vm(vm).awaits_start().is_some() {
         let message = "the VM is off, because its failover was imported and nobody has started it since";
         reasons.critical(codes::FAILED_OVER_STOPPED, message, format!("landfall failover status {vm}"));
         let start = reasons.vm_command("start");
@@ -110,9 +106,9 @@ fn add_runtime_errors(reasons: &mut Reasons, state: &State, vm: VmId, reports: &
     }
     let is_down = |run: &&RunFigures| match Step::of(&run.step) {
         Some(Step::Running) => false,
-        step => (step == Some(Step::Stopped) && !state.stays_off(vm)) || run.fault.is_some(),
+        step => (step == Some(Step::Stopped) && !state.vm(vm).stays_off()) || run.fault.is_some(),
     };
-    if let Some(run) = reports.run.as_ref().filter(is_down).filter(|_| !is_barred_by_takeover(state, vm)) {
+    if let Some(run) = reports.run.as_ref().filter(is_down).filter(|_| !state.vm(vm).is_barred_by_takeover()) {
         let why = run.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
         let message = format!("the VM is failed over to this site but is not running{why}");
         reasons.critical(codes::FAILED_OVER_STOPPED, message, format!("landfall failover status {vm}"));
@@ -122,14 +118,14 @@ fn add_runtime_errors(reasons: &mut Reasons, state: &State, vm: VmId, reports: &
 }
 
 fn total_loss_text(state: &State, vm: VmId, host: &NodeName) -> String {
-    match forwarding_target(state, vm) {
+    match state.vm(vm).forwarding_target() {
         Some(far) => format!("losing {host} would lose the writes that have not been forwarded to {far}"),
         None => format!("losing {host} would lose all writes since the failover"),
     }
 }
 
 fn paused_since(state: &State, replica: &Replica) -> Option<UnixMillis> {
-    state.sending(replica.vm.id)?.paused
+    state.vm(replica.vm.id).sending()?.paused
 }
 
 fn is_late(replica: &Replica, age: u64) -> bool {
@@ -138,7 +134,7 @@ fn is_late(replica: &Replica, age: u64) -> bool {
 
 /// Returns true if the site is configured for a second copy and has enough hosts for it.
 fn wants_second_copy(state: &State) -> bool {
-    let hosts = state.members.values().filter(|member| !member.witness).count();
+    let hosts = state.cluster.members.values().filter(|member| !member.witness).count();
     hosts.min(state.resolved_settings().copies) > 1
 }
 
@@ -146,7 +142,7 @@ fn wants_second_copy(state: &State) -> bool {
 /// than normal.
 fn normal_loss_text(state: &State, replica: &Replica, host: &NodeName, reports: &Reports) -> Option<String> {
     let total_loss = total_loss_text(state, replica.vm.id, host);
-    if !state.has_forked(replica.vm.id) {
+    if !state.vm(replica.vm.id).has_forked() {
         return Some(format!("; no recovery points are created until the VM has started, so {total_loss}"));
     }
     if is_late(replica, reports.seconds_without_point?) || paused_since(state, replica).is_some() {
@@ -161,7 +157,7 @@ fn normal_loss_text(state: &State, replica: &Replica, host: &NodeName, reports: 
 
 /// Adds warnings if losing `host` would cost more data than normal.
 fn add_data_at_risk(reasons: &mut Reasons, state: &State, replica: &Replica, host: &NodeName, reports: &Reports) {
-    let Some(age) = reports.seconds_without_point.filter(|_| state.has_forked(replica.vm.id)) else { return };
+    let Some(age) = reports.seconds_without_point.filter(|_| state.vm(replica.vm.id).has_forked()) else { return };
     if let Some(since) = paused_since(state, replica) {
         let message = format!(
             "the VM's replication has been paused since {}, so losing {host} would lose all writes since then",

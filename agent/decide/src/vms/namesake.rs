@@ -27,21 +27,21 @@ pub enum Namesake {
 pub fn find(state: &State, vm: &VmRecord<'_>) -> Option<Namesake> {
     let name = &vm.spec()?.name;
     let newest_after = |since: UnixMillis, others: Vec<(UnixMillis, &VmSpec)>| {
-        let newer = others.into_iter().filter(|(at, other)| *at > since && state.gone_since(other.id).is_none());
+        let newer = others.into_iter().filter(|(at, other)| *at > since && state.vm(other.id).gone_since().is_none());
         newer.max_by_key(|(at, _)| *at).map(|(_, other)| Namesake::Replicated(other.id))
     };
     match vm.phase() {
         Phase::Sending => {
-            let others = state.primaries.values().filter(|other| other.vm.name == *name);
-            newest_after(vm.primary?.created_at, others.map(|other| (other.created_at, &other.vm)).collect())
+            let others = state.vms.primaries.values().filter(|other| other.vm.name == *name);
+            newest_after(vm.primary()?.created_at, others.map(|other| (other.created_at, &other.vm)).collect())
         }
         Phase::Receiving => {
-            let replica = vm.replica?;
-            let others = state.replicas.values().filter(|other| other.vm.name == *name);
+            let replica = vm.replica()?;
+            let others = state.vms.replicas.values().filter(|other| other.vm.name == *name);
             let others = others.filter(|other| other.primary == replica.primary);
             // Once its replication is disabled, the VM itself is on that list.
-            let is_reported = !state.site.ended.contains(&vm.id)
-                && state.site.unprotected.get(&replica.primary).is_some_and(|names| names.contains(name));
+            let is_reported = !state.vm(vm.id).ended_at().is_some()
+                && state.peers.unprotected.get(&replica.primary).is_some_and(|names| names.contains(name));
             newest_after(replica.created_at, others.map(|other| (other.created_at, &other.vm)).collect())
                 .or(is_reported.then_some(Namesake::Reported))
         }
@@ -52,7 +52,7 @@ pub fn find(state: &State, vm: &VmRecord<'_>) -> Option<Namesake> {
 /// Returns the names of the primary site and the replica site of `vm`.
 fn site_names(state: &State, vm: &VmRecord<'_>) -> (String, String) {
     let [here, peer] = [state.cap(), vm.peer()].map(|site| site.map(ToString::to_string).unwrap_or_default());
-    if vm.primary.is_some() { (here, peer) } else { (peer, here) }
+    if vm.primary().is_some() { (here, peer) } else { (peer, here) }
 }
 
 fn describe(namesake: Namesake, primary_site: &str) -> String {
@@ -68,7 +68,7 @@ fn describe(namesake: Namesake, primary_site: &str) -> String {
 /// Describes the namesake of `replica`, unless that is known to have appeared after `time`.
 pub(crate) fn describe_at(state: &State, replica: &Replica, time: UnixMillis) -> Option<String> {
     let namesake = find(state, &state.vm(replica.vm.id))?;
-    let is_later = matches!(namesake, Namesake::Replicated(id) if state.replicas.get(&id)?.created_at > time);
+    let is_later = matches!(namesake, Namesake::Replicated(id) if state.vm(id).replica()?.created_at > time);
     (!is_later).then(|| describe(namesake, replica.primary.as_str()))
 }
 
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn only_older_of_two_same_named_replicas_warns_before_failover() {
         let [_, mut away] = Sites::new().states;
-        let old = away.vm(VM).replica.unwrap().clone();
+        let old = away.vm(VM).replica().unwrap().clone();
         let command = Command::Place {
             vm: Box::new(VmSpec { id: NEW, ..old.vm }),
             primary: old.primary,
@@ -164,14 +164,14 @@ mod tests {
             lineage: None,
             allocated: Default::default(),
         };
-        let position = Position::new(away.incarnation, (away.applied.number() & 0xffff) + 1);
+        let position = Position::new(away.cluster.incarnation, (away.applied.number() & 0xffff) + 1);
         let proposal = Proposal { request: None, at: UnixMillis(2), term: away.term(), command };
         away.apply(position, &proposal).unwrap();
 
         assert!(failover_warning(&away, VM).unwrap().contains(&format!("failover unplanned {NEW}")));
         assert_eq!(failover_warning(&away, NEW), None);
         let is_skipped = |vm, time, is_late| {
-            deleted_vm_error(&away, away.vm(vm).replica.unwrap(), UnixMillis(time), u64::MAX, is_late).is_some()
+            deleted_vm_error(&away, away.vm(vm).replica().unwrap(), UnixMillis(time), u64::MAX, is_late).is_some()
         };
         assert!(is_skipped(VM, 2, true) && !is_skipped(NEW, 2, true));
         assert!(!is_skipped(VM, 2, false), "both VMs may be in use");

@@ -15,7 +15,6 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis};
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_store::State;
-use landfall_store::state::takeover::awaits_choice;
 use landfall_store::state::{Phase, VmRecord};
 
 pub(super) use self::remedies::step_remedy;
@@ -70,12 +69,12 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Optio
     let third_site = third_site_step(state, vm, observed);
     let mut next = match vm.phase() {
         Phase::RightUnknown => advisor.unknown_right_step(),
-        _ if third_site.is_some() && vm.promotion.is_none() => third_site?,
+        _ if third_site.is_some() && vm.failover().is_none() => third_site?,
         // The loss of the VM's host is more urgent than a choice.
-        _ if awaits_choice(state, vm.id) && !(vm.is_failed_over() && observed.holder_silent) => {
+        _ if state.vm(vm.id).awaits_choice() && !(vm.is_failed_over() && observed.holder_silent) => {
             advisor.choose_version()
         }
-        _ if state.site.inbound.contains(&vm.id) => advisor.inbound_failback_step()?,
+        _ if state.vm(vm.id).inbound().is_some() => advisor.inbound_failback_step()?,
         Phase::Branched { keep, yielded } => advisor.split_brain_step(keep, yielded),
         Phase::Leaving(departure) => advisor.departure_step(departure),
         Phase::FailedOver { branch, state } => {
@@ -83,11 +82,11 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Optio
             let urgent = advisor.priority_step(state).or(third_site).or_else(disputed);
             urgent.unwrap_or_else(|| advisor.failed_over_step(branch, state))
         }
-        Phase::Returning if state.rewinds_to(vm.id).is_some() => waiting_step(
+        Phase::Returning if state.vm(vm.id).rewinds_to().is_some() => waiting_step(
             "the VM's disks are being saved as a recovery point; the VM then starts from the older point".to_owned(),
         ),
         // A failover from an older point was cancelled, and the other site has only a replica.
-        Phase::Receiving if state.rewound_under(vm.id).is_some() => advisor.suggest_failover(Side::Here),
+        Phase::Receiving if state.vm(vm.id).rewound_under().is_some() => advisor.suggest_failover(Side::Here),
         Phase::Returning => waiting_step(format!(
             "the VM's old disks at this site are being turned into a replica; {peer} then sends the changes"
         )),
@@ -99,7 +98,7 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Optio
         Phase::Detached | Phase::Unprotected => return None,
     };
     // A test failover can run during any phase.
-    next.alternatives.extend(vm.test.map(|_| Action::StopTest).filter(|stop| next.action != Some(*stop)));
+    next.alternatives.extend(vm.test().map(|_| Action::StopTest).filter(|stop| next.action != Some(*stop)));
     Some(next)
 }
 
@@ -122,7 +121,8 @@ pub fn command(state: &State, vm: &VmRecord<'_>, action: Action) -> String {
 
 /// Returns the VM's name for use in a command if it is unique and needs no quoting, and otherwise its UUID.
 fn vm_argument(state: &State, vm: &VmRecord<'_>) -> String {
-    let specs = || state.replicas.values().map(|each| &each.vm).chain(state.primaries.values().map(|each| &each.vm));
+    let specs =
+        || state.vms.replicas.values().map(|each| &each.vm).chain(state.vms.primaries.values().map(|each| &each.vm));
     let is_plain = |name: &&str| {
         !name.starts_with('-')
             && name.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter))
@@ -175,7 +175,7 @@ impl StepAdvisor<'_> {
 
     fn suggest_failover(&self, site: Side) -> NextStep {
         let (at, command) = (self.describe_site(site), self.command(Action::Unplanned));
-        let sentence = match self.state.gone_since(self.vm.id) {
+        let sentence = match self.state.vm(self.vm.id).gone_since() {
             Some(_) => {
                 let vm_site = self.describe_site(if site == Side::Here { Side::There } else { Side::Here });
                 let disable = format!("`landfall vm disable {}`", vm_argument(self.state, self.vm));
@@ -191,14 +191,14 @@ impl StepAdvisor<'_> {
 
     /// Asks which site may run the VM. There is no default: a wrong choice runs the VM twice or nowhere.
     fn unknown_right_step(&self) -> NextStep {
-        let choices: &[Action] = match self.vm.rival {
+        let choices: &[Action] = match self.vm.rival() {
             Some(rival) if rival.keep.is_some() => &[],
-            _ if self.vm.primary.is_some() || self.vm.is_failed_over() => &[Action::KeepHere, Action::KeepThere],
+            _ if self.vm.primary().is_some() || self.vm.is_failed_over() => &[Action::KeepHere, Action::KeepThere],
             _ => &[Action::KeepThere],
         };
         // The other site's answer cannot replace what the VM has written here.
         if let Some(host) =
-            self.state.left_behind_on(self.vm.id).filter(|_| self.state.first_own_point(self.vm.id).is_some())
+            self.state.vm(self.vm.id).left_behind_on().filter(|_| self.state.vm(self.vm.id).first_own_point().is_some())
         {
             let sentence = format!(
                 "if {host} is off and stays off, run `landfall site failover --lost-host {host}` to start the VM \
@@ -216,7 +216,7 @@ impl StepAdvisor<'_> {
 
     fn split_brain_step(&self, keep: Option<Side>, yielded: bool) -> NextStep {
         let peer = self.peer;
-        match (self.vm.departure.map(|departure| departure.state), keep) {
+        match (self.vm.departure().map(|departure| departure.state), keep) {
             // The open planned failover can never finish, and would block the reversal.
             (Some(DepartureState::Preparing | DepartureState::Released(_)), _) => {
                 self.due_command(Side::Here, Action::Cancel, "cancel the VM's planned failover")
@@ -248,7 +248,7 @@ impl StepAdvisor<'_> {
 
     /// Returns a step if this site is not yet permitted to store the replica of a VM that has left.
     fn permission_step(&self) -> Option<NextStep> {
-        Some(blocked_step(Side::Here, &self.state.permit(self.peer).err()?))
+        Some(blocked_step(Side::Here, &self.state.site().permit(self.peer).err()?))
     }
 
     fn departure_step(&self, departure: DepartureState) -> NextStep {
@@ -292,8 +292,9 @@ impl StepAdvisor<'_> {
             Some(fault) if fault.code == codes::RUN_LOST => {
                 Some(due_step(Side::Here, None, lost_images_remedy(self.state, id)))
             }
-            Some(_) if self.state.may_give_back(id) => {
-                let former = self.state.running(id)?.handed_over_by.and_then(|host| self.state.members.get(&host));
+            Some(_) if self.state.vm(id).may_give_back() => {
+                let former =
+                    self.state.vm(id).running()?.handed_over_by.and_then(|host| self.state.cluster.members.get(&host));
                 let undo_command = match former {
                     Some(former) => format!("`landfall vm move {id} --to {} --restart`", former.node),
                     None => self.command(Action::Cancel),
@@ -373,7 +374,7 @@ impl StepAdvisor<'_> {
         if namesake == Namesake::Reported && (self.seen.peer_silent || self.seen.refusal.is_some()) {
             return None;
         }
-        let site = if self.vm.primary.is_some() { Side::Here } else { Side::There };
+        let site = if self.vm.primary().is_some() { Side::Here } else { Side::There };
         let step = due_step(site, None, super::namesake::advice(self.state, self.vm, namesake));
         Some(with_alternatives(step, self.vm.is_startable().then_some(Action::Unplanned)))
     }
@@ -381,15 +382,15 @@ impl StepAdvisor<'_> {
     fn primary_step(&self) -> Option<NextStep> {
         let peer = self.peer;
         // Until a node has sent the VM, the other site has nothing to start, or only old disks.
-        let is_unsent = self.vm.primary.is_some_and(|primary| primary.sender_epoch == SenderEpoch::default());
+        let is_unsent = self.vm.primary().is_some_and(|primary| primary.sender_epoch == SenderEpoch::default());
         if self.seen.may_be_down && !is_unsent {
             return Some(self.suggest_failover(Side::There));
         }
         if self.seen.is_copying || is_unsent {
-            let what = if self.vm.lineage.is_some() { "the resync" } else { "initial replication" };
+            let what = if self.vm.lineage().is_some() { "the resync" } else { "initial replication" };
             return Some(waiting_step(format!("the VM will be protected once {what} to {peer} completes")));
         }
-        let sentence = match self.state.home_of(self.vm.id) == Some(peer) {
+        let sentence = match self.state.vm(self.vm.id).home() == Some(peer) {
             true => {
                 format!("when a restart is convenient, fail the VM back to {peer}: {}", self.command(Action::Planned))
             }
@@ -417,10 +418,10 @@ impl StepAdvisor<'_> {
         if self.seen.may_be_down && unplanned.is_some() {
             return Some(with_alternatives(
                 self.suggest_failover(Side::Here),
-                self.vm.test.is_none().then_some(Action::Test),
+                self.vm.test().is_none().then_some(Action::Test),
             ));
         }
-        let step = match self.vm.test {
+        let step = match self.vm.test() {
             Some(_) => {
                 let stop = self.command(Action::StopTest);
                 optional_step(Action::StopTest, format!("when you have finished testing, run {stop}"))

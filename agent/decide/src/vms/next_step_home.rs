@@ -14,13 +14,14 @@ const FAILBACK_UNDER_WAY: &str = "the VM's failback is under way; run `landfall 
 impl StepAdvisor<'_> {
     /// Returns the step at the site that runs the VM, or `None` if no failback in rounds has started.
     pub(super) fn outbound_failback_step(&self) -> Option<NextStep> {
-        if self.state.outbound(self.vm.id).is_some() {
+        if self.state.vm(self.vm.id).outbound().is_some() {
             return Some(waiting_step(FAILBACK_UNDER_WAY.to_owned()));
         }
-        if self.state.third_destination(self.vm.id).is_some() {
+        if self.state.vm(self.vm.id).third_destination().is_some() {
             return None;
         }
-        let is_begun = self.state.refuse_overwritten(self.vm.id).is_err() && self.state.may_leave_in_rounds(self.vm.id);
+        let is_begun =
+            self.state.vm(self.vm.id).refuse_overwritten().is_err() && self.state.vm(self.vm.id).may_leave_in_rounds();
         is_begun.then(|| self.repeat_failback(Side::Here))
     }
 
@@ -31,7 +32,7 @@ impl StepAdvisor<'_> {
         if to == self.peer && self.seen.reversal != ReversalStatus::Open {
             return None;
         }
-        if self.state.sending(self.vm.id)?.paused.is_some() {
+        if self.state.vm(self.vm.id).sending()?.paused.is_some() {
             let resume = format!("`landfall vm resume {}`", super::vm_argument(self.state, self.vm));
             return Some(due_step(
                 Side::Here,
@@ -92,11 +93,11 @@ impl StepAdvisor<'_> {
     pub(super) fn inbound_failback_step(&self) -> Option<NextStep> {
         let id = self.vm.id;
         let peer = self.peer;
-        let step = self.state.inbound_step(id);
-        let is_half_written = self.state.refuse_torn(id).is_err();
-        let inbound = self.state.site.inbound.get(&id)?;
+        let step = self.state.vm(id).inbound_step();
+        let is_half_written = self.state.vm(id).refuse_torn().is_err();
+        let inbound = self.state.vm(id).inbound()?;
         Some(match inbound.content.round() {
-            _ if self.state.is_back(id) => {
+            _ if self.state.vm(id).is_back() => {
                 waiting_step("the VM is returning to normal operation at this site".to_owned())
             }
             _ if self.seen.peer_silent && is_half_written => due_step(

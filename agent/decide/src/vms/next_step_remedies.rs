@@ -5,7 +5,6 @@ use landfall_api::shapes::next::{Action, NextStep};
 use landfall_proto::id::VmId;
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_store::state::takeover::awaits_choice;
 
 use super::{Observed, vm_argument};
 
@@ -13,7 +12,7 @@ use super::{Observed, vm_argument};
 pub(in crate::vms) fn step_remedy(state: &State, vm: &VmRecord<'_>, seen: &Observed, next: &NextStep) -> String {
     let is_failback_step = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
     // A failback cannot choose between two versions that were both started on purpose.
-    match is_failback_step && vm.is_failed_over() && !awaits_choice(state, vm.id) {
+    match is_failback_step && vm.is_failed_over() && !state.vm(vm.id).awaits_choice() {
         true if seen.peer_silent => "once the VM's primary site is reachable, run `landfall site failback`".to_owned(),
         true => "run `landfall site failback` to protect the VM again".to_owned(),
         false => next.sentence.clone(),
@@ -42,12 +41,12 @@ pub fn lost_images_remedy(state: &State, vm: VmId) -> String {
 /// Returns instructions for continuing from the newest surviving data of the failed-over `vm`.
 fn newest_data_remedy(state: &State, vm: VmId) -> String {
     let host = host_name(state, vm);
-    if state.vm(vm).promotion.is_some_and(|promotion| promotion.state.is_over()) {
+    if state.vm(vm).failover().is_some_and(|promotion| promotion.state.is_over()) {
         return force_cancel_remedy(vm);
     }
     let second =
-        state.replicas.get(&vm).and_then(|replica| replica.in_sync.iter().find(|copy| **copy != replica.holder));
-    let source = match second.and_then(|second| state.members.get(second)) {
+        state.vm(vm).replica().and_then(|replica| replica.in_sync.iter().find(|copy| **copy != replica.holder));
+    let source = match second.and_then(|second| state.cluster.members.get(second)) {
         Some(second) => format!("its newest recovery point on {}", second.node),
         None => "the newest recovery point on any remaining host".to_owned(),
     };
@@ -61,13 +60,13 @@ pub fn force_cancel_remedy(vm: VmId) -> String {
 
 /// Describes a pending move of the failed-over `vm` to another host, and how to cancel it.
 pub fn describe_restart(state: &State, vm: VmId) -> Option<String> {
-    let to = &state.members.get(&state.planned_restart(vm)?.to)?.node;
+    let to = &state.cluster.members.get(&state.vm(vm).planned_restart()?.to)?.node;
     let cancel_command =
         format!("landfall vm move {} --to {} --restart", vm_argument(state, &state.vm(vm)), host_name(state, vm));
     Some(format!("the VM will shut down and start on {to}; to cancel the move, run `{cancel_command}`"))
 }
 
 fn host_name(state: &State, vm: VmId) -> &str {
-    let member = state.vm(vm).promotion.and_then(|promotion| state.members.get(&promotion.holder));
+    let member = state.vm(vm).failover().and_then(|promotion| state.cluster.members.get(&promotion.holder));
     member.map_or("the VM's host", |member| member.node.as_str())
 }

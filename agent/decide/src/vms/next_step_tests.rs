@@ -46,14 +46,14 @@ fn reachable() -> Vec<Sites> {
         for at in 0..2 {
             // `resolve` needs two branches, or a right that is unknown.
             let vm = sites.states[at].vm(VM);
-            let is_branch = vm.promotion.is_some_and(|promotion| promotion.order.is_none());
-            let can_resolve = is_branch || vm.rival.is_some() || vm.unknown_right.is_some();
+            let is_branch = vm.failover().is_some_and(|promotion| promotion.order.is_none());
+            let can_resolve = is_branch || vm.rival().is_some() || vm.unknown_right().is_some();
             let verbs = VERBS.into_iter().filter(|verb| can_resolve || verb.request().unwrap().1.is_none());
             // Test failovers combined with a recovery would double the time without covering more code.
             let verbs = verbs.filter(|verb| !sites.recovered || *verb != Action::Test);
             open.extend(verbs.filter_map(|verb| sites.given(at, verb).ok()));
             open.extend(
-                (!sites.recovered && sites.states.iter().all(|state| state.vm(VM).test.is_none()))
+                (!sites.recovered && sites.states.iter().all(|state| state.vm(VM).test().is_none()))
                     .then(|| sites.recover(at)),
             );
         }
@@ -82,7 +82,7 @@ fn every_failover_action_suggested_to_the_operator_is_accepted_in_every_reachabl
     let (mut suggested, mut wrong) = (Vec::new(), dead_ends(&all));
     for (sites, at) in all.iter().flat_map(|sites| [(sites, 0), (sites, 1)]) {
         // A site knows only what it has received from the other, and a recovered site reports nothing.
-        let is_at_rest = !sites.states[1 - at].is_right_unknown(VM) && sites.moves().is_empty();
+        let is_at_rest = !sites.states[1 - at].vm(VM).is_right_unknown() && sites.moves().is_empty();
         let mut tried = Vec::new();
         for seen in observations(&sites.seen(at).reversal) {
             let Some(next) = sites.next(at, &seen) else { continue };
@@ -245,7 +245,7 @@ fn planned_failover_status_shows_whether_guest_is_shutting_down_or_changes_are_b
 #[test]
 fn outdated_disks_are_never_shown_as_protected_or_offered_for_failover() {
     let reversing = Sites::new().after(0, Action::Planned).given(1, Action::Reverse).unwrap();
-    let unsent = reversing.moves().into_iter().find(|sites| sites.states[1].vm(VM).primary.is_some()).unwrap();
+    let unsent = reversing.moves().into_iter().find(|sites| sites.states[1].vm(VM).primary().is_some()).unwrap();
     assert_eq!(unsent.next(1, &Observed { may_be_down: true, ..Observed::default() }).unwrap().need, Need::Waiting);
     let home = &reversing.settled().states[0];
     for silent_since in [None, Some(UnixMillis(9))] {

@@ -5,7 +5,6 @@ use landfall_api::shapes::next::{Action, Need, NextStep};
 use landfall_api::shapes::words::Step;
 use landfall_proto::model::{PromotionState, Side};
 use landfall_store::State;
-use landfall_store::state::extension::home::other_bars;
 use landfall_store::state::{Phase, VmRecord};
 
 use super::{Observed, StepAdvisor, due_step, waiting_step, with_alternatives};
@@ -44,7 +43,7 @@ fn outdated_data_step(hops: &VmHops) -> Option<NextStep> {
 impl StepAdvisor<'_> {
     /// Returns the step for a split brain that involves a site other than the VM's peer.
     fn three_way_choice(&self, hops: &VmHops) -> Option<NextStep> {
-        let is_third = !other_bars(self.state, self.vm.id).is_empty() || other_claimant(self.state, hops).is_some();
+        let is_third = !self.state.vm(self.vm.id).other_bars().is_empty() || other_claimant(self.state, hops).is_some();
         let problem = hops.problems.iter().find(|problem| is_third && problem.code == codes::CLAIMED_ELSEWHERE)?;
         let site = if hops.role == HopRole::Home { Side::Here } else { Side::There };
         Some(due_step(site, None, problem.remedy.clone()?))

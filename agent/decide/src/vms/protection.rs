@@ -5,7 +5,6 @@ use landfall_api::shapes::vm::{ReplicationState, VmStatus};
 use landfall_api::shapes::vm_summary::VmProtection;
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::state::takeover::awaits_choice;
 
 use crate::codes;
 
@@ -30,14 +29,14 @@ pub fn protection(state: &State, vm: &VmStatus) -> VmProtection {
         Some(Phase::Sending) => replicated(vm, VmProtection::Unknown),
         Some(Phase::Receiving) => replicated(vm, VmProtection::Unprotected),
         Some(Phase::FailedOver | Phase::Reversing) => {
-            let has_second_copy = state.makes_own_points(vm.uuid) && vm.in_sync.len() > 1;
+            let has_second_copy = state.vm(vm.uuid).makes_own_points() && vm.in_sync.len() > 1;
             match has_second_copy && vm.has_usable_point() && !lacks_new_points(vm) {
                 true => VmProtection::Local,
                 false => VmProtection::Unprotected,
             }
         }
         // This site's version may be in production, and nothing replicates it.
-        Some(Phase::Branched) if awaits_choice(state, vm.uuid) => VmProtection::Unprotected,
+        Some(Phase::Branched) if state.vm(vm.uuid).awaits_choice() => VmProtection::Unprotected,
         Some(Phase::Branched | Phase::Left) => VmProtection::Elsewhere,
         Some(Phase::Leaving | Phase::Cancelling) => VmProtection::Moving,
         Some(Phase::Returning) => VmProtection::Pending,

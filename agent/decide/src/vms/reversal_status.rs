@@ -4,7 +4,6 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionState;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::forwarding::forwarding_site;
 use landfall_store::state::{Phase, VmRecord};
 
 use crate::codes;
@@ -67,6 +66,6 @@ pub fn needs_choice(state: &State, vm: VmId, answer: Option<&Result<Vec<Refusal>
         Some(Ok(blockers)) => blockers.iter().any(|blocker| blocker.code == codes::CHOICE_NEEDED),
         Some(Err(refusal)) if refusal.class != Class::Unreachable => refusal.code == codes::CHOICE_NEEDED,
         // A site that receives forwarded points is not the destination.
-        _ => state.vm(vm).is_failed_over() && forwarding_site(state, vm).is_some(),
+        _ => state.vm(vm).is_failed_over() && state.vm(vm).forwarding_site().is_some(),
     }
 }

@@ -22,7 +22,7 @@ pub fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
 }
 
 pub fn commit(state: &mut State, command: Command) -> Result<Outcome, Refusal> {
-    let position = Position::new(state.incarnation, (state.applied.number() & 0xffff) + 1);
+    let position = Position::new(state.cluster.incarnation, (state.applied.number() & 0xffff) + 1);
     state.apply(position, &Proposal { request: None, at: UnixMillis(1), term: state.term(), command })
 }
 
@@ -44,7 +44,7 @@ pub fn founded(site: &str) -> State {
 
 /// Pairs `state` with the site `other`, and authorizes that site.
 pub fn pair(state: &mut State, other: &State) {
-    let (found, list) = (other.found.clone().unwrap(), other.member_list().unwrap());
+    let (found, list) = (other.cluster.found.clone().unwrap(), other.cluster.member_list().unwrap());
     let (line, confirmed_at) = (CaLine::of(found.ca.clone()), UnixMillis(1));
     let peer = Box::new(Peer { cluster: found.cluster, ca: found.ca, line, list, confirmed_at });
     let primary = name(found.cap.as_str());
@@ -73,7 +73,7 @@ impl Sites {
 
     pub fn at_level(level: Level) -> Self {
         let mut states = [founded("home"), founded("away")];
-        states.iter_mut().for_each(|state| state.level = state.level.max(level));
+        states.iter_mut().for_each(|state| state.cluster.level = state.cluster.level.max(level));
         for at in 0..2 {
             let other = states[1 - at].clone();
             pair(&mut states[at], &other);
@@ -103,7 +103,7 @@ impl Sites {
             Command::Enable { vm, to, frequency, recovery_points, starts_at: None, limit: None, excluded, formats };
         commit(&mut states[0], enable).unwrap();
         commit(&mut states[1], place).unwrap();
-        let epoch = states[1].vm(id).replica.unwrap().epoch;
+        let epoch = states[1].vm(id).replica().unwrap().epoch;
         commit(&mut states[1], Command::Acknowledged { vm: id, epoch }).unwrap();
         Self { vm: id, ..self }.settled()
     }
@@ -120,10 +120,11 @@ impl Sites {
 
     pub fn step_of(&self, at: usize, action: Action) -> Result<FailoverStep, Refusal> {
         let ((verb, keep), cap) = (action.request().unwrap(), self.states[at].cap().unwrap());
-        let right = self.states[1 - at].right_for(self.vm, cap);
+        let right = self.states[1 - at].vm(self.vm).right_for(cap);
         let choice =
             FailoverParams { point: Some(POINT), right, ..FailoverParams::new(PromotionId(self.ids + 1), keep, false) };
-        verb::failover_step(&self.states[at].vm(self.vm), verb, &choice)
+        let vm = self.states[at].vm(self.vm);
+        verb::failover_step(&vm, vm.replica(), verb, &choice)
     }
 
     /// Runs the operator command `action` at the site `at`, with both sites reachable.
@@ -143,22 +144,22 @@ impl Sites {
     }
 
     pub fn rival(&self, at: usize) -> Rival {
-        let promotion = self.states[at].vm(self.vm).promotion.unwrap();
+        let promotion = self.states[at].vm(self.vm).failover().unwrap();
         Rival::new(self.states[at].cap().unwrap(), promotion.id, promotion.parent, POINT)
     }
 
     /// Returns the other site's objections to a reversal at `at`. An old copy runs until it has yielded.
     pub fn blockers(&self, at: usize) -> Vec<Refusal> {
         let (Rival { id, parent, from, .. }, there) = (self.rival(at), &self.states[1 - at]);
-        if there.vm(self.vm).replica.is_some() && there.lineage(self.vm) == Some(id) {
+        if there.vm(self.vm).replica().is_some() && there.vm(self.vm).lineage() == Some(id) {
             return Vec::new();
         }
-        let is_branch = self.states[at].vm(self.vm).promotion.unwrap().order.is_none();
+        let is_branch = self.states[at].vm(self.vm).failover().unwrap().order.is_none();
         let runs = |one: Refusal| match is_branch && Code::of(&one) == Some(Code::NotYielded) {
             true => Refusal { code: "primary_runs".to_owned(), ..one },
             false => one,
         };
-        there.return_blockers(self.vm, id, parent, &from).into_iter().map(runs).collect()
+        there.vm(self.vm).return_blockers(id, parent, &from).into_iter().map(runs).collect()
     }
 
     /// Each thing that the agents of the site `at` can do next for a primary there.
@@ -166,13 +167,13 @@ impl Sites {
         use FailoverStep::*;
         let (there, vm, from) = (1 - at, self.states[at].vm(self.vm), self.states[at].cap().unwrap().clone());
         let mut moves = Vec::new();
-        if let Some(primary) = vm.primary.filter(|primary| primary.sender.is_none()) {
+        if let Some(primary) = vm.primary().filter(|primary| primary.sender.is_none()) {
             let (mut next, epoch) = (self.clone(), primary.sender_epoch);
             let claim = Command::ClaimSender { vm: self.vm, member: Found::FOUNDER, epoch, down: false };
             moves.push(commit(&mut next.states[at], claim).ok().map(|_| next));
         }
-        if let Some(departure) = vm.departure {
-            let (id, order, replica) = (departure.id, departure.order, self.states[there].vm(self.vm).replica);
+        if let Some(departure) = vm.departure() {
+            let (id, order, replica) = (departure.id, departure.order, self.states[there].vm(self.vm).replica());
             moves.push(match (departure.state, replica) {
                 // The last change set is refused while the replica is failed over.
                 (DepartureState::Preparing, _) if self.states[there].vm(self.vm).is_failed_over() => None,
@@ -183,21 +184,24 @@ impl Sites {
                 (DepartureState::Recalling(_), _) => self.with(there, Decline { id, order, from: from.clone() }),
                 _ => None,
             });
-            let answer = self.states[there].hand_off(self.vm, &from, id, order);
-            let is_known = vm.is_released() && !self.states[there].is_right_unknown(self.vm) && answer != HandOff::Open;
+            let answer = self.states[there].vm(self.vm).hand_off(&from, id, order);
+            let is_known =
+                vm.is_released() && !self.states[there].vm(self.vm).is_right_unknown() && answer != HandOff::Open;
             moves.push(
                 step_after_response(id, departure.state, answer)
                     .filter(|_| is_known)
                     .and_then(|step| self.with(at, step)),
             );
         }
-        if let Some(&Rival { id, keep, .. }) = vm.rival {
+        if let Some(&Rival { id, keep, .. }) = vm.rival() {
             moves.push(match keep {
                 Some(Side::There) => self.with(at, Yielded { id }),
                 Some(Side::Here) => self.with(there, Abandon { id, decided_there: true }),
                 None => None,
             });
-            moves.push(self.states[there].is_over(self.vm, id).then(|| self.with(at, Merged { id })).flatten());
+            moves.push(
+                self.states[there].vm(self.vm).is_failover_over(id).then(|| self.with(at, Merged { id })).flatten(),
+            );
         }
         moves
     }
@@ -206,8 +210,8 @@ impl Sites {
     fn replica_moves(&self, at: usize) -> Vec<Option<Self>> {
         use FailoverStep::*;
         let (there, vm, from) = (1 - at, self.states[at].vm(self.vm), self.states[at].cap().unwrap().clone());
-        let mut moves = vec![vm.returning.and_then(|back| self.with(at, Returned { id: back.id }))];
-        if let Some(promotion) = vm.promotion {
+        let mut moves = vec![vm.returning().and_then(|back| self.with(at, Returned { id: back.id }))];
+        if let Some(promotion) = vm.failover() {
             let (id, parent, branch) = (promotion.id, promotion.parent, promotion.order.is_none());
             if promotion.state.is_over() {
                 moves.push(self.with(at, Withdrawn { id }));
@@ -221,8 +225,9 @@ impl Sites {
                 moves.push(kept);
             }
         }
-        if let Some(mark) = vm.unknown_right {
-            let (before, contested) = (Position::new(self.states[at].incarnation, 0), mark.decided == Some(Side::Here));
+        if let Some(mark) = vm.unknown_right() {
+            let (before, contested) =
+                (Position::new(self.states[at].cluster.incarnation, 0), mark.decided == Some(Side::Here));
             let mut next = self.clone();
             if let Ok(Outcome::Right(right)) = next.step(there, Account { before, from, contested }) {
                 moves.push(next.with(at, Learn { right }));
@@ -264,16 +269,22 @@ impl Sites {
         };
         let rows = [0, 1].map(|at| {
             let (vm, there) = (self.states[at].vm(self.vm), &self.states[1 - at]);
-            let offer = |id, order| there.hand_off(self.vm, self.states[at].cap().unwrap(), id, order);
+            let offer = |id, order| there.vm(self.vm).hand_off(self.states[at].cap().unwrap(), id, order);
             format!(
                 "{:?}",
                 (
-                    (vm.is_sent(), vm.primary.is_some(), vm.is_startable(), vm.test.is_some(), vm.returning.is_some()),
-                    vm.lineage.map(&mut number),
-                    vm.departure.map(|one| (number(one.id), one.state, offer(one.id, one.order))),
-                    vm.rival.map(|one| (number(one.id), one.keep, one.yielded)),
-                    vm.promotion.map(|one| (number(one.id), one.state, one.order.is_some())),
-                    vm.unknown_right.map(|one| one.decided),
+                    (
+                        vm.is_sent(),
+                        vm.primary().is_some(),
+                        vm.is_startable(),
+                        vm.test().is_some(),
+                        vm.returning().is_some()
+                    ),
+                    vm.lineage().map(&mut number),
+                    vm.departure().map(|one| (number(one.id), one.state, offer(one.id, one.order))),
+                    vm.rival().map(|one| (number(one.id), one.keep, one.yielded)),
+                    vm.failover().map(|one| (number(one.id), one.state, one.order.is_some())),
+                    vm.unknown_right().map(|one| one.decided),
                 )
             )
         });

@@ -5,8 +5,8 @@ use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{
-    Command, FailbackStep, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, PromotionId, PromotionState, Right,
-    Side, SiteChange, StayChange, StayStep,
+    Command, FailbackStep, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, PromotionId, PromotionState,
+    Replica, Right, Side, SiteChange, StayChange, StayStep,
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -73,7 +73,7 @@ pub fn no_replica_error(vm: VmId) -> Refusal {
 /// Returns the error for a failover to point `wanted` when `vm` already runs at this site with newer data.
 pub fn newer_data_error(state: &State, vm: VmId, wanted: u64) -> Refusal {
     let failover_command = format!("`landfall failover unplanned {vm} --point {wanted} --force`");
-    let remedy = match state.vm(vm).promotion {
+    let remedy = match state.vm(vm).failover() {
         Some(promotion) if promotion.state == PromotionState::Running => {
             format!("run `landfall failover cancel {vm} --wait`, then {failover_command}")
         }
@@ -90,24 +90,25 @@ pub fn newer_data_error(state: &State, vm: VmId, wanted: u64) -> Refusal {
 /// Returns true if `failover resolve` decides which site may run `vm` when that is unknown, rather than resolving a
 /// split brain.
 pub fn resolves_unknown_right(vm: &VmRecord<'_>) -> bool {
-    vm.unknown_right.is_some() && vm.rival.is_none()
+    vm.unknown_right().is_some() && vm.rival().is_none()
 }
 
 /// Returns the step that `action` commits. Fails for `discard`, which commits none.
 pub fn failover_step(
     vm: &VmRecord<'_>,
+    replica: Option<&Replica>,
     action: FailoverAction,
     params: &FailoverParams,
 ) -> Result<FailoverStep, Refusal> {
     let FailoverParams { new_id: id, loss, right, .. } = *params;
-    let promotion = || vm.promotion.map(|promotion| promotion.id).ok_or_else(|| no_failover_error(vm.id));
+    let promotion = || vm.failover().map(|promotion| promotion.id).ok_or_else(|| no_failover_error(vm.id));
     let start_point = || -> Result<(Epoch, PointName), Refusal> {
-        let epoch = vm.replica.ok_or_else(|| no_replica_error(vm.id))?.epoch;
+        let epoch = replica.ok_or_else(|| no_replica_error(vm.id))?.epoch;
         Ok((epoch, params.point.ok_or_else(|| Refusal::not_found("point", "newest"))?))
     };
     Ok(match action {
         FailoverAction::Test => start_point().map(|(epoch, point)| FailoverStep::Test { epoch, id, point })?,
-        FailoverAction::StopTest => FailoverStep::EndTest { id: vm.test.ok_or_else(|| no_failover_error(vm.id))?.id },
+        FailoverAction::StopTest => FailoverStep::EndTest { id: vm.test().ok_or_else(|| no_failover_error(vm.id))?.id },
         FailoverAction::Planned => FailoverStep::Depart { id },
         FailoverAction::Unplanned => {
             let (epoch, point) = start_point()?;
@@ -115,12 +116,12 @@ pub fn failover_step(
         }
         FailoverAction::Complete => FailoverStep::Complete { id: promotion()? },
         FailoverAction::Reverse => FailoverStep::Reverse { id: promotion()? },
-        FailoverAction::Cancel => match vm.departure {
+        FailoverAction::Cancel => match vm.departure() {
             Some(departure) => FailoverStep::Recall { id: departure.id },
             None if params.force => FailoverStep::GiveUp { id: promotion()? },
             None => FailoverStep::Withdraw { id: promotion()? },
         },
-        FailoverAction::Resolve => match (params.keep, vm.rival) {
+        FailoverAction::Resolve => match (params.keep, vm.rival()) {
             (None, _) => return Err(missing_keep_error()),
             (Some(keep), _) if resolves_unknown_right(vm) => {
                 FailoverStep::Decide { keep, right, begin: start_point().ok() }
@@ -147,7 +148,9 @@ pub fn is_misplaced(vm: &VmRecord<'_>, action: FailoverAction, refusal: &Refusal
             codes::NO_PRIMARY | codes::NO_QUORUM | codes::OWNER_UNREACHABLE | codes::NOT_OWNER,
         ) => true,
         // An unplanned failover loses data, so do not suggest it while a node still has the VM.
-        (FailoverAction::Planned, codes::NOT_REPLICATING) => vm.primary.is_some_and(|primary| primary.sender.is_none()),
+        (FailoverAction::Planned, codes::NOT_REPLICATING) => {
+            vm.primary().is_some_and(|primary| primary.sender.is_none())
+        }
         (FailoverAction::Unplanned, codes::NO_REPLICA) => true,
         _ => false,
     }

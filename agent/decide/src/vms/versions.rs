@@ -8,8 +8,7 @@ use landfall_proto::model::{FailoverTime, SecondVersion, Side, VersionActivity};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::second_version::{failed_over_at, second_version};
-use landfall_store::state::takeover::choice_remedy;
+use landfall_store::state::choice_remedy;
 
 use crate::codes;
 
@@ -20,13 +19,13 @@ const UNREPORTED_MILLIS: u64 = 10_000;
 /// has no version of it. Call this only if the VM is known to have been failed over.
 pub fn failover_time(state: &State, vm: VmId, now: UnixMillis) -> Option<FailoverTime> {
     let record = state.vm(vm);
-    if let Some(promotion) = record.promotion {
+    if let Some(promotion) = record.failover() {
         return Some(FailoverTime::At(promotion.started_at));
     }
-    let reported = failed_over_at(state, vm).map(FailoverTime::At);
-    let has_yielded = record.rival.is_some_and(|rival| rival.yielded);
-    record.primary.filter(|_| !record.is_released() && (!has_yielded || reported.is_some()))?;
-    let noticed_at = record.rival.map_or(UnixMillis(now.0.saturating_sub(UNREPORTED_MILLIS)), |rival| rival.since);
+    let reported = state.vm(vm).failed_over_at().map(FailoverTime::At);
+    let has_yielded = record.rival().is_some_and(|rival| rival.yielded);
+    record.primary().filter(|_| !record.is_released() && (!has_yielded || reported.is_some()))?;
+    let noticed_at = record.rival().map_or(UnixMillis(now.0.saturating_sub(UNREPORTED_MILLIS)), |rival| rival.since);
     Some(reported.unwrap_or(FailoverTime::Before(noticed_at)))
 }
 
@@ -126,8 +125,8 @@ pub fn choice_advice(state: &State, vm: VmId) -> Option<String> {
 /// Returns the side that advice names first: the site that `vm` was failed over from, unless that site is suspect or
 /// its version has run for less time.
 pub fn first_choice(state: &State, vm: VmId) -> Side {
-    let is_shorter = matches!(second_version(state, vm), Some(SecondVersion::RanShorter(_)));
-    if state.vm(vm).primary.is_some() != is_shorter || state.is_recovered(vm) { Side::Here } else { Side::There }
+    let is_shorter = matches!(state.vm(vm).second_version(), Some(SecondVersion::RanShorter(_)));
+    if state.vm(vm).primary().is_some() != is_shorter || state.vm(vm).is_recovered() { Side::Here } else { Side::There }
 }
 
 /// Returns the error for replacing the `second` version of `vm` at this site. Its `field` is the VM's ID.

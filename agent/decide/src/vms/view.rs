@@ -10,10 +10,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
 use landfall_proto::model::{DepartureState, PromotionState, Side};
 use landfall_store::State;
-use landfall_store::state::last_images::LastImages;
-use landfall_store::state::second_version::second_version;
-use landfall_store::state::takeover::awaits_choice;
-use landfall_store::state::{Phase, VmRecord};
+use landfall_store::state::{LastImages, Phase, VmRecord};
 
 use super::next_step::{Observed, command, next_step, step_remedy};
 use super::reason::{Reasons, Verdict};
@@ -66,7 +63,7 @@ pub struct View {
 
 /// Builds the view of a replicated VM. `replication` is its health without regard to failovers.
 pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> View {
-    let has_usable_replica = vm.replica.is_some() && reports.failover_loss.is_some();
+    let has_usable_replica = vm.replica().is_some() && reports.failover_loss.is_some();
     let is_waiting = replication.details.iter().any(|detail| detail.code == codes::BEHIND_REPLICA);
     let indicates_down = |detail: &HealthDetail| match detail.code.as_str() {
         codes::SENDER_SILENT | codes::NO_SENDER | codes::PRIMARY_SILENT | codes::VM_GONE => true,
@@ -134,7 +131,7 @@ fn explain_missing_vm(state: &State, vm: &VmRecord<'_>, mut replication: Verdict
     let Some(detail) = replication.details.iter_mut().find(|detail| detail.code == codes::NO_SENDER) else {
         return replication;
     };
-    if state.site.transient.contains(&vm.id) {
+    if state.vm(vm.id).is_transient() {
         let mut reasons = Reasons::new(vm.id);
         reasons.warning(
             codes::TRANSIENT_OFF,
@@ -144,7 +141,7 @@ fn explain_missing_vm(state: &State, vm: &VmRecord<'_>, mut replication: Verdict
         reasons.set_remedy(Some(format!("start the VM; if it was deleted, run `{}`", reasons.vm_command("disable"))));
         return reasons.into_verdict(ReplicationState::Suspended);
     }
-    if let Some(since) = state.gone_since(vm.id) {
+    if let Some(since) = state.vm(vm.id).gone_since() {
         detail.message = format!("all hosts are reachable, but none has had the VM since {}", Utc(since));
     }
     replication
@@ -169,32 +166,32 @@ fn phase(vm: &VmRecord<'_>, seen: &Observed) -> next::Phase {
 
 /// Returns the step name for `failover status`. The node's report is used unless the committed step is definitive.
 pub fn step_name<'a>(vm: &VmRecord<'_>, run: Option<&'a RunFigures>) -> &'a str {
-    let (committed, is_final) = match *vm {
+    let (committed, is_final) = match (vm.failover(), vm.departure(), vm.rival()) {
         _ if vm.is_right_unknown() => (Step::Unknown, true),
-        VmRecord { promotion: Some(promotion), .. } => match promotion.state {
+        (Some(promotion), ..) => match promotion.state {
             PromotionState::Running => (Step::Preparing, false),
             PromotionState::Withdrawing => (Step::Stopping, false),
             PromotionState::Abandoning => (Step::Abandoning, false),
             PromotionState::Completed => (Step::Completed, true),
             PromotionState::Reversing => (Step::Reversing, true),
         },
-        VmRecord { departure: Some(departure), .. } => match departure.state {
+        (_, Some(departure), _) => match departure.state {
             DepartureState::Preparing => (Step::Stopping, false),
             DepartureState::Released(_) => (Step::Released, true),
             DepartureState::Recalling(_) => (Step::Recalling, true),
             DepartureState::Departed(_) => (Step::Departed, true),
         },
-        VmRecord { rival: Some(rival), .. } => (if rival.yielded { Step::Yielded } else { Step::Branched }, true),
-        VmRecord { returning: Some(_), .. } => (Step::Returning, true),
-        VmRecord { test: Some(_), .. } => (Step::Preparing, false),
-        VmRecord { .. } => (Step::None, true),
+        (.., Some(rival)) => (if rival.yielded { Step::Yielded } else { Step::Branched }, true),
+        _ if vm.returning().is_some() => (Step::Returning, true),
+        _ if vm.test().is_some() => (Step::Preparing, false),
+        _ => (Step::None, true),
     };
     run.map(|run| run.step.as_str()).filter(|step| !is_final && !step.is_empty()).unwrap_or(committed.word())
 }
 
 /// Adds an alert to the `verdict` of a VM that blocks a run.
 fn with_stalled_run(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
-    let Some(why) = state.site.run_of(vm).and_then(|(run, row)| stalled_obstacle(state, run, row)) else {
+    let Some(why) = state.runs.run_of(vm).and_then(|(run, row)| stalled_obstacle(state, run, row)) else {
         return verdict;
     };
     let mut reasons = Reasons::new(vm);
@@ -213,7 +210,7 @@ fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replic
     let (mut reasons, status) = (Reasons::new(vm.id), format!("landfall failover status {}", vm.id));
     let peer = vm.peer().map(ToString::to_string).unwrap_or_default();
     let replication_state = match vm.phase() {
-        Phase::RightUnknown if vm.unknown_right.is_some_and(|mark| mark.decided == Some(Side::There)) => {
+        Phase::RightUnknown if vm.unknown_right().is_some_and(|mark| mark.decided == Some(Side::There)) => {
             let message = "the other site was chosen to run the VM, but has not confirmed this";
             reasons.critical(codes::RIGHT_GIVEN_UP, message, status);
             ReplicationState::Error
@@ -225,12 +222,12 @@ fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replic
         }
         Phase::Branched { keep, .. } => {
             let choice = match keep {
-                None if awaits_choice(state, vm.id) => "and you must choose which one to keep",
+                None if state.vm(vm.id).awaits_choice() => "and you must choose which one to keep",
                 None => "and this site still has the old copy",
                 Some(Side::Here) => "and that version is being set aside",
                 Some(Side::There) => "and that version will be kept",
             };
-            let message = match second_version(state, vm.id).zip(state.cap()).filter(|_| keep.is_none()) {
+            let message = match state.vm(vm.id).second_version().zip(state.cap()).filter(|_| keep.is_none()) {
                 Some((second, here)) => {
                     let what = describe_second(second, here);
                     format!("the VM {what} to {peer}, so it has two versions (split brain), {choice}")
@@ -264,7 +261,7 @@ fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replic
 }
 
 fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
-    let Some(replica) = vm.replica.filter(|replica| replica.stopped.is_none()) else { return replication };
+    let Some(replica) = vm.replica().filter(|replica| replica.stopped.is_none()) else { return replication };
     let (mut reasons, mut replication_state) = (Reasons::new(vm.id), replication.state);
     if let Some(left_at) = reports.seen.old_disks_at {
         let message = format!("this site only has the VM's disks as of {}, when the VM moved away", Utc(left_at));
@@ -281,7 +278,7 @@ fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicat
             vm.id
         )));
     }
-    if let Some(since) = state.gone_since(vm.id) {
+    if let Some(since) = state.vm(vm.id).gone_since() {
         let message = format!(
             "no host of {} has had the VM since {}; its recovery points are retained",
             replica.primary,
@@ -289,7 +286,7 @@ fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicat
         );
         reasons.critical(codes::VM_GONE, message, reasons.vm_command("show"));
     }
-    if state.site.stuck.contains(&vm.id) {
+    if state.vm(vm.id).is_stuck() {
         let message = format!("{} cannot replicate the VM until you fix a problem at that site", replica.primary);
         reasons.critical(codes::PRIMARY_STUCK, message, reasons.vm_command("show"));
         reasons.set_remedy(Some(format!(

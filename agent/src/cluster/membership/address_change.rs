@@ -116,7 +116,8 @@ async fn announce_if_due(node: &Node, advertised: NodeAddresses, worker_state: &
 
 /// Waits until the member list has this node's `outside` and `tcp_listen`, which takes a moment in a new cluster.
 pub async fn wait_until_announced(node: &Node) -> Result<(), Refusal> {
-    let is_listed = |state: &Arc<State>| state.members.get(&node.me).is_none_or(|own| own.outside.0 == node.external);
+    let is_listed =
+        |state: &Arc<State>| state.cluster.members.get(&node.me).is_none_or(|own| own.outside.0 == node.external);
     let mut states = node.consensus.watch_state();
     if node.external.is_empty() || timeout(ANNOUNCE_DEADLINE, states.wait_for(is_listed)).await.is_ok() {
         return Ok(());

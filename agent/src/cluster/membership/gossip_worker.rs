@@ -37,7 +37,7 @@ pub async fn run(node: Node, inbox: GossipInbox, view: watch::Sender<Arc<View>>)
         };
         let (targets, targets_rx) = watch::channel(Arc::new(gossip_targets(&state)));
         let links = GossipLinks::new(node.calls.clone(), targets_rx);
-        let address = state.members.get(&node.me).map_or(node.config.advertise, |member| member.control);
+        let address = state.cluster.members.get(&node.me).map_or(node.config.advertise, |member| member.control);
         match Gossip::start(&cap, node.me, address, started_at, node.config.testing.gossip, links, inbox.clone()).await
         {
             Ok(gossip) => {
@@ -72,7 +72,7 @@ async fn exchange_status(
             () = gossip.wait_for_exit() => return,
         }
         let state = node.state();
-        if state.members.get(&node.me).is_some_and(|member| member.control != address) {
+        if state.cluster.members.get(&node.me).is_some_and(|member| member.control != address) {
             return;
         }
         let current_targets = gossip_targets(&state);
@@ -82,9 +82,12 @@ async fn exchange_status(
             targets.send_replace(Arc::new(current_targets));
         }
         new_addresses.into_iter().for_each(|address| gossip.start_round_with(address));
-        gossip.contact_due_members(&mut contact_schedule, state.members.values().filter(|member| member.id != node.me));
+        gossip.contact_due_members(
+            &mut contact_schedule,
+            state.cluster.members.values().filter(|member| member.id != node.me),
+        );
         gossip.publish(&build_own_status(node, &state)).await;
-        let members: BTreeSet<MemberId> = state.members.keys().copied().collect();
+        let members: BTreeSet<MemberId> = state.cluster.members.keys().copied().collect();
         gossip.refresh(&members).await;
         let latest_view = gossip.watch().latest();
         if view.latest() != latest_view {
@@ -94,5 +97,10 @@ async fn exchange_status(
 }
 
 fn gossip_targets(state: &State) -> BTreeMap<SocketAddr, Target> {
-    state.members.values().filter_map(|member| Some((member.control, control_target(state, member.id)?))).collect()
+    state
+        .cluster
+        .members
+        .values()
+        .filter_map(|member| Some((member.control, control_target(state, member.id)?)))
+        .collect()
 }

@@ -80,7 +80,7 @@ fn observe_group(node: &Node, live_since: &mut BTreeMap<MemberId, Time>) -> Cons
     // While the cluster has too few voters, new members skip the minimum uptime.
     let skips_wait = |member: &MemberId| !status.voters.contains(member) && status.voters.len() < FAULT_TOLERANT_VOTERS;
     ConsensusGroup {
-        members: state.members.keys().copied().collect(),
+        members: state.cluster.members.keys().copied().collect(),
         voters: status.voters.clone(),
         learners: status.learners.clone(),
         caught_up,

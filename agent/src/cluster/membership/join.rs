@@ -65,7 +65,7 @@ async fn admit(
         return rejoin::handle_request(node, identity_files, &link.caller().key(), request.ask).await;
     }
     let state = node.state();
-    let ticket = state.tickets.get(&request.ticket).cloned().ok_or_else(unknown_ticket_error)?;
+    let ticket = state.cluster.tickets.get(&request.ticket).cloned().ok_or_else(unknown_ticket_error)?;
     if !invitation::is_proven(link.connection(), ticket.id, &ticket.secret, &request.proof)? {
         return Err(unknown_ticket_error());
     }
@@ -75,10 +75,10 @@ async fn admit(
             if witness != for_witness {
                 return Err(witness_mismatch_error(for_witness));
             }
-            if link.level() < state.level {
-                return Err(too_old_error(&name, link.level(), state.level));
+            if link.level() < state.cluster.level {
+                return Err(too_old_error(&name, link.level(), state.cluster.level));
             }
-            let Some(authority) = identity_files.authority(state.ca.line.newest())? else {
+            let Some(authority) = identity_files.authority(state.trust.ca.line.newest())? else {
                 let others = issuers(&state, node.me).map(|member| member.control);
                 return Ok(JoinAnswer::Elsewhere(others.collect()));
             };
@@ -98,16 +98,16 @@ async fn admit(
             Ok(JoinAnswer::Member(Box::new(Welcome {
                 member,
                 certificate,
-                found: state.found.clone().ok_or_else(no_quorum_error)?,
-                members: state.member_list().ok_or_else(no_quorum_error)?,
-                line: state.ca.line.clone(),
-                ca_keys: if witness { Vec::new() } else { identity_files.ca_keys(&state.ca.line)? },
+                found: state.cluster.found.clone().ok_or_else(no_quorum_error)?,
+                members: state.cluster.member_list().ok_or_else(no_quorum_error)?,
+                line: state.trust.ca.line.clone(),
+                ca_keys: if witness { Vec::new() } else { identity_files.ca_keys(&state.trust.ca.line)? },
             })))
         }
         (Ask::Pair { peer }, kind) if kind.pairs() => {
             let key = ca_fingerprint(&peer.ca);
             let cap = peer.list.cap.clone();
-            let peer = Box::new(peer.known_at(state.level));
+            let peer = Box::new(peer.known_at(state.cluster.level));
             let command = Command::Pair { peer, ticket: Some((ticket.id, key)) };
             node.proposer.commit(command).await?;
             let suffix_text =
@@ -131,9 +131,9 @@ async fn admit(
 /// Returns the record that a paired cluster stores about this cluster.
 pub fn own_peer_record(node: &Node) -> Result<Peer, Refusal> {
     let state = node.state();
-    let found = state.found.clone().ok_or_else(no_quorum_error)?;
-    let list = state.member_list().ok_or_else(no_quorum_error)?;
-    let line = state.ca.line.clone();
+    let found = state.cluster.found.clone().ok_or_else(no_quorum_error)?;
+    let list = state.cluster.member_list().ok_or_else(no_quorum_error)?;
+    let line = state.trust.ca.line.clone();
     Ok(Peer { cluster: found.cluster, ca: found.ca, line, list, confirmed_at: node.outside.clock.wall() })
 }
 
@@ -149,17 +149,17 @@ pub async fn create_invitation(node: &Node, kind: TicketKind, ttl: Duration) -> 
     let ticket = Ticket { id: u64::from_le_bytes(id), secret, kind, expires_at, used_by: None };
     node.proposer.commit(Command::AddTicket(ticket.clone())).await?;
     let state = node.state();
-    let found = state.found.as_ref().ok_or_else(no_quorum_error)?;
+    let found = state.cluster.found.as_ref().ok_or_else(no_quorum_error)?;
     let agents = invitation_addresses(node, is_pairing);
     let outside_of = |agent: &SocketAddr| {
-        state.members.values().find(|member| member.control == *agent).map(|member| member.outside.0.clone())
+        state.cluster.members.values().find(|member| member.control == *agent).map(|member| member.outside.0.clone())
     };
     let outside: Vec<External> = agents.iter().map(|agent| outside_of(agent).unwrap_or_default()).collect();
     let needs_outside = is_pairing && !outside.iter().all(External::is_empty);
     let invitation = Invitation {
         ticket: ticket.id,
         secret,
-        ca: ca_fingerprint(state.ca.line.newest()),
+        ca: ca_fingerprint(state.trust.ca.line.newest()),
         cap: found.cap.clone(),
         agents,
         expires_at,
@@ -172,12 +172,12 @@ pub async fn create_invitation(node: &Node, kind: TicketKind, ttl: Duration) -> 
 /// hosts, and witnesses. For pairing, nodes with an external address sort first.
 fn invitation_addresses(node: &Node, is_pairing: bool) -> Vec<SocketAddr> {
     let state = node.state();
-    let mut members: Vec<_> = state.members.values().collect();
+    let mut members: Vec<_> = state.cluster.members.values().collect();
     members.sort_by_key(|member| {
         (is_pairing && member.outside.0.is_empty(), member.id != node.me, member.witness, member.id)
     });
     let mut agents: Vec<SocketAddr> = members.iter().map(|member| member.control).collect();
-    let cap = state.found.iter().filter_map(|found| found.cap_address.as_ref()).flat_map(CapAddress::sockets);
+    let cap = state.cluster.found.iter().filter_map(|found| found.cap_address.as_ref()).flat_map(CapAddress::sockets);
     agents.splice(1.min(agents.len())..1.min(agents.len()), cap);
     agents.truncate(INVITATION_AGENTS);
     agents

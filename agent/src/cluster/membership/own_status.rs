@@ -17,7 +17,7 @@ const REPORTED_QUARANTINES_MAX: usize = 32;
 pub fn build_own_status(node: &Node, state: &State) -> Facts {
     let (service_state, reason) = node.vms.state().label_and_reason();
     let storage = node.vms.storage();
-    let replicas = state.replicas.values().filter(|replica| replica.receiver() == node.me).count();
+    let replicas = state.vms.replicas.values().filter(|replica| replica.receiver() == node.me).count();
     Facts {
         vm_service: VmServiceFacts { state: service_state.to_owned(), reason },
         storage: storage

@@ -54,7 +54,7 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
     let (mut is_failing, mut rotation_done) = (false, true);
     loop {
         let last_ca_change = node.stored_ca_chain.load().changed;
-        let ca_changed = async { states.wait_for(|state| state.ca.line.changed > last_ca_change).await.is_ok() };
+        let ca_changed = async { states.wait_for(|state| state.trust.ca.line.changed > last_ca_change).await.is_ok() };
         tokio::select! {
             _ = interval.tick() => {}
             // This branch never completes once consensus has stopped.
@@ -62,7 +62,7 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
             () = sleep(ROTATION_RETRY), if !rotation_done => {}
             () = sleep(EXPIRED_RETRY), if has_expired(&node) => {}
         }
-        let cas = node.state().ca.line.clone();
+        let cas = node.state().trust.ca.line.clone();
         if let Err(refusal) = save_ca_succession(&node, &identity_files, &cas) {
             tracing::warn!(%refusal, "the list of CAs could not be saved");
         }
@@ -145,11 +145,11 @@ fn set_tls_identity(node: &Node, identity: &Identity) -> Result<(), Refusal> {
 async fn confirm_rotation(node: &Node, identity_files: &IdentityFiles) -> bool {
     let state = node.state();
     // A node that has just joined may know of a rotation before it has applied the log entry.
-    let Some(rotation) = &state.ca.rotation else { return !node.ca_chain().rotating };
+    let Some(rotation) = &state.trust.ca.rotation else { return !node.ca_chain().rotating };
     if rotation.renewed.contains(&node.me) {
         return true;
     }
-    let newest = state.ca.line.newest();
+    let newest = state.trust.ca.line.newest();
     let has_new_certificate =
         own_certificate(node).is_some_and(|certificate| trust::expires_at(&certificate, newest).is_some());
     let has_key = node.config.witness || identity_files.authority(newest).is_ok_and(|authority| authority.is_some());
@@ -294,7 +294,7 @@ pub fn handle_request(
             )
             .field("public_key"));
         }
-        let authority = identity_files.authority(node.state().ca.line.newest())?;
+        let authority = identity_files.authority(node.state().trust.ca.line.newest())?;
         let authority = authority
             .ok_or_else(|| Refusal::new(Class::Refused, codes::NO_AUTHORITY, "this host does not have the CA's key"))?;
         issue_certificate(node, &authority, &member.fqdn, member.id, public_key)

@@ -70,7 +70,7 @@ pub async fn check_at_startup(node: Node, saved_members: MemberList) {
 /// Returns the inputs of the rollback check: the end of this node's log, and the members to query.
 fn new_log_check(node: &Node, saved_members: &MemberList) -> RollbackCheck {
     let (status, state) = (node.consensus.status(), node.state());
-    let member_ids = state.members.keys().copied().chain(saved_members.members.iter().map(|member| member.id));
+    let member_ids = state.cluster.members.keys().copied().chain(saved_members.members.iter().map(|member| member.id));
     let members: BTreeSet<MemberId> =
         member_ids.chain(status.voters.clone()).chain(status.learners).filter(|member| *member != node.me).collect();
     let is_voter = status.voters.contains(&node.me);
@@ -126,7 +126,7 @@ fn member_target(node: &Node, saved_members: &MemberList, member: MemberId) -> O
 
 /// Answers a rollback check with the log positions that this node has recorded for `member`.
 pub fn handle_query(node: &Node, member: MemberId) -> ControlAnswer {
-    let noted: Option<LogMark> = node.state().marks.get(&member).copied();
+    let noted: Option<LogMark> = node.state().cluster.marks.get(&member).copied();
     ControlAnswer::Recalled { noted, led: node.consensus.status().led(member) }
 }
 
@@ -160,5 +160,5 @@ pub fn rolled_back_nodes(node: &Node) -> Vec<(NodeName, LogLoss)> {
         true => node.gate.loss(),
         false => view.get(&member).filter(|status| status.live)?.facts.as_ref()?.rolled_back,
     };
-    state.members.values().filter_map(|member| Some((member.node.clone(), loss(member.id)?))).collect()
+    state.cluster.members.values().filter_map(|member| Some((member.node.clone(), loss(member.id)?))).collect()
 }

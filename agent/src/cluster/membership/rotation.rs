@@ -47,10 +47,10 @@ pub async fn rotate_ca(
     let _guard = identity_files.rotation_lock().lock().await;
     let term = node.owner.active_term().ok_or_else(no_quorum_error)?;
     let state = node.state();
-    if let Some(refusal) = state.rotation_under_way() {
+    if let Some(refusal) = state.trust.rotation_under_way() {
         return Err(refusal);
     }
-    let current_ca = identity_files.authority(state.ca.line.newest())?.ok_or_else(|| {
+    let current_ca = identity_files.authority(state.trust.ca.line.newest())?.ok_or_else(|| {
         Refusal::new(Class::Refused, codes::NO_AUTHORITY, "the site's leader does not have the CA's key")
             .field("node")
             .remedy("run `landfall broker move HOST` to make another host the leader")
@@ -65,7 +65,7 @@ pub async fn rotate_ca(
     let next_ca = Authority::found(current_ca.cap(), outside.random.as_ref(), &clock)?;
     let step = current_ca.warrant(&next_ca, state.applied, outside.random.as_ref(), &clock)?;
     let key = CaKey(next_ca.pkcs8().to_vec());
-    identity_files.promote_next_ca_key(state.ca.line.present())?;
+    identity_files.promote_next_ca_key(state.trust.ca.line.present())?;
     identity_files.save_next_ca_key(&key)?;
     let missed_nodes = broadcast(node, &state, &issuers, &rpc::keep_ca(term, step.clone(), key)).await;
     decided::check_issuers(issuers.len() + 1, &missed_nodes)?;
@@ -110,18 +110,18 @@ pub fn handle_new_key(
     let try_save = || {
         node.check_term(term)?;
         let state = node.state();
-        let is_from_owner = state.claim.is_none_or(|claim| claim.term < term || claim.member == from);
-        if node.config.witness || !is_from_owner || state.ca.rotation.is_some() {
+        let is_from_owner = state.cluster.claim.is_none_or(|claim| claim.term < term || claim.member == from);
+        if node.config.witness || !is_from_owner || state.trust.ca.rotation.is_some() {
             let message = "the new CA key was rejected because the sender is not the leader, a rotation is in progress, or \
                  this host is a witness";
             return Err(Refusal::new(Class::Refused, codes::NOT_OWNER, message).field("term"));
         }
         let cap = state.cap().ok_or_else(no_quorum_error)?;
         let now = node.trust.time(node.outside.clock.wall());
-        succession::verify(state.ca.line.newest(), step, cap, now)
+        succession::verify(state.trust.ca.line.newest(), step, cap, now)
             .map_err(|error| Refusal::new(Class::Refused, codes::CA_NOT_FOLLOWED, error.to_string()).field("ca"))?;
         Authority::from_parts(&key.0, &step.ca)?;
-        identity_files.promote_next_ca_key(state.ca.line.present())?;
+        identity_files.promote_next_ca_key(state.trust.ca.line.present())?;
         identity_files.save_next_ca_key(key)
     };
     try_save().map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
@@ -130,7 +130,7 @@ pub fn handle_new_key(
 /// Answers another VM host's request for the private key of a trusted CA.
 pub fn handle_key_request(node: &Node, identity_files: &IdentityFiles, ca: &Fingerprint) -> ControlAnswer {
     let state = node.state();
-    let certificate = state.ca.line.trusted().into_iter().find(|trusted| ca_fingerprint(trusted) == *ca);
+    let certificate = state.trust.ca.line.trusted().into_iter().find(|trusted| ca_fingerprint(trusted) == *ca);
     match certificate.map_or(Ok(None), |certificate| identity_files.authority(&certificate)) {
         Ok(Some(authority)) => ControlAnswer::CaKey(CaKey(authority.pkcs8().to_vec())),
         Ok(None) => {
@@ -161,7 +161,7 @@ pub async fn fetch_ca_key(node: &Node, identity_files: &IdentityFiles) -> Result
 
 /// Starts the leader's worker that finishes a rotation once all members and peers have switched or run out of time.
 pub fn start(node: &Node) {
-    let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| state.ca.rotation.is_some());
+    let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| state.trust.ca.rotation.is_some());
     node.start_worker("ca-rotation", wake, node, |node, ()| Box::pin(finish_if_ready(node)));
 }
 
@@ -176,11 +176,11 @@ async fn finish_if_ready(node: &Node) -> Result<(), Refusal> {
 
 /// Retires the old CA. With `give_up`, does so even if some members or peers have not switched.
 pub async fn retire(node: &Node, state: &State, give_up: bool) -> Result<Position, Refusal> {
-    let (members, _) = state.waits_for().ok_or_else(no_rotation_error)?;
+    let (members, _) = state.site().waits_for().ok_or_else(no_rotation_error)?;
     decided::check_voters(&node.consensus.status().voters, &members)?;
-    let ca = ca_fingerprint(state.ca.line.newest());
+    let ca = ca_fingerprint(state.trust.ca.line.newest());
     let (_, position) = node.proposer.commit(Command::RetireCa { ca, give_up }).await?;
-    let names = state.names_waited_for();
+    let names = state.site().names_waited_for();
     let event = match names.is_empty() {
         true => Happening::info("ca_rotated", format!("CA rotation finished; only the CA {ca} is valid from now on")),
         false => {

@@ -58,7 +58,7 @@ pub async fn sync_with_state(node: Node, wire: RaftWire, identity_files: Identit
         let is_unchanged = last_synced
             .as_ref()
             .is_some_and(|(previous_state, previous_cas)| *previous_cas == cas && previous_state.shares_lists(&state));
-        if !is_unchanged && let (Some(found), Some(list)) = (&state.found, state.member_list()) {
+        if !is_unchanged && let (Some(found), Some(list)) = (&state.cluster.found, state.cluster.member_list()) {
             let view = TrustView { own: Some(own_trust(found, &cas, list.clone())), peers: peer_trust(&state) };
             if *node.trust.view() != view {
                 node.trust.set(view);

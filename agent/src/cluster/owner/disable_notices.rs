@@ -7,7 +7,6 @@ use landfall_proto::Refusal;
 use landfall_proto::client::BrokerClient;
 use landfall_proto::id::{Fqdn, Position, VmId};
 use landfall_proto::model::Command;
-use landfall_store::state::extension::home::is_moving_from;
 
 use crate::codes;
 use crate::decide::cluster::disable_notice::{self, PeerNotice};
@@ -30,7 +29,7 @@ pub fn start(node: &Node) {
 
 async fn notify_peers(node: &Node) {
     let mut unreachable = BTreeSet::new();
-    let pending: Vec<(VmId, Fqdn)> = node.state().farewells.keys().cloned().collect();
+    let pending: Vec<(VmId, Fqdn)> = node.state().vms.disable_notices.keys().cloned().collect();
     for (vm, cap) in pending {
         if !unreachable.contains(&cap)
             && !awaits_first_point(node, vm, &cap).await
@@ -45,7 +44,7 @@ async fn notify_peers(node: &Node) {
 /// then, a failover still needs the old replica (invariant R21).
 async fn awaits_first_point(node: &Node, vm: VmId, cap: &Fqdn) -> bool {
     let state = node.state();
-    let Some(primary) = state.primaries.get(&vm).filter(|_| is_moving_from(&state, vm, cap)) else { return false };
+    let Some(primary) = state.vm(vm).primary().filter(|_| state.vm(vm).is_moving_from(cap)) else { return false };
     let Some(sender) = primary.sender else { return true };
     let figures = rpc::figures(vm).try_ask_member(node, sender, CHECK_INTERVAL).await;
     let sending = figures.and_then(|figures| figures.sender).filter(|sending| sending.epoch == primary.sender_epoch);
@@ -55,7 +54,7 @@ async fn awaits_first_point(node: &Node, vm: VmId, cap: &Fqdn) -> bool {
 /// Tells the cluster `cap` that `vm` is no longer replicated. Aborts if replication to that cluster is enabled again.
 pub(crate) async fn notify_peer(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     let state = node.state();
-    let (Some(farewell), Some(peer)) = (state.farewells.get(&(vm, cap.clone())), state.peers.get(cap)) else {
+    let (Some(farewell), Some(peer)) = (state.vms.disable_notices.get(&(vm, cap.clone())), state.peers.get(cap)) else {
         return PeerNotice::Ended;
     };
     let broker = BrokerClient::new(node.calls.clone(), cap.clone(), peer.list.dialled().collect());
@@ -63,7 +62,7 @@ pub(crate) async fn notify_peer(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice
     let mut states = node.consensus.watch_state();
     let answer = tokio::select! {
         answer = broker.remove(vm, NOTIFY_TIMEOUT) => answer.map(drop),
-        _ = states.wait_for(|state| state.farewells.get(&key) != Some(farewell)) => return PeerNotice::Ended,
+        _ = states.wait_for(|state| state.vms.disable_notices.get(&key) != Some(farewell)) => return PeerNotice::Ended,
     };
     let notice = record_answer(node, vm, cap, farewell.at, &answer).await;
     let event = match (notice, &answer) {

@@ -34,7 +34,7 @@ struct WorkerState {
 
 /// Starts the leader's worker that evacuates drained nodes.
 pub fn start(node: &Node) {
-    let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| !state.drained.is_empty());
+    let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| !state.cluster.drained.is_empty());
     node.start_worker("draining", wake, node, |node, worker_state| Box::pin(evacuate_drained(node, worker_state)));
 }
 
@@ -42,11 +42,11 @@ async fn evacuate_drained(node: &Node, worker_state: &mut WorkerState) {
     let WorkerState { move_attempts, last_transfer } = worker_state;
     let (state, now) = (node.state(), node.outside.clock.now());
     move_attempts.retain(|_, at| now.since(*at) < RETRY_DELAY);
-    for member in &state.drained {
+    for member in state.cluster.drained.keys() {
         start_next_move(node, &state, *member, move_attempts).await;
     }
     let may_retry = last_transfer.is_none_or(|at| now.since(at) >= RETRY_DELAY);
-    if state.drained.contains(&node.me) && may_retry {
+    if state.cluster.drained.contains(&node.me) && may_retry {
         *last_transfer = Some(now);
         if let Err(refusal) = owner::transfer_leadership(node, None).await {
             tracing::info!(%refusal, "this host is drained but could not hand over the leader role; retrying");
@@ -75,7 +75,7 @@ async fn start_next_move(node: &Node, state: &State, member: MemberId, move_atte
         DrainAction::None | DrainAction::UnderWay | DrainAction::Stays(_) => return,
     };
     let Some(term) = node.owner.active_term() else { return };
-    let node_name = |member| state.members.get(&member).map(|member| member.node.clone());
+    let node_name = |member| state.cluster.members.get(&member).map(|member| member.node.clone());
     let (Some(from), Some(to)) = (node_name(member), node_name(to)) else { return };
     match node.proposer.commit_as_leader(None, term, command).await {
         Ok((Ok(outcome), _)) => {
@@ -97,14 +97,14 @@ async fn start_next_move(node: &Node, state: &State, member: MemberId, move_atte
 pub fn remaining_replicas<'a>(node: &Node, state: &'a State, member: MemberId) -> Vec<(&'a Replica, DrainAction)> {
     let down: BTreeSet<MemberId> = node.down.latest().keys().copied().collect();
     let hosted_replicas =
-        state.replicas.values().filter(|replica| replica.receiver() == member || replica.in_sync.contains(&member));
+        state.vms.replicas.values().filter(|replica| replica.receiver() == member || replica.in_sync.contains(&member));
     hosted_replicas
         .map(|replica| {
             let vm = replica.vm.id;
             let usage = ReplicaUsage {
-                promoted: state.vm(vm).is_failed_over() && (replica.holder == member || !state.has_forked(vm)),
-                tested: state.vm(vm).test.is_some(),
-                returning: state.vm(vm).returning.is_some(),
+                promoted: state.vm(vm).is_failed_over() && (replica.holder == member || !state.vm(vm).has_forked()),
+                tested: state.vm(vm).test().is_some(),
+                returning: state.vm(vm).returning().is_some(),
             };
             let candidates = member_view::placement_candidates(node, vm);
             (

@@ -112,7 +112,7 @@ async fn pre_vote(node: &Node, poll: &mut PreVote, lease: Duration) -> bool {
             Ok(Ok(voter_has_leader)) => drop(poll.answers.insert(voter, voter_has_leader)),
             Ok(_) => {}
             Err(error) => {
-                if let Some(other) = state.members.get(&voter) {
+                if let Some(other) = state.cluster.members.get(&voter) {
                     node.exclusion.record_call_error(&node.name, &other.node, &error, &node.events);
                 }
             }

@@ -36,13 +36,13 @@ async fn update_quarantines(node: &Node, worker_state: &mut WorkerState) {
     let WorkerState { flapping, restored, published } = worker_state;
     let (state, now) = (node.state(), node.outside.clock.now());
     let mut changes = flapping.update(now, node.me, &member_view::liveness(node));
-    let restored = restored.get_or_insert_with(|| state.restored.clone());
-    if state.restored != *restored {
-        for (member, at) in state.restored.iter().filter(|(member, at)| restored.get(member) != Some(*at)) {
+    let restored = restored.get_or_insert_with(|| state.cluster.restored.clone());
+    if state.cluster.restored != *restored {
+        for (member, at) in state.cluster.restored.iter().filter(|(member, at)| restored.get(member) != Some(*at)) {
             tracing::debug!(%member, %at, "an operator has ended a host's quarantine");
             changes.extend(flapping.reset_member(*member).then_some(QuarantineEvent::Ended(*member)));
         }
-        *restored = state.restored.clone();
+        *restored = state.cluster.restored.clone();
     }
     let quarantined = flapping.quarantined();
     if quarantined != *published {
@@ -64,7 +64,7 @@ fn quarantine_report(member: MemberId, quarantine: &Quarantine, now: Time, wall:
 
 fn report_change(node: &Node, change: QuarantineEvent) {
     let (QuarantineEvent::Began(member) | QuarantineEvent::Ended(member) | QuarantineEvent::Excused(member)) = change;
-    let Some(name) = node.state().members.get(&member).map(|member| member.node.clone()) else { return };
+    let Some(name) = node.state().cluster.members.get(&member).map(|member| member.node.clone()) else { return };
     let event = match (change, node.quarantines.snapshot().get(&member)) {
         (QuarantineEvent::Excused(_), _) => {
             tracing::info!(node = %name, "a host was lost while this agent was stalled or had no majority: that does not count toward quarantine");
@@ -86,12 +86,12 @@ fn report_change(node: &Node, change: QuarantineEvent) {
 /// Returns the members that the leader has quarantined, as far as this node knows.
 pub fn quarantined_nodes(node: &Node) -> Vec<(NodeName, QuarantineReport)> {
     let state = node.state();
-    let Some(owner) = state.claim.map(|claim| claim.member) else { return Vec::new() };
+    let Some(owner) = state.cluster.claim.map(|claim| claim.member) else { return Vec::new() };
     let view = node.view.latest();
     let reports = match view.get(&owner).filter(|status| status.live).and_then(|status| status.facts.as_ref()) {
         _ if owner == node.me => node.quarantines.announcements(node.owner.active_term().is_some()),
         facts => facts.map(|facts| facts.quarantined.clone()).unwrap_or_default(),
     };
-    let with_name = |entry: QuarantineReport| Some((state.members.get(&entry.member)?.node.clone(), entry));
+    let with_name = |entry: QuarantineReport| Some((state.cluster.members.get(&entry.member)?.node.clone(), entry));
     reports.into_iter().filter_map(with_name).collect()
 }

@@ -104,7 +104,8 @@ pub async fn transfer_to(
     node.owner.handover.submit(HandoverRequest { to, requested_at: node.outside.clock.now(), reply: answer })?;
     let (owner, term, stopped_at) = answer_rx.await.map_err(|_| no_quorum_error())??;
     let gap = wait_until_active(node, owner, term).await.since(stopped_at);
-    let name = |member| node.state().members.get(&member).map(|member| member.node.to_string()).unwrap_or_default();
+    let name =
+        |member| node.state().cluster.members.get(&member).map(|member| member.node.to_string()).unwrap_or_default();
     if owner != to {
         let message = format!(
             "{} did not take over as the site's leader; the leader is now {} (term {term})",
@@ -154,6 +155,7 @@ pub fn successor_candidates(node: &Node) -> Vec<LeaderCandidate> {
     let (state, status, live) = (node.state(), node.consensus.status(), member_view::liveness(node));
     let (down, quarantined) = (node.down.latest(), node.quarantines.snapshot());
     state
+        .cluster
         .members
         .values()
         .filter(|member| member.id != node.me)
@@ -161,7 +163,7 @@ pub fn successor_candidates(node: &Node) -> Vec<LeaderCandidate> {
             member: member.id,
             node: member.node.clone(),
             witness: member.witness,
-            drained: state.drained.contains(&member.id),
+            drained: state.cluster.drained.contains(&member.id),
             quarantined: quarantined.contains_key(&member.id),
             up: live.get(&member.id) == Some(&true) && !down.contains_key(&member.id),
             is_voter: status.voters.contains(&member.id),

@@ -18,7 +18,6 @@ use landfall_proto::message::control::StagingFaults;
 use landfall_proto::model::{Command, Replica};
 use landfall_proto::seam::Time;
 use landfall_store::State;
-use landfall_store::state::last_images::images_to_resume;
 use tokio::sync::watch;
 
 use crate::cluster::owner::notices::Notices;
@@ -100,9 +99,9 @@ pub async fn monitor_members(node: Node, down: watch::Sender<DownSince>) {
         // Do not move a replica if it is failed over (its node may run the VM even while unreachable), if the VM's old
         // disks are not imported yet, or if a host that is not down has images newer than all recovery points.
         let has_newer_images =
-            |vm| images_to_resume(&state, vm, 0).is_some_and(|images| !nodes.down.contains_key(&images.host));
+            |vm| state.vm(vm).images_to_resume(0).is_some_and(|images| !nodes.down.contains_key(&images.host));
         let must_stay = |vm: &landfall_proto::id::VmId| state.vm(*vm).is_pinned() || has_newer_images(*vm);
-        for replica in state.replicas.values().filter(|replica| !must_stay(&replica.vm.id)) {
+        for replica in state.vms.replicas.values().filter(|replica| !must_stay(&replica.vm.id)) {
             let now = node.outside.clock.now();
             if let Some(reassignment) = replica_reassignment::reassign(replica, &nodes, timeouts, now) {
                 reassign_replica(&node, &state, replica, reassignment, &notices).await;
@@ -114,8 +113,8 @@ pub async fn monitor_members(node: Node, down: watch::Sender<DownSince>) {
 /// Removes unusable second copies from the in-sync sets of failed-over VMs that have not started. Such a VM has no
 /// replication cycle that would detect the missing files.
 async fn drop_failed_second_copies(node: &Node, state: &State, nodes: &NodeConditions, timeouts: ReassignTimeouts) {
-    let unstarted = state.failovers().filter(|vm| vm.is_failed_over() && !state.has_forked(vm.id));
-    for replica in unstarted.filter_map(|vm| vm.replica) {
+    let unstarted = state.failovers().filter(|vm| vm.is_failed_over() && !state.vm(vm.id).has_forked());
+    for replica in unstarted.filter_map(|vm| vm.replica()) {
         let failed_host = replica_reassignment::failed_copy(replica, nodes, timeouts, node.outside.clock.now());
         if let Some((member, term)) = failed_host.zip(node.owner.active_term()) {
             _ = node
@@ -147,10 +146,10 @@ enum ProbeResult {
 
 fn publish_down_nodes(node: &Node, state: &State, watch: &FailureDetector, down: &watch::Sender<DownSince>) {
     let current: DownSince =
-        state.members.keys().filter_map(|member| Some((*member, watch.down_since(*member)?))).collect();
+        state.cluster.members.keys().filter_map(|member| Some((*member, watch.down_since(*member)?))).collect();
     down.send_if_modified(|down| {
         for member in current.keys().filter(|member| !down.contains_key(member)) {
-            if let Some(member) = state.members.get(member) {
+            if let Some(member) = state.cluster.members.get(member) {
                 let message = format!(
                     "{} is considered lost because no other host can reach it; check the host, its network and \
                      its Landfall agent",
@@ -199,7 +198,7 @@ impl StorageMonitor {
 
 /// Returns the members that store a replica or a second copy.
 fn replica_hosts(state: &State) -> impl Iterator<Item = MemberId> {
-    state.replicas.values().flat_map(|replica| replica.in_sync.iter().copied().chain([replica.receiver()]))
+    state.vms.replicas.values().flat_map(|replica| replica.in_sync.iter().copied().chain([replica.receiver()]))
 }
 
 /// Asks `member` for its storage errors. Returns none if it is unreachable, which gossip detects separately.
@@ -232,7 +231,7 @@ async fn reassign_replica(
     let Ok(state) = node.proposer.wait_applied(position, tokio::time::Instant::now() + PROBE_DEADLINE).await else {
         return;
     };
-    let Some(replica) = state.replicas.get(&vm) else { return };
+    let Some(replica) = state.vm(vm).replica() else { return };
     let Ok(location) = assignment::receiver_location(&state, replica) else { return };
     let message = match reassignment {
         Reassignment::Assign(_) => format!(

@@ -48,8 +48,8 @@ impl Admissions {
 
     /// Returns the replica of `vm` if this host stores a copy of it and the VM is not already failed over here.
     pub(super) fn standby_replica<'a>(&self, state: &'a State, vm: VmId) -> Option<&'a Replica> {
-        let runs_here = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder == self.node.me);
-        state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me) && !runs_here)
+        let runs_here = state.vm(vm).failover().is_some_and(|promotion| promotion.holder == self.node.me);
+        state.vm(vm).replica().filter(|replica| replica.is_kept_at(self.node.me) && !runs_here)
     }
 
     /// Checks whether `vm` would start on this host, allowing for the memory of other VMs that are about to start.
@@ -60,7 +60,7 @@ impl Admissions {
             Some(replica) => {
                 self.check_replica(replica, freshness).await.unwrap_or_else(|why| Verdict::pending(why.message))
             }
-            None if state.replicas.get(&vm).is_some_and(|replica| !replica.is_kept_at(self.node.me)) => {
+            None if state.vm(vm).replica().is_some_and(|replica| !replica.is_kept_at(self.node.me)) => {
                 Verdict::pending("the host has no replica of the VM")
             }
             None => self.check_without_replica(vm).await,
@@ -71,9 +71,10 @@ impl Admissions {
             verdict.demand = Demand::default();
         }
         for other_vm in state
+            .vms
             .replicas
             .keys()
-            .chain(state.site.inbound.keys())
+            .chain(state.vms.inbound.keys())
             .filter(|other_vm| **other_vm != vm && self.is_about_to_start(&state, **other_vm))
         {
             let known_demand = self
@@ -109,7 +110,7 @@ impl Admissions {
 
     /// Returns true if a failback or a planned restart is about to start `vm` on this host.
     fn is_about_to_start(&self, state: &State, vm: VmId) -> bool {
-        let is_restarted = state.planned_restart(vm).is_some_and(|planned| planned.to == self.node.me);
+        let is_restarted = state.vm(vm).planned_restart().is_some_and(|planned| planned.to == self.node.me);
         (is_restarted || self.arrivals.lock().get(&vm).is_some_and(|arrival| arrival.will_start))
             && !self.is_running_here(vm)
     }
@@ -154,7 +155,7 @@ impl Admissions {
             notes.extend(admission::forecast(verdict));
             true
         });
-        *self.node.vms.cpu_proven.lock() = cpu_proof::proven_vms(state.site.runs.values(), &notes);
+        *self.node.vms.cpu_proven.lock() = cpu_proof::proven_vms(state.runs.values(), &notes);
         *self.node.vms.forecast_notes.lock() = notes;
     }
 }

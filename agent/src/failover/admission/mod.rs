@@ -108,7 +108,7 @@ impl Admissions {
             starts.iter().map(|start| Box::pin(self.collect_verdict(*start, freshness, until))).collect();
         let verdicts: Vec<Verdict> = stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect().await;
         let state = self.node.state();
-        let name = |host| state.members.get(&host).map_or("a removed host", |member| member.node.as_str());
+        let name = |host| state.cluster.members.get(&host).map_or("a removed host", |member| member.node.as_str());
         let mut group_admission = GroupAdmission::new(overcommit);
         starts.iter().zip(verdicts).map(|(start, verdict)| group_admission.admit(name(start.host), verdict)).collect()
     }
@@ -125,14 +125,14 @@ impl Admissions {
         if start.stays_off {
             verdict.demand = Demand::default();
         }
-        match record.promotion {
+        match record.failover() {
             _ if freshness == Freshness::Recent => {}
             Some(promotion) => adjust_for_host_move(
                 &mut verdict,
                 &notes::fetch_from_member(&self.node, promotion.holder, Some(start.vm), PREFLIGHT_TIMEOUT).await,
             ),
             // A paused replica would not accept the VM's final changes.
-            None => verdict.obstacle = verdict.obstacle.take().or_else(|| rejections::paused_error(record.replica?)),
+            None => verdict.obstacle = verdict.obstacle.take().or_else(|| rejections::paused_error(record.replica()?)),
         }
         verdict
     }

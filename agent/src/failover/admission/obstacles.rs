@@ -35,11 +35,11 @@ impl Admissions {
 
     async fn check_obstacles(&self, passed_at: &mut BTreeMap<VmId, Time>) {
         let state = self.node.state();
-        let is_local = |vm: VmId| state.replicas.get(&vm).is_some_and(|replica| replica.is_kept_at(self.node.me));
+        let is_local = |vm: VmId| state.vm(vm).replica().is_some_and(|replica| replica.is_kept_at(self.node.me));
         self.replicas.statistics.obstacles.retain(is_local);
         let now = self.node.outside.clock.now();
         passed_at.retain(|vm, at| is_local(*vm) && now.since(*at) < PASSED_CHECK_TTL);
-        for replica in state.replicas.values().filter(|replica| is_local(replica.vm.id)) {
+        for replica in state.vms.replicas.values().filter(|replica| is_local(replica.vm.id)) {
             let vm = replica.vm.id;
             let has_passed = passed_at.contains_key(&vm);
             if self.standby_replica(&state, vm).is_none() {
@@ -68,9 +68,9 @@ impl Admissions {
     /// installed, and the VM's handover depends on the result.
     pub async fn fresh_run_status(&self, vm: VmId) -> Option<RunFigures> {
         let state = self.node.state();
-        let replica = state.replicas.get(&vm).filter(|replica| replica.is_kept_at(self.node.me));
+        let replica = state.vm(vm).replica().filter(|replica| replica.is_kept_at(self.node.me));
         // A VM that is failed over to another node may be about to move here.
-        let runs_elsewhere = state.vm(vm).promotion.is_some_and(|promotion| promotion.holder != self.node.me);
+        let runs_elsewhere = state.vm(vm).failover().is_some_and(|promotion| promotion.holder != self.node.me);
         let is_standby = !state.vm(vm).is_pinned() || runs_elsewhere;
         let Some(replica) = replica.filter(|_| is_standby) else { return self.run_status(vm) };
         if let Some(test_status) = self.failing_test(&state, vm) {
@@ -84,14 +84,14 @@ impl Admissions {
     }
 
     fn why_not_running(&self, state: &State, replica: &Replica) -> Option<Refusal> {
-        let promotion = state.vm(replica.vm.id).promotion.filter(|promotion| promotion.holder == self.node.me)?;
+        let promotion = state.vm(replica.vm.id).failover().filter(|promotion| promotion.holder == self.node.me)?;
         not_running_error(replica, promotion, self.node.failover_progress.lock().get(&replica.vm.id)?)
-            .filter(|_| !state.stays_off(replica.vm.id))
+            .filter(|_| !state.vm(replica.vm.id).stays_off())
     }
 
     /// Returns the status of a test failover of `vm` that is failing to start on this host.
     pub(super) fn failing_test(&self, state: &State, vm: VmId) -> Option<RunFigures> {
-        state.vm(vm).test?;
+        state.vm(vm).test()?;
         let is_failing = |run: &&RunFigures| run.fault.is_some() && Step::of(&run.step).is_some_and(Step::is_starting);
         self.node.failover_progress.lock().get(&vm).filter(is_failing).cloned()
     }

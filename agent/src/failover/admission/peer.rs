@@ -58,6 +58,6 @@ pub(in crate::failover) fn authorized_replica<'a>(
     from: &Fqdn,
     vm: VmId,
 ) -> Result<&'a Replica, Refusal> {
-    let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from);
+    let replica = state.vm(vm).replica().filter(|replica| replica.primary == *from);
     replica.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
 }

@@ -14,7 +14,6 @@ use landfall_proto::model::PromotionId;
 use landfall_proto::selftest::is_selftest;
 use landfall_replica::folder::leftover;
 use landfall_replica::image::durable;
-use landfall_store::state::selftest::selftests;
 use landfall_vm::service::{VmReport, VmRole};
 use tokio::time::{Instant, timeout};
 
@@ -69,7 +68,7 @@ impl Cleanup {
     }
 
     async fn clean_up_selftests(&self, watched: &mut Watched) {
-        let mut found: Vec<VmId> = selftests(&self.node.state()).collect();
+        let mut found: Vec<VmId> = self.node.state().vm_records().selftests().collect();
         let reports = self.node.vms.vms().unwrap_or_default();
         let registered = reports.iter().filter(|report| report.role != VmRole::Primary).map(|report| report.vm.id);
         found.extend(registered.filter(|vm| is_selftest(*vm)));
@@ -80,7 +79,7 @@ impl Cleanup {
         }
         watched.seen_at.extend(found.into_iter().map(|vm| (vm, Instant::now())));
         for (vm, seen_at) in &mut watched.seen_at {
-            if self.node.state().replicated(*vm).is_some() {
+            if self.node.state().vm(*vm).spec().is_some() {
                 continue;
             }
             let folders = self.selftest_folders().await;
@@ -106,7 +105,7 @@ impl Cleanup {
     /// Removes the domain and the `folders` of `vm`. Returns early if that is not possible yet.
     async fn remove_selftest(&self, vm: VmId, folders: Vec<PathBuf>) -> Result<(), Refusal> {
         // A host that has just started may not have applied the VM's rows yet.
-        if !confirm::is_current(&self.node).await || self.node.state().replicated(vm).is_some() {
+        if !confirm::is_current(&self.node).await || self.node.state().vm(vm).spec().is_some() {
             return Ok(());
         }
         // Do this before taking the task slot, whose holder may be waiting for the guest to shut down.
@@ -114,7 +113,7 @@ impl Cleanup {
         let Ok(_slot) = timeout(SERVICE_DEADLINE, self.tasks.acquire(vm)).await else { return Ok(()) };
         // That holder may have registered the VM again, and a test failover runs under another UUID.
         let reports = self.node.vms.service()?.list().await?;
-        if reports.iter().any(|report| has_image_in(report, &folders)) || self.node.state().replicated(vm).is_some() {
+        if reports.iter().any(|report| has_image_in(report, &folders)) || self.node.state().vm(vm).spec().is_some() {
             return Ok(());
         }
         let marker = restore_dir(&self.node, vm).join(WRITING_MARKER);

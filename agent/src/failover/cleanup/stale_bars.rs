@@ -64,7 +64,7 @@ impl Cleanup {
             }
         }
         let remote_bar = |vm: &VmId| active_volume_bar(&state, *vm).filter(|bar| bar.by != self.node.me);
-        for (vm, bar) in state.site.bars.keys().filter_map(|vm| Some((*vm, remote_bar(vm)?))) {
+        for (vm, bar) in state.vms.volume_bars.keys().filter_map(|vm| Some((*vm, remote_bar(vm)?))) {
             let answer = bar.answers.get(&self.node.me);
             if answer.is_none_or(|objection| objection.is_none() && !bars.reserved.contains(&vm)) {
                 let volumes = bar.volumes.clone();
@@ -76,11 +76,11 @@ impl Cleanup {
             }
         }
         for vm in
-            bars.opened.into_iter().filter(|vm| state.site.run_of(*vm).is_none() && !state.site.inbound.contains(vm))
+            bars.opened.into_iter().filter(|vm| state.runs.run_of(*vm).is_none() && !state.vms.inbound.contains(vm))
         {
             self.tasks.spawn_upkeep(self, vm, |this| async move { this.node.vms.service()?.close_images(vm).await });
         }
-        let is_being_restored = |vm: &VmId| state.site.is_being_restored(*vm) || lost_restores.contains(vm);
+        let is_being_restored = |vm: &VmId| state.vm(*vm).is_being_restored() || lost_restores.contains(vm);
         for vm in bars.reserved.into_iter().filter(|vm| remote_bar(vm).is_none() && !is_being_restored(vm)) {
             let Ok(old) = self.disks.old_images(vm).await else { continue };
             if old.is_none() && self.may_have_unread_record(vm).await {
@@ -88,7 +88,7 @@ impl Cleanup {
                 continue;
             }
             match old.filter(|old| can_still_fail_back(&state, vm, old.left_by)).map(|old| old.unfinished()) {
-                Some(_) if state.site.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
+                Some(_) if state.runs.run_of(vm).is_some_and(|(run, _)| run.goal.has_two_halves()) => {}
                 Some(images) if !images.is_empty() => _ = notes.insert(vm, half_written_note(&state, vm, &images)),
                 _ => self.tasks.spawn_upkeep(self, vm, |this| async move { this.remove_stale_reservation(vm).await }),
             }
@@ -102,10 +102,12 @@ impl Cleanup {
         let half_written = reserved.iter().filter(|vm| is_half_written(&self.node, **vm));
         let is_here = |vm: &&VmId| self.node.vms.vm(**vm).is_some_and(|report| report.role == VmRole::Primary);
         let is_lost = |vm: &&VmId| {
-            state.site.restore_of(**vm).is_none() && !state.replicas.contains(*vm) && !state.site.inbound.contains(*vm)
+            state.runs.restore_of(**vm).is_none()
+                && !state.vms.replicas.contains(*vm)
+                && !state.vms.inbound.contains(*vm)
         };
         let lost: BTreeSet<VmId> =
-            half_written.chain(state.site.half_restored.keys()).filter(is_here).filter(is_lost).copied().collect();
+            half_written.chain(state.vms.half_restored.keys()).filter(is_here).filter(is_lost).copied().collect();
         for &vm in &lost {
             match self.restores.can_complete_restore(vm) {
                 true => self
@@ -120,7 +122,7 @@ impl Cleanup {
     async fn remove_stale_lock(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
-        if self.node.state().vm(vm).peer().is_none() && !self.node.state().site.half_restored.contains(&vm) {
+        if self.node.state().vm(vm).peer().is_none() && !self.node.state().vm(vm).is_half_restored() {
             self.restores.set_lock(vm, false).await?;
             let message = format!(
                 "VM {vm} is no longer replicated to or from this site, so it is no longer blocked from starting here"
@@ -134,8 +136,8 @@ impl Cleanup {
     /// rule out a record of half-written images. The storage may be unmounted, or the record damaged.
     async fn may_have_unread_record(&self, vm: VmId) -> bool {
         let state = self.node.state();
-        let can_fail_back = state.left_by(vm).is_some_and(|left_by| can_still_fail_back(&state, vm, left_by));
-        let Some(replica) = state.replicas.get(&vm).filter(|replica| can_fail_back && replica.holder == self.node.me)
+        let can_fail_back = state.vm(vm).left_by().is_some_and(|left_by| can_still_fail_back(&state, vm, left_by));
+        let Some(replica) = state.vm(vm).replica().filter(|replica| can_fail_back && replica.holder == self.node.me)
         else {
             return false;
         };
@@ -145,7 +147,7 @@ impl Cleanup {
 
     async fn remove_stale_reservation(&self, vm: VmId) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
-        if self.node.state().site.is_being_restored(vm) {
+        if self.node.state().vm(vm).is_being_restored() {
             return Ok(());
         }
         let old = self.disks.old_images(vm).await?;
@@ -170,7 +172,7 @@ impl Cleanup {
     /// Renames each half-written image file, so that no old VM definition can start from it.
     async fn abandon_images(&self, vm: VmId, old: OldImages) -> Result<(), Refusal> {
         // If the VM is back at this site and uses one of these paths, the file is a new image and must stay.
-        let is_home = self.node.state().vm(vm).primary.is_some() || self.node.state().vm(vm).is_failed_over();
+        let is_home = self.node.state().vm(vm).primary().is_some() || self.node.state().vm(vm).is_failed_over();
         // Fail while the users are unknown. Otherwise every image would keep its name and lose its block.
         let uses = Ok(if is_home { file_uses(&self.node, vm).await? } else { Vec::new() });
         let images = blocking(move || {
@@ -201,7 +203,7 @@ impl Cleanup {
 }
 
 fn half_written_note(state: &State, vm: VmId, images: &[Image]) -> Note {
-    let remedy = match state.replicas.contains(&vm) {
+    let remedy = match state.vm(vm).replica().is_some() {
         true => "run `landfall site failback` to finish the failback. If the other site is lost, run `landfall site \
              failover SITE` to start the VM from its replica"
             .to_owned(),
@@ -232,7 +234,7 @@ fn unread_record_note(vm: VmId) -> Note {
 }
 
 fn half_restored_note(state: &State, vm: VmId) -> Note {
-    let remedy = match state.vm(vm).rival {
+    let remedy = match state.vm(vm).rival() {
         Some(rival) => format!("run `landfall site failback` at {} to overwrite the images", rival.from),
         None => format!(
             "start the host that ran the restore, if it is down. Otherwise run `landfall failover unplanned \

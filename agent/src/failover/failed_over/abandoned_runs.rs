@@ -34,7 +34,7 @@ impl FailedOverVms {
     /// Records the cluster's incarnation, which `cluster recover` changes, before a failover starts `vm` on this host.
     pub(super) async fn record_incarnation(&self, vm: VmId) -> Result<(), Refusal> {
         let (folder, current_incarnation) =
-            (self.node.config.data_dir.join(INCARNATIONS_DIR), self.node.state().incarnation);
+            (self.node.config.data_dir.join(INCARNATIONS_DIR), self.node.state().cluster.incarnation);
         if current_incarnation == 0 {
             return Ok(());
         }
@@ -47,8 +47,10 @@ impl FailedOverVms {
 
     /// Determines whether the failed-over `vm` was started on this host, and whether `cluster recover` has run since.
     async fn read_arrival(&self, vm: VmId) -> Result<Arrival, Refusal> {
-        let (file, current_incarnation) =
-            (self.node.config.data_dir.join(INCARNATIONS_DIR).join(vm.to_string()), self.node.state().incarnation);
+        let (file, current_incarnation) = (
+            self.node.config.data_dir.join(INCARNATIONS_DIR).join(vm.to_string()),
+            self.node.state().cluster.incarnation,
+        );
         let folders = self.replicas.folders(vm);
         blocking(move || {
             let started_in = std::fs::read_to_string(file).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
@@ -64,11 +66,11 @@ impl FailedOverVms {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        let Some(ended) = state.ended_run(vm, &self.node.name) else { return Ok(()) };
+        let Some(ended) = state.vm(vm).ended_run(&self.node.name) else { return Ok(()) };
         if let Some(report) = self.local.report_as(vm, VmRole::FailedOver).await?
             && !self.is_current_run(&state, &report, ended.id).await?
         {
-            if state.replicas.contains(&vm) {
+            if state.vm(vm).replica().is_some() {
                 // Stop the VM even if this host cannot lock it.
                 drop(self.local.lock(vm, true).await);
             }
@@ -90,8 +92,8 @@ impl FailedOverVms {
         images.retain(|image| is_disk_of_guest(image.target.as_str()));
         let has_other_images = !images.is_empty()
             && !images.iter().any(|image| old_folders.iter().any(|folder| image.path.starts_with(folder)));
-        let holder = state.vm(vm).promotion.map(|promotion| promotion.holder).filter(|holder| *holder != self.node.me);
-        let Some(holder) = holder.filter(|_| has_other_images && state.has_forked(vm)) else { return Ok(false) };
+        let holder = state.vm(vm).failover().map(|promotion| promotion.holder).filter(|holder| *holder != self.node.me);
+        let Some(holder) = holder.filter(|_| has_other_images && state.vm(vm).has_forked()) else { return Ok(false) };
         let locations = vm_locations::recent_survey(&self.node, Duration::ZERO).await;
         if locations.unreachable.contains(&holder) {
             return Err(Refusal::new(
@@ -144,7 +146,7 @@ impl FailedOverVms {
         self.remove_local_instance(
             &state,
             vm,
-            state.running(vm).is_some_and(|run| run.handed_over_by == Some(self.node.me)),
+            state.vm(vm).running().is_some_and(|run| run.handed_over_by == Some(self.node.me)),
         )
         .await
     }
@@ -155,9 +157,8 @@ impl FailedOverVms {
         let service = self.node.vms.service()?;
         let has_files = self.stop_failed_over(vm, was_handed_over).await?;
         // No recovery point includes the temporary disk that replaced an excluded disk.
-        let is_in_points = was_handed_over
-            && state.site.excluded(vm).is_empty()
-            && landfall_store::state::last_images::last_images(state, vm).is_none();
+        let is_in_points =
+            was_handed_over && state.vm(vm).excluded().is_empty() && state.vm(vm).last_images().is_none();
         let end = if is_in_points { End::HandedOver(branch_expiry(&self.node)) } else { End::GaveWay };
         if has_files {
             self.close_failovers(

@@ -91,7 +91,7 @@ impl FailedOverVms {
         if is_over {
             self.guards.overwritten.lock().remove(&vm);
         }
-        if self.node.state().replicas.contains(&vm) {
+        if self.node.state().vm(vm).replica().is_some() {
             self.replicas.refresh_stats(vm, replica.epoch, &store);
         }
         Ok(())
@@ -150,14 +150,14 @@ impl FailedOverVms {
     ) -> Result<(), Refusal> {
         let _reading = self.replicas.read_guard(vm);
         let replica = self.replicas.find_replica(vm).await?;
-        let failover = self.node.state().running(vm).filter(|_| used_by == vm).map(|running| running.id);
+        let failover = self.node.state().vm(vm).running().filter(|_| used_by == vm).map(|running| running.id);
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         let store = blocking(move || {
             let linked = failover.map_or(Ok(()), |id| store.link_into_run(id, &target, &name));
             store.mark_overwritten(&name).and(linked).map(|()| store)
         })
         .await?;
-        if self.node.state().replicas.contains(&vm) {
+        if self.node.state().vm(vm).replica().is_some() {
             self.replicas.refresh_stats(vm, replica.epoch, &store);
         }
         let note = overwritten_note(vm, &store.overwritten_points());

@@ -17,11 +17,11 @@ use crate::replica_host::replicas::has_point;
 impl FailedOverVms {
     /// Returns true if this host has already pruned its copy of the replica for the current failover of `vm`.
     pub(in crate::failover) fn has_retained_point(&self, vm: &VmRecord<'_>) -> bool {
-        vm.promotion.is_some_and(|failover| self.pruned_copies.lock().get(&vm.id) == Some(&failover.id))
+        vm.failover().is_some_and(|failover| self.pruned_copies.lock().get(&vm.id) == Some(&failover.id))
     }
 
     pub(in crate::failover) fn forget_pruned_copies(&self, state: &State) {
-        self.pruned_copies.lock().retain(|vm, _| state.vm(*vm).promotion.is_some());
+        self.pruned_copies.lock().retain(|vm, _| state.vm(*vm).failover().is_some());
     }
 
     /// Prunes this host's copy down to `point`, which the failover `id` started from, and the VM's later points.
@@ -34,7 +34,7 @@ impl FailedOverVms {
         let vm = replica.vm.id;
         self.replicas.points.materialize_if_tick(vm, point).await;
         let mut guard = self.replicas.lock_with_fork(replica).await?;
-        let first_own_point = self.node.state().first_own_point(vm).unwrap_or(u64::MAX);
+        let first_own_point = self.node.state().vm(vm).first_own_point().unwrap_or(u64::MAX);
         let Some(sequence) = find_sequence(guard.manifest(), point) else {
             // Without the VM's start point this copy is useless, so leave the in-sync set.
             drop(guard);

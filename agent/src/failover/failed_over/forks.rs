@@ -11,7 +11,6 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{PointName, Replica, StayStep};
 use landfall_replica::folder::RunFolder;
 use landfall_store::State;
-use landfall_store::state::restore_targets::pinned_points;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -35,8 +34,8 @@ struct RequiredPoints {
 
 fn required_points(state: &State, vm: VmId) -> RequiredPoints {
     RequiredPoints {
-        start: state.runs_from(vm).or_else(|| pinned_points(state, vm).last()),
-        fork: state.fork_of(vm).map(|fork| fork.number),
+        start: state.vm(vm).runs_from().or_else(|| state.vm(vm).pinned_points().last()),
+        fork: state.vm(vm).fork().map(|fork| fork.number),
     }
 }
 
@@ -64,8 +63,8 @@ impl FailedOverVms {
             met.extend(result.map(|required| (vm, required)));
         }
         let state = self.node.state();
-        let copies = state.replicas.values().filter(|replica| replica.in_sync.contains(&self.node.me));
-        met.retain(|vm, _| state.replicas.contains(vm));
+        let copies = state.vms.replicas.values().filter(|replica| replica.in_sync.contains(&self.node.me));
+        met.retain(|vm, _| state.vms.replicas.contains(vm));
         for replica in copies {
             let (vm, required) = (replica.vm.id, required_points(&state, replica.vm.id));
             let is_met = required == met.get(&vm).copied().unwrap_or(RequiredPoints { start: None, fork: None });
@@ -93,8 +92,8 @@ impl FailedOverVms {
     fn must_fork(&self, state: &State, replica: &Replica) -> bool {
         let vm = replica.vm.id;
         let is_up =
-            || state.running(vm).is_some_and(|run| self.settled_runs.lock().iter().any(|(id, _)| *id == run.id));
-        replica.holder == self.node.me && (state.must_fork_back(vm) || (is_fork_due(state, vm) && is_up()))
+            || state.vm(vm).running().is_some_and(|run| self.settled_runs.lock().iter().any(|(id, _)| *id == run.id));
+        replica.holder == self.node.me && (state.vm(vm).must_fork_back() || (is_fork_due(state, vm) && is_up()))
     }
 
     async fn fork_replica(&self, replica: &Replica, required: RequiredPoints) -> Result<(), Refusal> {
@@ -111,7 +110,7 @@ impl FailedOverVms {
         let (store, number) = blocking(move || store.fork_number().map(|number| (store, number))).await?;
         let listed =
             store.manifest().points.iter().map(|entry| PointName { sequence: entry.sequence, root: entry.root });
-        let running = state.running(vm);
+        let running = state.vm(vm).running();
         let from = running.map_or_else(|| fork_back_point(&state, vm, &listed.collect::<Vec<_>>()), |run| run.point);
         let from = from.ok_or_else(|| Refusal::not_found("point", "newest"))?;
         let step = StayStep::Fork { epoch: replica.epoch, run: running.map(|run| run.id), from, number };

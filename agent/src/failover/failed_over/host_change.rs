@@ -9,7 +9,6 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailbackStep, PointName, PromotionId, Replica, StayChange, StayStep};
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::PlannedRestart;
-use landfall_store::state::last_images::serves_disks;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
 
 use crate::codes;
@@ -33,7 +32,7 @@ impl FailedOverVms {
     pub(in crate::failover) async fn commit_restart_point(&self, replica: &Replica) -> Result<(), Refusal> {
         let vm = replica.vm.id;
         self.tasks.set_step(vm, Step::Preparing, Some(vm));
-        let Some(running) = self.node.state().running(vm) else { return Ok(()) };
+        let Some(running) = self.node.state().vm(vm).running() else { return Ok(()) };
         self.ensure_images_exist(vm).await?;
         let store = self.replicas.lock_with_fork(replica).await?;
         // A fully staged change set may have been acknowledged. The new replica host lists it shortly, so retry then.
@@ -78,7 +77,7 @@ impl FailedOverVms {
         if let Err(why) = self.ensure_images_exist(vm).await.and_then(|()| self.senders.ensure_not_paused(vm)) {
             return Ok(Err(why));
         }
-        if !self.node.state().has_forked(vm) {
+        if !self.node.state().vm(vm).has_forked() {
             let started_error =
                 Refusal::new(Class::Refused, codes::STILL_RUNNING, "the VM has already started on this host");
             return Ok(if self.lock_if_unstarted(run).await? { Ok(()) } else { Err(started_error) });
@@ -99,7 +98,7 @@ impl FailedOverVms {
         let vm = run.replica.vm.id;
         // Catch up first: a host that replays the consensus log sees steps that finished long ago.
         self.node.proposer.commit(Command::Probe).await?;
-        let is_last = self.node.state().stops_for_failback(vm).is_some();
+        let is_last = self.node.state().vm(vm).stops_for_failback().is_some();
         self.ensure_images_exist(vm).await?;
         self.senders.serve_disks_if_full(vm).await?;
         self.senders.ensure_not_paused(vm)?;
@@ -124,7 +123,7 @@ impl FailedOverVms {
         };
         let mut states = self.node.consensus.watch_state();
         let ended =
-            async { _ = states.wait_for(|state| state.outbound(vm).is_none_or(|now| now.token != token)).await };
+            async { _ = states.wait_for(|state| state.vm(vm).outbound().is_none_or(|now| now.token != token)).await };
         let (point, _point_hold) = tokio::select! {
             captured = capture => captured?,
             () = ended => return Ok(()),
@@ -136,7 +135,7 @@ impl FailedOverVms {
     /// Waits until a lack of disk space makes this host serve the VM's disks directly. Space can run out while any
     /// recovery point is being taken.
     async fn wait_until_disks_are_served(&self, vm: VmId) -> Result<(), Refusal> {
-        while !serves_disks(&self.node.state(), vm) {
+        while !self.node.state().vm(vm).serves_disks() {
             tokio::time::sleep(Duration::from_secs(1)).await;
             self.senders.serve_disks_if_full(vm).await?;
         }
@@ -188,7 +187,7 @@ impl FailedOverVms {
     /// Takes a recovery point that includes all writes of the stopped VM.
     pub(super) async fn send_last_writes(&self, run: &DesiredRun) -> Result<RequestedPoint, Refusal> {
         let vm = run.replica.vm.id;
-        let excluded = self.node.state().site.excluded(vm).to_vec();
+        let excluded = self.node.state().vm(vm).excluded().to_vec();
         for _ in 0..FINAL_POINT_ATTEMPTS {
             let stopped = self.stopped_report(run).await?;
             let final_point = self.senders.create_point(vm, false).await?;

@@ -78,7 +78,7 @@ impl FailedOverVms {
         let (state, now) = (self.node.state(), self.node.retention_clock.now());
         // A failback in progress relies on the branch that holds the old copy.
         let has_expired = |(vm, branch): &(VmId, Branch)| {
-            branch.expires_at.is_some_and(|at| at <= now) && state.outbound(*vm).is_none()
+            branch.expires_at.is_some_and(|at| at <= now) && state.vm(*vm).outbound().is_none()
         };
         for (vm, branch) in &branches {
             self.retire_last_images(*vm, branch.clone()).await?;
@@ -113,8 +113,8 @@ impl FailedOverVms {
     /// Returns true if `vm` has a replica at this site and uses none of its failover images on this host.
     fn has_no_local_run(&self, state: &State, vm: VmId) -> bool {
         let record = state.vm(vm);
-        let is_elsewhere = record.promotion.is_some_and(|promotion| promotion.holder != self.node.me);
-        record.replica.is_some() && (!record.is_pinned() || is_elsewhere)
+        let is_elsewhere = record.failover().is_some_and(|promotion| promotion.holder != self.node.me);
+        record.replica().is_some() && (!record.is_pinned() || is_elsewhere)
     }
 
     /// Cleans up leftover failover images. They remain if the VM migrated and then left the site from another host, or
@@ -123,7 +123,7 @@ impl FailedOverVms {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        let Some(replica) = state.replicas.get(&vm).filter(|_| self.has_no_local_run(&state, vm)) else {
+        let Some(replica) = state.vm(vm).replica().filter(|_| self.has_no_local_run(&state, vm)) else {
             return Ok(());
         };
         // If the VM is still on this host, `abandoned_runs` must stop it first. Ask the service, because a host that

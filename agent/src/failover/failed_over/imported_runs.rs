@@ -8,7 +8,6 @@ use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_replica::folder::RunFolder;
 use landfall_replica::image::durable;
-use landfall_store::state::imports::awaits_start;
 use landfall_vm::launching::MACHINE_DISK;
 use landfall_vm::service::StartupImage;
 
@@ -22,12 +21,12 @@ const NEWEST_MACHINE_FILE: &str = "machine.newest.raw";
 impl FailedOverVms {
     /// Returns true if `run` was left off at its import, and an operator has started it since.
     pub(super) fn is_released(&self, run: &DesiredRun) -> bool {
-        self.held_runs.lock().contains(&run.id) && awaits_start(&self.node.state(), run.replica.vm.id).is_none()
+        self.held_runs.lock().contains(&run.id) && self.node.state().vm(run.replica.vm.id).awaits_start().is_none()
     }
 
     /// Returns true if `run` waits for an operator, and remembers it for [`Self::is_released`].
     pub(super) fn hold_if_imported(&self, run: &DesiredRun) -> bool {
-        let is_waiting = !run.test && awaits_start(&self.node.state(), run.replica.vm.id).is_some();
+        let is_waiting = !run.test && self.node.state().vm(run.replica.vm.id).awaits_start().is_some();
         if is_waiting {
             self.held_runs.lock().insert(run.id);
         }
@@ -45,7 +44,8 @@ impl FailedOverVms {
         images: &mut [StartupImage],
     ) -> Result<(), Refusal> {
         let (state, vm) = (self.node.state(), run.replica.vm.id);
-        let fork = state.fork_of(vm).filter(|_| !run.test && state.has_forked(vm) && folder.started_in().is_some());
+        let fork =
+            state.vm(vm).fork().filter(|_| !run.test && state.vm(vm).has_forked() && folder.started_in().is_some());
         let machine = images.iter_mut().find(|image| image.target.as_str() == MACHINE_DISK);
         let Some((fork, machine)) = fork.zip(machine) else { return Ok(()) };
         // A VM that is defined on these images is not defined again.

@@ -1,5 +1,5 @@
 //! Handles *last images*, which a VM leaves behind when it fails back from a site with no disk space for recovery
-//! points. They are newer than any local point, and are kept as a branch. See `store/src/state/last_images.rs`.
+//! points. They are newer than any local point, and are kept as a branch. See `store/src/state/vms/operation/failback.rs`.
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -7,7 +7,6 @@ use landfall_proto::message::control::PointState;
 use landfall_proto::model::{PromotionId, RecoveryStep};
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::branch::{Branch, set_expiry};
-use landfall_store::state::last_images::last_images;
 
 use crate::decide::failover::last_images::resumed_images;
 use crate::failover::branches::branch_expiry;
@@ -62,18 +61,19 @@ impl FailedOverVms {
         // A failover that ended without its host, or a restart, leaves the images in a branch with the run's ID.
         forget_resumed_images(&self.node, vm, branch.id).await?;
         let state = self.node.state();
-        let is_receiving = !state.vm(vm).is_pinned() && state.first_own_point(vm).is_none();
-        let Some(images) = last_images(&state, vm).filter(|images| images.branch == branch.id && is_receiving) else {
+        let is_receiving = !state.vm(vm).is_pinned() && state.vm(vm).first_own_point().is_none();
+        let Some(images) = state.vm(vm).last_images().filter(|images| images.branch == branch.id && is_receiving)
+        else {
             return Ok(());
         };
-        let after = state.fork_of(vm).map_or(0, |fork| fork.number).max(images.newer_than);
+        let after = state.vm(vm).fork().map_or(0, |fork| fork.number).max(images.newer_than);
         // A point is listed only once its content has matched its root hash.
         let newest = self.replicas.stats(vm).await.and_then(|mut figures| figures.points.pop());
         if newest.is_some_and(|point| point.sequence > after && point.state == PointState::Listed) {
             self.node.proposer.commit(RecoveryStep::ForgetImages(branch.id).command(vm)).await?;
             // No recovery point includes the temporary disk that replaced an excluded disk, so such a branch never
             // expires.
-            let until = state.site.excluded(vm).is_empty().then(|| branch_expiry(&self.node));
+            let until = state.vm(vm).excluded().is_empty().then(|| branch_expiry(&self.node));
             blocking(move || set_expiry(&branch.folder, until)).await?;
         }
         Ok(())

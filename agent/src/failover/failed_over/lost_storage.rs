@@ -39,13 +39,14 @@ impl FailedOverVms {
     /// Returns true if files of the current run of `vm` are missing from this host.
     async fn lacks_images(&self, vm: VmId) -> Result<bool, Refusal> {
         let state = self.node.state();
-        let replica = state.replicas.get(&vm).ok_or_else(|| no_failover_error(vm))?;
+        let replica = state.vm(vm).replica().ok_or_else(|| no_failover_error(vm))?;
         let Ok(folder) = self.replicas.folder(&replica.storage, vm) else { return Ok(true) };
-        let images = images_of(&folder, state.running(vm).ok_or_else(|| no_failover_error(vm))?.id);
-        let were_created = state.has_forked(vm);
+        let images = images_of(&folder, state.vm(vm).running().ok_or_else(|| no_failover_error(vm))?.id);
+        let were_created = state.vm(vm).has_forked();
         // Check single images only if the VM reports an error: an operator may have detached and deleted one on
         // purpose.
-        let sending = state.sending(vm).filter(|_| self.node.vms.vm(vm).is_some_and(|report| report.fault.is_some()));
+        let sending =
+            state.vm(vm).sending().filter(|_| self.node.vms.vm(vm).is_some_and(|report| report.fault.is_some()));
         let image_paths =
             sending.into_iter().flat_map(|sending| sending.vm.launch.images).map(|image| PathBuf::from(image.path));
         blocking(move || {
@@ -70,8 +71,8 @@ impl FailedOverVms {
     pub(crate) async fn abandon_lost_run(&self, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
         let state = self.node.state();
         let replica = state
-            .replicas
-            .get(&vm)
+            .vm(vm)
+            .replica()
             .filter(|replica| replica.holder == self.node.me)
             .ok_or_else(|| no_failover_error(vm))?;
         if !self.lacks_images(vm).await? {

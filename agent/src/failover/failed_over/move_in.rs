@@ -57,7 +57,7 @@ impl FailedOverVms {
 
     /// Returns true if a regular replication cycle can capture the final writes of `vm`, which avoids a full disk read.
     fn can_send_final_cycle(&self, vm: VmId) -> bool {
-        let status = self.senders.sender_status(vm).filter(|_| self.node.state().makes_own_points(vm));
+        let status = self.senders.sender_status(vm).filter(|_| self.node.state().vm(vm).makes_own_points());
         status.is_some_and(|sender| sender.fault.is_none() && sender.reading.0.left_out.is_none())
             && self.senders.ensure_not_paused(vm).is_ok()
     }

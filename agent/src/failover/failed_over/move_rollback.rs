@@ -32,7 +32,7 @@ impl FailedOverVms {
     /// Starts the failed-over VM of `run`, or rolls the handover back if starting keeps failing.
     pub(in crate::failover) async fn start_or_roll_back(&self, run: &DesiredRun) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
-        if !self.node.state().may_give_back(vm) {
+        if !self.node.state().vm(vm).may_give_back() {
             return Box::pin(self.start_run(run.clone())).await;
         }
         let initial =

@@ -17,7 +17,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::run::{self, OwnDisks};
 use landfall_store::State;
-use landfall_store::state::takeover::is_barred_by_takeover;
 use landfall_store::state::{Running, Start, VmRecord};
 use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
 
@@ -39,20 +38,20 @@ const TEST_NAME_SUFFIX: &str = " - Test";
 impl FailedOverVms {
     /// Forgets the runs that should no longer be up, so that they are restarted if they are required again.
     pub(in crate::failover) fn prune_runs(&self, state: &State) {
-        let active_runs: BTreeSet<_> = state.failovers().filter_map(|vm| Some(state.running(vm.id)?.id)).collect();
+        let active_runs: BTreeSet<_> = state.failovers().filter_map(|vm| Some(state.vm(vm.id).running()?.id)).collect();
         self.start_attempts.lock().retain(|id, _| active_runs.contains(id));
         self.held_runs.lock().retain(|id| active_runs.contains(id));
         let mut local_runs = BTreeSet::new();
         for vm in state.failovers() {
-            local_runs.extend(vm.test.filter(|test| test.node == self.node.me).map(|test| test.id));
+            local_runs.extend(vm.test().filter(|test| test.node == self.node.me).map(|test| test.id));
             let is_open =
-                vm.promotion.is_some_and(|failover| failover.holder == self.node.me && !failover.state.is_over());
+                vm.failover().is_some_and(|failover| failover.holder == self.node.me && !failover.state.is_over());
             if is_open
-                && state.moves_in_as(vm.id).is_none()
-                && state.planned_restart(vm.id).is_none()
-                && state.stops_for_failback(vm.id).is_none()
+                && state.vm(vm.id).moves_in_as().is_none()
+                && state.vm(vm.id).planned_restart().is_none()
+                && state.vm(vm.id).stops_for_failback().is_none()
             {
-                local_runs.extend(state.running(vm.id).map(|running| running.id));
+                local_runs.extend(state.vm(vm.id).running().map(|running| running.id));
             }
         }
         self.settled_runs.lock().retain(|(id, _)| local_runs.contains(id));
@@ -74,10 +73,10 @@ impl FailedOverVms {
     /// Reports the status of the started runs of `vm`. A VM has one status, so a move or restore overrides a test.
     pub(in crate::failover) fn report_runs(&self, state: &State, vm: &VmRecord<'_>, facts: &HostFacts) {
         let is_busy =
-            || vm.is_leaving_or_branched() || vm.returning.is_some() || state.site.restore_of(vm.id).is_some();
+            || vm.is_leaving_or_branched() || vm.returning().is_some() || state.runs.restore_of(vm.id).is_some();
         if facts.is_test_up
             && !is_busy()
-            && let Some(test) = vm.test
+            && let Some(test) = vm.test()
         {
             self.report_vm_state(vm.id, test_vm_id(test.id));
         }
@@ -88,20 +87,21 @@ impl FailedOverVms {
 
     /// Returns the run that the test failover of `vm` requires, if any.
     pub(in crate::failover) fn desired_test(&self, state: &State, vm: &VmRecord<'_>) -> Option<DesiredRun> {
-        let &TestRun { id, point, .. } = vm.test?;
-        let replica = state.replica_of_point(&self.replicas.locations.cached_replica(state, vm.id)?, point);
+        let &TestRun { id, point, .. } = vm.test()?;
+        let replica =
+            state.vm_records().replica_of_point(&self.replicas.locations.cached_replica(state, vm.id)?, point);
         Some(DesiredRun { replica, id, failover: id, point, test: true, completed: false, needs_verification: false })
     }
 
     /// Returns the run that the VM's failover requires on this host. `None` until a restart has chosen its point.
     pub(in crate::failover) fn desired_failover(&self, state: &State, record: &VmRecord<'_>) -> Option<DesiredRun> {
         let vm = record.id;
-        let promotion = record.promotion.filter(|promotion| promotion.holder == self.node.me)?;
+        let promotion = record.failover().filter(|promotion| promotion.holder == self.node.me)?;
         let replica = &self.replicas.locations.cached_replica(state, vm)?;
-        let Running { id, point, .. } = state.running(vm)?;
+        let Running { id, point, .. } = state.vm(vm).running()?;
         let point = point.or(promotion.state.is_over().then_some(promotion.point))?;
         Some(DesiredRun {
-            replica: state.replica_of_point(replica, point),
+            replica: state.vm_records().replica_of_point(replica, point),
             id,
             failover: promotion.id,
             point,
@@ -155,7 +155,7 @@ impl FailedOverVms {
         if !test {
             // Committing this step shows a host that was partitioned whether the failover was cancelled or moved.
             self.tasks.commit_step(vm, FailoverStep::Start { id: run.failover }).await?;
-            if self.node.state().moves_in_as(vm).is_some() || !run.is_current(&self.node.state()) {
+            if self.node.state().vm(vm).moves_in_as().is_some() || !run.is_current(&self.node.state()) {
                 return Ok(());
             }
             self.record_incarnation(vm).await?;
@@ -165,12 +165,12 @@ impl FailedOverVms {
         let completed = self.verify_and_prune_points(&run, &store, &folder, &own_disks).await?;
         if !test {
             // The VM may still be locked from when this site was its primary.
-            self.restores.set_lock(vm, is_barred_by_takeover(&self.node.state(), vm)).await?;
+            self.restores.set_lock(vm, self.node.state().vm(vm).is_barred_by_takeover()).await?;
         }
         self.tasks.set_step(vm, Step::Starting, Some(run.vm()));
         // The images are ready. Wait for the VM's turn in the boot order.
         let mut states = self.node.consensus.watch_state();
-        drop(states.wait_for(|state| state.start_of(vm) != Start::Later || !run.is_current(state)).await);
+        drop(states.wait_for(|state| state.vm(vm).start() != Start::Later || !run.is_current(state)).await);
         if !run.is_current(&self.node.state()) {
             return Ok(());
         }
@@ -212,7 +212,7 @@ impl FailedOverVms {
             self.mark_overwritten_points(&self.node.vms.service()?.list().await?).await?;
         }
         let (mut guard, now) = (Arc::clone(store).lock_owned().await, self.node.outside.clock.wall());
-        let first_own_point = self.node.state().first_own_point(vm).unwrap_or(u64::MAX);
+        let first_own_point = self.node.state().vm(vm).first_own_point().unwrap_or(u64::MAX);
         blocking(move || {
             if all_raw {
                 // Every byte was compared with its hash while it was copied.
@@ -248,7 +248,7 @@ impl FailedOverVms {
         let vm = run.replica.vm.id;
         let was_started = self.was_started(vm, run.id).await?;
         // A VM that has never been at this site has no old copy here, and its failover waits for no other host.
-        if !was_started && run.id == run.failover && self.node.state().lineage(vm).is_none() {
+        if !was_started && run.id == run.failover && self.node.state().vm(vm).lineage().is_none() {
             return Ok(false);
         }
         let location_check = vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await;

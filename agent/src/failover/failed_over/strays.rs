@@ -31,7 +31,8 @@ impl FailedOverVms {
         for report in self.node.vms.vms().as_deref().into_iter().flatten() {
             let (vm, record) = (report.vm.id, state.vm(report.vm.id));
             let is_running = report.state == VmState::Running;
-            let is_away = || held_promotion(&record, me).is_none() && (record.replica.is_some() || state.is_locked(vm));
+            let is_away =
+                || held_promotion(&record, me).is_none() && (record.replica().is_some() || state.vm(vm).is_locked());
             match report.role {
                 VmRole::Primary if is_stray(&record, me, is_running) && is_away() => {
                     notes.push(if is_running {
@@ -48,7 +49,7 @@ impl FailedOverVms {
         }
         let mut archived = self.archived_at.lock();
         let day = Duration::from_millis(self.node.config.testing.day_ms());
-        archived.retain(|vm, at| at.elapsed() < day && state.replicas.contains(vm));
+        archived.retain(|vm, at| at.elapsed() < day && state.vms.replicas.contains(vm));
         notes.extend(archived.keys().map(|vm| self.archived_definition_note(*vm)));
         *self.node.vms.stray_notes.lock() = notes;
     }
@@ -58,7 +59,7 @@ impl FailedOverVms {
     pub(in crate::failover) async fn stop_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
         // A VM that a failover started here is not an old copy, even if it was redefined since.
         let state = self.node.state();
-        if let Some(running) = state.running(vm).filter(|_| held_promotion(&state.vm(vm), self.node.me).is_some())
+        if let Some(running) = state.vm(vm).running().filter(|_| held_promotion(&state.vm(vm), self.node.me).is_some())
             && self.was_started(vm, running.id).await?
         {
             return Ok(());
@@ -142,7 +143,7 @@ impl FailedOverVms {
 
     fn unrecorded_vm_note(&self, state: &State, report: &VmReport) -> Note {
         let (vm, host) = (report.vm.id, &self.node.name);
-        let holder = state.vm(vm).promotion.and_then(|promotion| state.members.get(&promotion.holder));
+        let holder = state.vm(vm).failover().and_then(|promotion| state.cluster.members.get(&promotion.holder));
         let (message, remedy) = match holder.map(|member| &member.node) {
             Some(holder) => (
                 format!(

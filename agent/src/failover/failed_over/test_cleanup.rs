@@ -55,7 +55,7 @@ impl CleanFolders {
 
 impl FailedOverVms {
     pub(in crate::failover) fn is_test_up(&self, vm: &VmRecord<'_>) -> bool {
-        vm.test.is_some_and(|test| self.settled_runs.lock().contains(&(test.id, false)))
+        vm.test().is_some_and(|test| self.settled_runs.lock().contains(&(test.id, false)))
     }
 
     /// Cleans up finished test failovers in a loop, until the agent shuts down.
@@ -70,7 +70,7 @@ impl FailedOverVms {
             self.remove_stale_test_vms(&state);
             clean.clear_if_expired(self.node.outside.clock.now());
             let folders =
-                self.replicas.locations.test_folders(&state, |vm| clean.needs_scan(vm, state.vm(vm).test.is_some()));
+                self.replicas.locations.test_folders(&state, |vm| clean.needs_scan(vm, state.vm(vm).test().is_some()));
             if folders.is_empty() {
                 continue;
             }
@@ -80,7 +80,7 @@ impl FailedOverVms {
             last_found.clone_from(&found);
             clean.record_scan(scanned, &found);
             // A test that has no images yet can create them and end before the next search.
-            clean.vms.retain(|vm| state.vm(*vm).test.is_none());
+            clean.vms.retain(|vm| state.vm(*vm).test().is_none());
             self.remove_stale_test_images(&state, found);
         }
     }
@@ -93,7 +93,7 @@ impl FailedOverVms {
 
     fn remove_stale_test_vms(&self, state: &State) {
         let wanted: BTreeSet<VmId> =
-            state.failovers().filter_map(|vm| vm.test).map(|test| test_vm_id(test.id)).collect();
+            state.failovers().filter_map(|vm| vm.test()).map(|test| test_vm_id(test.id)).collect();
         for report in self.node.vms.vms().as_deref().into_iter().flatten() {
             let vm = report.vm.id;
             if report.role == VmRole::Test && !wanted.contains(&vm) {
@@ -104,7 +104,7 @@ impl FailedOverVms {
 
     fn remove_stale_test_images(&self, state: &State, found: BTreeMap<VmId, Vec<PromotionId>>) {
         for (vm, tests) in found {
-            let wanted = state.vm(vm).test.map(|test| test.id);
+            let wanted = state.vm(vm).test().map(|test| test.id);
             let leftover: Vec<PromotionId> = tests.into_iter().filter(|leftover| Some(*leftover) != wanted).collect();
             // Delete images only after their test VM is gone.
             let is_registered = |id: &PromotionId| self.node.vms.vm(test_vm_id(*id)).is_some();
@@ -120,7 +120,7 @@ impl FailedOverVms {
     /// Catches up with the committed state, and returns true if no test failover uses the test VM `vm`.
     async fn has_test_ended(&self, vm: VmId) -> Result<bool, Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
-        Ok(!self.node.state().failovers().filter_map(|vm| vm.test).any(|test| test_vm_id(test.id) == vm))
+        Ok(!self.node.state().failovers().filter_map(|vm| vm.test()).any(|test| test_vm_id(test.id) == vm))
     }
 
     async fn remove_test_vm(&self, vm: VmId) -> Result<(), Refusal> {

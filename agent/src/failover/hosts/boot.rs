@@ -19,8 +19,6 @@ use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Command, FailoverStep, Peer, Rival};
 use landfall_replica::image::durable::{self, fault};
 use landfall_store::State;
-use landfall_store::state::extension::extension;
-use landfall_store::state::extension::home::{is_new_bar, is_other_replica_site};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::decide::vms::claims::{BarChange, bar_change};
@@ -51,11 +49,12 @@ impl BootCheck<'_> {
     /// Bars each VM that the state or one of its replica sites says is taken. Gives up at `deadline`.
     pub(crate) async fn bar_taken_vms(&self, deadline: Instant) {
         let state = self.state;
-        let is_barred = |vm: &VmId| state.is_locked(*vm) && (self.bar)(*vm).is_ok();
-        let vms: Vec<VmId> = state.primaries.keys().copied().filter(|vm| !is_barred(vm)).collect();
+        let is_barred = |vm: &VmId| state.vm(*vm).is_locked() && (self.bar)(*vm).is_ok();
+        let vms: Vec<VmId> = state.vms.primaries.keys().copied().filter(|vm| !is_barred(vm)).collect();
         let ask_site = async |peer: &Peer| {
             let site = &peer.list.cap;
-            let is_at_site = |vm: &VmId| state.vm(*vm).peer() == Some(site) || is_other_replica_site(state, *vm, site);
+            let is_at_site =
+                |vm: &VmId| state.vm(*vm).peer() == Some(site) || state.vm(*vm).is_other_replica_site(site);
             let mut open = vms.iter().copied().filter(is_at_site).collect();
             if timeout_at(deadline - THIRD_SITE_TIMEOUT, self.ask_until_answered(peer, &mut open)).await.is_err() {
                 tracing::warn!(
@@ -76,11 +75,11 @@ impl BootCheck<'_> {
             while let Some((vm, Ok(answer))) = answers.next().await {
                 open.remove(&vm);
                 match answer {
-                    Ok(ControlAnswer::Branch(Some((id, parent, point)))) if is_new_bar(state, vm, site, id) => {
+                    Ok(ControlAnswer::Branch(Some((id, parent, point)))) if state.vm(vm).is_new_bar(site, id) => {
                         self.bar(vm, site, Some(&Rival::new(site, id, parent, point)));
                     }
                     // This host was off when its site handed the VM over. A suspect site's word is not enough (R17).
-                    Ok(ControlAnswer::HandOff(_)) if !state.is_recovered(vm) && state.vm(vm).rival.is_none() => {
+                    Ok(ControlAnswer::HandOff(_)) if !state.vm(vm).is_recovered() && state.vm(vm).rival().is_none() => {
                         self.bar(vm, site, None);
                     }
                     Ok(_) => {}
@@ -99,19 +98,19 @@ impl BootCheck<'_> {
             let (state, site) = (self.state, &peer.list.cap);
             let answer = peers::try_ask_peer(&self.calls, peer, &rpc::branches(vm), THIRD_SITE_TIMEOUT).await;
             if let Ok(Ok(ControlAnswer::Branch(Some((id, parent, point))))) = answer
-                && is_new_bar(state, vm, site, id)
-                && parent == state.lineage(vm)
+                && state.vm(vm).is_new_bar(site, id)
+                && parent == state.vm(vm).lineage()
             {
                 self.bar(vm, site, Some(&Rival::new(site, id, parent, point)));
             }
         };
-        join_all(self.state.peers.values().filter(|peer| self.state.may_have_branch(vm, &peer.list.cap)).map(ask))
+        join_all(self.state.peers.values().filter(|peer| self.state.vm(vm).may_have_branch(&peer.list.cap)).map(ask))
             .await;
     }
 
     /// Bars `vm` if its third site has an outage mark. Only the `silent` site could tell that this failover is over.
     async fn ask_for_mark(&self, vm: VmId, silent: &Fqdn) -> Option<()> {
-        let far = Some(&extension(self.state, vm)?.chain.far).filter(|far| *far != silent)?;
+        let far = Some(&self.state.vm(vm).extension()?.chain.far).filter(|far| *far != silent)?;
         let question = rpc::site(SiteRequest::Extension(ExtensionRequest::Claims(vec![(vm, None)])));
         let answer = peers::try_ask_peer(&self.calls, self.state.peers.get(far)?, &question, THIRD_SITE_TIMEOUT).await;
         if let SiteAnswer::Extension(ExtensionAnswer::Claims(reports)) = answer.ok()?.ok()?
@@ -148,7 +147,7 @@ pub(in crate::failover) async fn commit_saved(node: &Node, vm: VmId) -> Result<(
     let Some(bytes) = blocking(move || Ok(std::fs::read(read).ok())).await? else { return Ok(()) };
     // The state machine refuses a failover that has ended since, and the other site reports the end of any other.
     if let Ok(rival) = serde_json::from_slice::<Rival>(&bytes)
-        && is_new_bar(&node.state(), vm, &rival.from, rival.id)
+        && node.state().vm(vm).is_new_bar(&rival.from, rival.id)
         && let Err(refusal) =
             node.proposer.commit(Command::Failover { vm, step: Box::new(FailoverStep::Branch(Box::new(rival))) }).await
         && refusal.is_retryable()

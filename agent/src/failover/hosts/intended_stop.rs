@@ -15,8 +15,8 @@ use crate::node::Node;
 /// Commits whether `vm` should stay off. Does nothing unless it is failed over.
 pub(crate) async fn set_stays_off(node: &Node, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
     let state = node.state();
-    let should_commit = state.stays_off(vm) != stays_off;
-    let Some(run) = state.running(vm).filter(|_| should_commit) else { return Ok(()) };
+    let should_commit = state.vm(vm).stays_off() != stays_off;
+    let Some(run) = state.vm(vm).running().filter(|_| should_commit) else { return Ok(()) };
     node.proposer.commit(change_command(vm, run.id, StayChange::StayOff(stays_off))).await.map(drop)
 }
 
@@ -38,8 +38,8 @@ impl LocalVms {
         let state = self.node.state();
         let vm = run.replica.vm.id;
         let is_intended = match folder.started_in() {
-            None => state.start_of(vm) == Start::Never || state.stays_off(vm),
-            Some(started_in) => started_in != boot && state.stays_off(vm),
+            None => state.vm(vm).start() == Start::Never || state.vm(vm).stays_off(),
+            Some(started_in) => started_in != boot && state.vm(vm).stays_off(),
         };
         Ok(is_intended && !run.test && !self.is_running_now(vm).await?)
     }

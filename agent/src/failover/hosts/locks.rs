@@ -22,7 +22,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl LocalVms {
     pub(in crate::failover) fn prune_lock_cache(&self, state: &State) {
-        self.locks.lock().retain(|vm, _| state.primaries.contains(vm) || state.replicas.contains(vm));
+        self.locks.lock().retain(|vm, _| state.vms.primaries.contains(vm) || state.vms.replicas.contains(vm));
     }
 
     /// Returns the lock state that was last set for `vm`, or `None` if it is unknown.
@@ -42,7 +42,7 @@ impl LocalVms {
         let state = self.node.state();
         let needs_lock =
             |vm: &VmId| self.locks.lock().get(vm) != Some(&true) && is_barred(&self.node.state(), *vm, self.node.me);
-        for vm in state.replicas.keys().copied().filter(needs_lock) {
+        for vm in state.vms.replicas.keys().copied().filter(needs_lock) {
             let Some(guard) = self.tasks.try_acquire(vm) else { continue };
             let result = self.lock(vm, true).await;
             drop(guard);
@@ -66,7 +66,8 @@ impl LocalVms {
         let is_planted = planted::is(Bug::LeavingVmNotBarred);
         match self.tasks.call_service("lock a VM", service.lock(vm, locked && !is_planted)).await {
             // A VM service without locking has nothing to unlock, and can still store replicas.
-            Err(refusal) if Code::of(&refusal) == Some(Code::NotSupported) && !self.node.state().is_locked(vm) => {}
+            Err(refusal) if Code::of(&refusal) == Some(Code::NotSupported) && !self.node.state().vm(vm).is_locked() => {
+            }
             done => done?,
         }
         self.locks.lock().insert(vm, locked);

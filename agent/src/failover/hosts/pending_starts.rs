@@ -42,7 +42,7 @@ pub(crate) fn now(node: &Node) -> DeadlineClock {
 
 /// Clears the pending start of `vm`, if it has one.
 pub(crate) async fn clear_pending_start(node: &Node, vm: VmId) -> Result<(), Refusal> {
-    let Some(operation) = node.state().site.debts.get(&vm).map(|pending| pending.by) else { return Ok(()) };
+    let Some(operation) = node.state().vm(vm).pending_start().map(|pending| pending.by) else { return Ok(()) };
     node.proposer.commit_change(SiteChange::Settle(vm, operation)).await
 }
 
@@ -50,15 +50,15 @@ impl LocalVms {
     pub(in crate::failover) fn prune_shutdown_requests(&self, state: &State) {
         self.shutdown_requests
             .lock()
-            .retain(|vm, _| state.site.debts.contains(vm) || state.awaits_shutdown(*vm).is_some());
+            .retain(|vm, _| state.vms.pending_starts.contains(vm) || state.vm(*vm).awaits_shutdown().is_some());
     }
 
     /// Commits a pending start for a running `vm` that is about to be shut down. Returns true if a move or restore is
     /// still waiting for the shutdown.
     pub(in crate::failover) async fn commit_pending_start(&self, vm: VmId) -> Result<bool, Refusal> {
         let state = self.node.state();
-        let Some(operation) = state.awaits_shutdown(vm) else { return Ok(false) };
-        let recorded = state.site.debts.get(&vm).map(|pending| pending.by);
+        let Some(operation) = state.vm(vm).awaits_shutdown() else { return Ok(false) };
+        let recorded = state.vm(vm).pending_start().map(|pending| pending.by);
         let running = self.node.vms.vm(vm).filter(|report| report.state == VmState::Running);
         if let Some(report) = &running {
             self.shutdown_requests.lock().insert(vm, ShutdownRequest { run: report.run, failure: None });
@@ -93,7 +93,9 @@ impl LocalVms {
     /// Returns true if this host is responsible for a pending start of the VM, and can act on it now.
     pub(in crate::failover) fn is_start_due(&self, state: &State, report: &VmReport) -> bool {
         let vm = report.vm.id;
-        let Some(pending) = state.site.debts.get(&vm).filter(|_| report.role != VmRole::Replica) else { return false };
+        let Some(pending) = state.vm(vm).pending_start().filter(|_| report.role != VmRole::Replica) else {
+            return false;
+        };
         pending_start::starting_host(state, vm, pending) == self.node.me
             && pending_start::is_due(state, vm)
             && self.start_action(pending, report) != StartAction::Wait
@@ -110,7 +112,7 @@ impl LocalVms {
         let is_due = |pending: &&Debt| {
             pending_start::starting_host(&state, vm, pending) == self.node.me && pending_start::is_due(&state, vm)
         };
-        let Some(pending) = state.site.debts.get(&vm).filter(is_due) else { return Ok(()) };
+        let Some(pending) = state.vm(vm).pending_start().filter(is_due) else { return Ok(()) };
         let reports = self.node.vms.service()?.list_vm(vm).await?;
         let Some(report) = reports.first() else { return Ok(()) };
         match self.start_action(pending, report) {
@@ -157,6 +159,6 @@ impl LocalVms {
                 ),
             })
         };
-        state.site.debts.iter().filter_map(overdue).collect()
+        state.vms.pending_starts.iter().filter_map(overdue).collect()
     }
 }

@@ -41,10 +41,10 @@ impl DesiredRun {
     pub(in crate::failover) fn is_current(&self, state: &State) -> bool {
         let vm = state.vm(self.replica.vm.id);
         match self.test {
-            true => vm.test.is_some_and(|test| test.id == self.id),
+            true => vm.test().is_some_and(|test| test.id == self.id),
             false => {
-                let is_open = vm.promotion.is_some_and(|promotion| !promotion.state.is_over());
-                is_open && state.running(vm.id).is_some_and(|running| running.id == self.id)
+                let is_open = vm.failover().is_some_and(|promotion| !promotion.state.is_over());
+                is_open && state.vm(vm.id).running().is_some_and(|running| running.id == self.id)
             }
         }
     }

@@ -107,7 +107,7 @@ impl OwnImages {
             .remedy("free up disk space on the VM's host; run `landfall doctor` at its site for details"));
         }
         let state = self.node.state();
-        let Some((primary, report)) = state.primaries.get(&vm).zip(self.node.vms.vm(vm)) else { return Ok(()) };
+        let Some((primary, report)) = state.vm(vm).primary().zip(self.node.vms.vm(vm)) else { return Ok(()) };
         let Some((target, why)) = self.damaged_disks(&report).await?.pop_first() else { return Ok(()) };
         let last_point = self.senders.peer_sender_status(vm).and_then(|status| status.acknowledged);
         let since = last_point.map_or("its last recovery point".to_owned(), |point| Utc(point.taken_at).to_string());

@@ -111,7 +111,7 @@ impl OwnImages {
         }
         let uses = uses.map(|uses| [uses, remote.uses].concat());
         request.objections.extend(self.offline_host_objections(self.shared_images(&images).await?));
-        let data_bytes = self.node.state().replicas.get(&request.vm.id).and_then(|replica| replica.allocated.0);
+        let data_bytes = self.node.state().vm(request.vm.id).replica().and_then(|replica| replica.allocated.0);
         let (node, data_dir) = (self.node.name.clone(), self.node.config.data_dir.clone());
         blocking(move || {
             request.mount_points.extend(super::image_mounts::read(&data_dir, vm).into_values());

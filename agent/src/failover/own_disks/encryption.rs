@@ -7,7 +7,6 @@ use landfall_proto::model::Consent;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::indirect::is_encrypted;
 use landfall_store::State;
-use landfall_store::state::consent::has_consent;
 
 use super::image_selection::excluded_disks;
 use crate::codes;
@@ -15,7 +14,7 @@ use crate::decide::site::run::move_in::runs_from_replica_note;
 
 /// Returns the replicated disks that were encrypted when `vm` left this site, its home. The images need not exist.
 pub(super) fn encrypted_disks(state: &State, vm: VmId) -> Vec<DiskTarget> {
-    let mut disks: Vec<DiskTarget> = match state.primaries.get(&vm) {
+    let mut disks: Vec<DiskTarget> = match state.vm(vm).primary() {
         Some(primary) => primary
             .vm
             .launch
@@ -25,19 +24,20 @@ pub(super) fn encrypted_disks(state: &State, vm: VmId) -> Vec<DiskTarget> {
             .map(|image| image.target.clone())
             .collect(),
         None => state
-            .home_definition(vm)
+            .vm(vm)
+            .home_definition()
             .into_iter()
             .flat_map(|home| landfall_vm::retired::encrypted_disks(&home.xml))
             .filter_map(|target| target.parse().ok())
             .collect(),
     };
-    disks.retain(|disk| state.homes.contains(&vm) && !excluded_disks(state, vm).contains(disk));
+    disks.retain(|disk| state.vm(vm).is_home() && !excluded_disks(state, vm).contains(disk));
     disks
 }
 
 /// Fails unless an operator has agreed to store `disk` unencrypted. `reason` says why encryption would be lost.
 pub(super) fn check_plaintext_disk(state: &State, vm: VmId, disk: &DiskTarget, reason: &str) -> Result<(), Refusal> {
-    if has_consent(state, vm, Consent::Unencrypted) {
+    if state.vm(vm).has_consent(Consent::Unencrypted) {
         return Ok(());
     }
     let home = state.cap().map(ToString::to_string).unwrap_or_default();

@@ -19,7 +19,6 @@ use landfall_replica::folder::RunFolder;
 use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
-use landfall_store::state::run_options::choices_of;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmRole};
 use tokio::sync::Semaphore;
@@ -49,7 +48,7 @@ const IMAGE_REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Returns the step of `vm` in the move or failback that brings it to this site, if there is one.
 pub(super) fn arrival_step(state: &State, vm: VmId) -> Option<RunStep> {
-    state.site.run_of(vm).filter(|(run, _)| run.arrives && run.goal.has_two_halves()).map(|(_, row)| row.progress.step)
+    state.runs.run_of(vm).filter(|(run, _)| run.arrives && run.goal.has_two_halves()).map(|(_, row)| row.progress.step)
 }
 
 /// Returns the ID of the branch that keeps the temporary replacements of excluded disks. It must differ from the
@@ -87,12 +86,13 @@ impl Failbacks {
     pub(in crate::failover) fn prune_write_states(&self, state: &State) {
         let is_active = |vm: &VmId| {
             arrival_step(state, *vm).is_some()
-                || state.site.is_being_restored(*vm)
-                || state.site.restore_of(*vm).is_some()
+                || state.vm(*vm).is_being_restored()
+                || state.runs.restore_of(*vm).is_some()
         };
-        let is_idle = |vm: &VmId| state.site.inbound.contains(vm) && state.inbound_step(*vm) < Some(RunStep::Writing);
+        let is_idle =
+            |vm: &VmId| state.vms.inbound.contains(vm) && state.vm(*vm).inbound_step() < Some(RunStep::Writing);
         self.disks.write_states.lock().retain(|vm, write_state| {
-            if !state.site.inbound.contains(vm) {
+            if !state.vms.inbound.contains(vm) {
                 // Release the volumes held for rounds. A failback through a replica opens them itself.
                 write_state.rounds = None;
             } else if is_idle(vm) {
@@ -126,7 +126,7 @@ impl Failbacks {
         let (mut status, rounds) = snapshot.unwrap_or_default();
         let definition_error =
             rounds.zip(self.node.vms.vm(vm)).and_then(|(rounds, report)| rounds.check_report(&report).err());
-        match self.node.state().inbound_step(vm).filter(|_| definition_error.is_some()) {
+        match self.node.state().vm(vm).inbound_step().filter(|_| definition_error.is_some()) {
             Some(RunStep::Writing | RunStep::Prepared) => _ = status.written_percent.take_if(|percent| *percent == 100),
             Some(RunStep::Stopping | RunStep::Stopped) => status.fault = definition_error,
             _ => {}
@@ -138,7 +138,7 @@ impl Failbacks {
         let vm = replica.vm.id;
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;
         // The preflight check was not possible before replication was reversed. The VM still runs at the other site.
-        if self.node.state().vm(vm).promotion.is_none() {
+        if self.node.state().vm(vm).failover().is_none() {
             self.admit_arrival(vm).await?;
         }
         let written = match self.ensure_can_move_in(replica).await {
@@ -173,7 +173,7 @@ impl Failbacks {
     pub(super) async fn admit_locally(&self, vm: VmId, stays_off: bool) -> Result<(), Refusal> {
         self.admissions.update_arrival(vm, |arrival| arrival.will_start = !stays_off);
         let overcommit =
-            self.node.state().site.run_of(vm).is_some_and(|(run, _)| choices_of(&self.node.state(), run).overcommit);
+            self.node.state().runs.run_of(vm).is_some_and(|(run, _)| self.node.state().runs.choices_of(run).overcommit);
         let admitted = admission::require_admitted(
             self.admissions.admit_one(Start { vm, host: self.node.me, stays_off }, overcommit).await,
         );
@@ -193,12 +193,12 @@ impl Failbacks {
         let state = self.node.state();
         let holder = authorized_replica(&state, from, vm)?.holder;
         let ahead =
-            state.replicas.values().filter(|replica| replica.primary == *from && earlier.contains(&replica.vm.id));
+            state.vms.replicas.values().filter(|replica| replica.primary == *from && earlier.contains(&replica.vm.id));
         let mut starts: Vec<Start> = ahead.map(|replica| Start::on(replica.holder, replica.vm.id)).collect();
         starts.retain(|start| start.host == holder && start.vm != vm);
         starts.push(Start::on(holder, vm));
         let mut admission = self.admissions.admit(&starts, overcommit).await.remove(starts.len() - 1);
-        if state.site.run_of(vm).is_none_or(|(run, _)| !run.goal.has_two_halves()) {
+        if state.runs.run_of(vm).is_none_or(|(run, _)| !run.goal.has_two_halves()) {
             let reason = "a planned failover starts the VM from its replica's files";
             admission.obstacles.extend(check_plaintext_vm(&state, vm, reason).err());
         }
@@ -294,7 +294,7 @@ impl Failbacks {
     pub async fn describe_failback(&self, vm: VmId, disks: Vec<DiskSpec>) -> Result<Vec<String>, Refusal> {
         let state = self.node.state();
         let record = state.vm(vm);
-        let Some(spec) = record.spec().filter(|_| record.is_home) else { return Ok(Vec::new()) };
+        let Some(spec) = record.spec().filter(|_| record.is_home()) else { return Ok(Vec::new()) };
         // Ask the VM service if there is no cached report, because it may not have listed its VMs yet.
         let old_copy = match self.node.vms.vm(vm) {
             Some(report) => Some(report).filter(|report| report.role == VmRole::Primary),
@@ -303,7 +303,7 @@ impl Failbacks {
         if old_copy.as_ref().is_some_and(|report| check_measured(report).is_err()) {
             return Ok(vec![unmeasured_note(&self.node.name)]);
         }
-        if state.site.inbound.contains(&vm) {
+        if state.vm(vm).inbound().is_some() {
             // An earlier attempt has chosen images, and may still hold them open.
             return match self.plan_rounds(vm, &disks).await {
                 Err(why) if why.code != codes::CONSENT_NEEDED => Ok(vec![why.to_string()]),
@@ -315,8 +315,8 @@ impl Failbacks {
         let (old, mut temporary_disks) = match old_copy {
             Some(report) => (self.disks.own_images(vm, &report.images), excluded_disks(&state, vm).to_vec()),
             None => {
-                let old = recorded.as_ref().filter(|old| Some(old.left_by) == state.left_by(vm));
-                let Some(replica) = record.replica else { return Ok(Vec::new()) };
+                let old = recorded.as_ref().filter(|old| Some(old.left_by) == state.vm(vm).left_by());
+                let Some(replica) = record.replica() else { return Ok(Vec::new()) };
                 (old.map(|old| old.images()).unwrap_or_default(), self.disks.regained_disks(replica, has_disk).await?)
             }
         };
@@ -343,8 +343,8 @@ impl Failbacks {
     /// Fails if an unplanned failover runs the VM here and it cannot move into its original images. Other VMs pass.
     pub(super) async fn ensure_can_move_in(&self, replica: &Replica) -> Result<(), Refusal> {
         let state = self.node.state();
-        let is_branch = state.vm(replica.vm.id).promotion.is_some_and(|failover| failover.order.is_none());
-        let Some(running) = state.running(replica.vm.id).filter(|_| is_branch) else { return Ok(()) };
+        let is_branch = state.vm(replica.vm.id).failover().is_some_and(|failover| failover.order.is_none());
+        let Some(running) = state.vm(replica.vm.id).running().filter(|_| is_branch) else { return Ok(()) };
         let point =
             running.point.ok_or_else(|| unusable_image_error("the failover has not started the VM yet".to_owned()))?;
         self.check_movable(replica, running.id, point).await.map(drop)

@@ -64,7 +64,7 @@ async fn update_records(node: &Node, inspected: &mut Inspected) -> Result<(), Re
     let state = node.state();
     for report in reports.iter() {
         let vm = report.vm.id;
-        if report.role != VmRole::Primary || report.fault.is_some() || !state.primaries.contains(&vm) {
+        if report.role != VmRole::Primary || report.fault.is_some() || !state.vm(vm).primary().is_some() {
             continue;
         }
         let images: Vec<PathBuf> = report.images.iter().map(|image| image.path.clone()).collect();

@@ -30,7 +30,7 @@ pub(super) fn regained_disks_note(disks: &[DiskTarget], branch: &str) -> String 
 
 /// Returns the disks of `vm` that are excluded from replication, or were when the VM left this site.
 pub(super) fn excluded_disks(state: &State, vm: VmId) -> &[DiskTarget] {
-    state.primaries.get(&vm).map_or(state.site.excluded(vm), |primary| &primary.excluded)
+    state.vm(vm).primary().map_or(state.vm(vm).excluded(), |primary| &primary.excluded)
 }
 
 impl OwnImages {
@@ -67,7 +67,7 @@ impl OwnImages {
                 is_disk_of_guest(image.target.as_str()) && !excluded_disks(&state, vm).contains(&image.target);
             is_sent && !folders.iter().any(|folder| durable::folder_of(&image.path).starts_with(folder))
         };
-        images.iter().filter(|_| state.homes.contains(&vm)).filter(is_own).cloned().collect()
+        images.iter().filter(|_| state.vm(vm).is_home()).filter(is_own).cloned().collect()
     }
 
     /// Builds the request to plan writing `wanted_disks` into `old_images`. The `regained` disks are excluded disks

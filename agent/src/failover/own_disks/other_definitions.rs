@@ -12,7 +12,6 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, LaunchImage, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::{Image, ImageFormat};
-use landfall_store::state::new_images::images_to_follow;
 use landfall_vm::service::{VmReport, VmRole, VmState};
 
 use crate::decide::failover::own_disks::{DiskAction, Plan};
@@ -44,7 +43,8 @@ impl OwnImages {
         let survey = vm_locations::recent_survey(&self.node, MAX_SURVEY_AGE).await;
         let (state, defined_on) = (self.node.state(), survey.locate(vm).off_on);
         let others = defined_on.iter().chain(&survey.unreachable).filter(|host| **host != self.node.me);
-        let names: Vec<String> = others.filter_map(|host| Some(state.members.get(host)?.node.to_string())).collect();
+        let names: Vec<String> =
+            others.filter_map(|host| Some(state.cluster.members.get(host)?.node.to_string())).collect();
         let hosts = (!names.is_empty()).then(|| names.join(", "))?;
         Some(format!("any definition of the VM on {hosts} is changed to use the new image too"))
     }
@@ -60,7 +60,7 @@ impl OwnImages {
         if self.node.vms.vms().is_none() {
             return;
         }
-        for (vm, _) in images_to_follow(&self.node.state(), self.node.me) {
+        for (vm, _) in self.node.state().vms.images_to_follow(self.node.me) {
             // This only saves a commit per check while the VM runs. `update_definition` decides, on a fresh report.
             let is_running = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running);
             if !is_running || missed_image(&self.node, vm).is_none() {
@@ -72,7 +72,7 @@ impl OwnImages {
     async fn follow_new_images(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
-        let mut images = images_to_follow(&self.node.state(), self.node.me);
+        let mut images = self.node.state().vms.images_to_follow(self.node.me);
         images.retain(|(other, _)| *other == vm);
         for (_, new) in images {
             let format = if new.raw { ImageFormat::Raw } else { ImageFormat::Qcow2 };
@@ -98,7 +98,7 @@ impl OwnImages {
         let Some(report) = outdated else { return Ok(true) };
         let (state, is_running) = (self.node.state(), report.state == VmState::Running);
         let is_chosen = are_disks_chosen(&self.node, &state, vm);
-        if is_running && !is_chosen && state.primaries.contains(&vm) {
+        if is_running && !is_chosen && state.vm(vm).primary().is_some() {
             return Ok(false);
         }
         let (name, host, target, path) = (&report.vm.name, &self.node.name, &image.target, image.path.display());

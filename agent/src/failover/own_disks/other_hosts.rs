@@ -17,7 +17,6 @@ use landfall_replica::image::hung_mounts::hung_paths;
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::links;
 use landfall_store::State;
-use landfall_store::state::consent::has_consent;
 use landfall_vm::service::Image;
 
 use crate::codes;
@@ -50,7 +49,7 @@ impl RemoteUses {
 
     /// Fails if it is unknown whether a host uses the images of `vm`, unless an operator has allowed overwriting them.
     pub(super) fn ensure_all_known(&self, state: &State, vm: VmId) -> Result<(), Refusal> {
-        let needs_consent = !has_consent(state, vm, Consent::Overwrite);
+        let needs_consent = !state.vm(vm).has_consent(Consent::Overwrite);
         let Some((host, path, reason)) = self.unknown.as_ref().filter(|_| needs_consent) else { return Ok(()) };
         let home = state.cap().map(ToString::to_string).unwrap_or_default();
         let (problem, fix) = match reason {
@@ -74,7 +73,7 @@ fn describe_unreadable(state: &State, uses: &[FileUse]) -> Option<String> {
     uses.iter().filter(|file_use| file_use.is_unreadable).find_map(|file_use| {
         let User::Vm(id, name) = &file_use.by else { return None };
         // The old copy of another failed-over VM dates from when these images were in use, so it is not based on them.
-        let is_old_copy = state.vm(*id).is_leaving_or_branched() || state.site.inbound.contains(id);
+        let is_old_copy = state.vm(*id).is_leaving_or_branched() || state.vms.inbound.contains(id);
         (!is_old_copy).then(|| unreadable_reason(&file_use.path, name))
     })
 }
@@ -104,7 +103,7 @@ impl OwnImages {
         let node = &self.node;
         let state = node.state();
         let hosts: Vec<&Member> =
-            state.members.values().filter(|member| !member.witness && member.id != node.me).collect();
+            state.cluster.members.values().filter(|member| !member.witness && member.id != node.me).collect();
         let mut remote = RemoteUses::default();
         if hosts.is_empty() || !node.vms.defines_vms().await? {
             return Ok(remote);

@@ -184,7 +184,7 @@ impl Failbacks {
         objections: Objections,
     ) -> Result<OwnDisks, WriteError> {
         let vm = replica.vm.id;
-        if !self.node.state().homes.contains(&vm) {
+        if !self.node.state().vm(vm).is_home() {
             return Ok(OwnDisks::default());
         }
         let source = self.pin_source(replica, pass).await?;
@@ -236,7 +236,7 @@ impl Failbacks {
     async fn pin_source(&self, replica: &Replica, pass: &WritePass) -> Result<WriteSource, Refusal> {
         let vm = replica.vm.id;
         let state = self.node.state();
-        let left_by = state.left_by(vm).unwrap_or(NEVER_LEFT);
+        let left_by = state.vm(vm).left_by().unwrap_or(NEVER_LEFT);
         let can_add_images = self.node.vms.defines_vms().await?;
         let missing_error = no_images_error(&self.node.name);
         let until = branch_expiry(&self.node);
@@ -244,7 +244,7 @@ impl Failbacks {
         let pinning = self.replicas.change_store(replica, move |store| {
             let empty_record = || can_add_images.then(|| store.no_old_images(left_by));
             let mut old = store.old_images(left_by).or_else(empty_record).ok_or(missing_error)?;
-            old.leave_out(state.site.excluded(vm));
+            old.leave_out(state.vm(vm).excluded());
             store.hold_old_point(&mut old, until)?;
             let earlier = old.points().filter_map(|point| store.pin(Some(point)).ok()).collect();
             Ok(WriteSource { old, to: store.pin(point)?, earlier })

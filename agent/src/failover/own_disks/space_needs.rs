@@ -15,7 +15,6 @@ use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::indirect::stored_in;
 use landfall_replica::image::{Image, ImageFormat, MAX_DISK_BYTES, room};
 use landfall_store::State;
-use landfall_store::state::storage_moves::permit_for;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::VmRole;
 
@@ -115,9 +114,9 @@ impl OwnImages {
     fn measure_disk(&self, state: &State, vm: VmId, image: &Image) -> DiskLoad {
         let record = state.vm(vm);
         let at_failover = || {
-            let folder = self.replicas.folder(&record.replica?.storage, vm).ok()?;
+            let folder = self.replicas.folder(&record.replica()?.storage, vm).ok()?;
             let manifest = manifest_of(&folder, vm)?;
-            let disk = manifest.point(record.promotion?.point.sequence)?.disk(&image.target)?;
+            let disk = manifest.point(record.failover()?.point.sequence)?.disk(&image.target)?;
             estimate_data_bytes(&Image { path: folder.join(&disk.file), format: ImageFormat::Qcow2, ..image.clone() })
         };
         let written = match (estimate_data_bytes(image), at_failover()) {
@@ -141,12 +140,12 @@ impl OwnImages {
             Some(report) => check_measured(&report).map(|()| report.images)?,
             None => {
                 let recorded =
-                    self.old_images(vm).await?.filter(|old_images| Some(old_images.left_by) == state.left_by(vm));
+                    self.old_images(vm).await?.filter(|old_images| Some(old_images.left_by) == state.vm(vm).left_by());
                 recorded.map(|old_images| old_images.images()).unwrap_or_default()
             }
         };
         let own_images = self.own_images(vm, &old_images);
-        let comes_home = state.vm(vm).is_home || state.vm(vm).spec().is_none();
+        let comes_home = state.vm(vm).is_home() || state.vm(vm).spec().is_none();
         let is_new = |disk: &DiskLoad| own_images.iter().all(|image| image.target != disk.disk.target);
         let needs_new_image = comes_home && load.disks.iter().any(is_new) && self.node.vms.defines_vms().await?;
         let pool =
@@ -162,7 +161,7 @@ impl OwnImages {
                     ..this.space_need(&this.best_log_location(&own_images)?.folder, 0, required_headroom)?
                 });
             } else if let Some(folder) =
-                this.replica_folder_for(&state, vm, &from).filter(|_| !state.replicas.contains(&vm))
+                this.replica_folder_for(&state, vm, &from).filter(|_| !state.vm(vm).replica().is_some())
             {
                 // The old disks become a recovery point, and the changes are staged before they become the next point.
                 let old_image = |disk: &DiskLoad| old_images.iter().find(|image| image.target == disk.disk.target);
@@ -201,7 +200,7 @@ impl OwnImages {
     /// Returns the disk space that the VM's replica on this host needs for the changes that have not arrived yet.
     fn space_for_unsent(&self, state: &State, load: &VmLoad) -> Result<Option<RoomNeed>, Refusal> {
         let bytes = load.unsent_bytes.0;
-        let replica = state.replicas.get(&load.vm).filter(|replica| replica.is_kept_at(self.node.me));
+        let replica = state.vm(load.vm).replica().filter(|replica| replica.is_kept_at(self.node.me));
         let Some(replica) = replica.filter(|_| bytes > 0 && !load.in_rounds) else { return Ok(None) };
         let need = self.space_for_replica(state, &self.replicas.folder(&replica.storage, load.vm)?, bytes)?;
         // The changes are staged in a log before they become a recovery point.
@@ -210,7 +209,7 @@ impl OwnImages {
 
     /// Returns the folder that would store the replica of `vm` if the site `primary` replicated it here.
     fn replica_folder_for(&self, state: &State, vm: VmId, primary: &Fqdn) -> Option<PathBuf> {
-        self.replicas.folder(&permit_for(state, primary, vm).ok()?.storage, vm).ok()
+        self.replicas.folder(&state.vm(vm).permit_for(primary).ok()?.storage, vm).ok()
     }
 
     fn space_for_replica(&self, state: &State, folder: &Path, bytes: u64) -> Result<RoomNeed, Refusal> {

@@ -94,7 +94,7 @@ impl OwnImages {
             .map(|image| image.path.as_path())
             .filter(|path| is_plain && check_responds(path).is_ok() && path.is_file())
             .map(durable::folder_of);
-        let has_replicas = state.replicas.values().any(|replica| replica.is_kept_at(self.node.me));
+        let has_replicas = state.vms.replicas.values().any(|replica| replica.is_kept_at(self.node.me));
         let mut candidates = Vec::new();
         for folder in [default_folder.as_path()]
             .into_iter()

@@ -43,21 +43,20 @@ async fn filter_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
 
 /// Returns true if a failback can still complete the images that `vm` left behind in the failover `left_by`.
 pub(in crate::failover) fn can_still_fail_back(state: &State, vm: VmId, left_by: PromotionId) -> bool {
-    let is_same_failover = state.left_by(vm) == Some(left_by);
-    let may_return = state.replicas.contains(&vm) || state.awaits_unreplicated(vm);
+    let is_same_failover = state.vm(vm).left_by() == Some(left_by);
+    let may_return = state.vm(vm).replica().is_some() || state.vm(vm).awaits_unreplicated();
     let vm = state.vm(vm);
     let is_arriving =
-        vm.promotion.is_some() && state.site.run_of(vm.id).is_some_and(|(run, _)| run.goal.has_two_halves());
-    may_return && is_same_failover && (vm.promotion.is_none() || is_arriving)
+        vm.failover().is_some() && state.runs.run_of(vm.id).is_some_and(|(run, _)| run.goal.has_two_halves());
+    may_return && is_same_failover && (vm.failover().is_none() || is_arriving)
 }
 
 /// Returns the bar (start block) on the volumes of `vm`, as long as a failback or restore may still write them.
 pub(in crate::failover) fn active_volume_bar(state: &State, vm: VmId) -> Option<&VolumeBar> {
     state
-        .site
-        .bars
-        .get(&vm)
-        .filter(|bar| can_still_fail_back(state, vm, bar.left_by) || state.site.is_being_restored(vm))
+        .vm(vm)
+        .volume_bar()
+        .filter(|bar| can_still_fail_back(state, vm, bar.left_by) || state.vm(vm).is_being_restored())
 }
 
 fn not_writable_error(image: &Image, class: Class, why: String) -> Refusal {
@@ -78,7 +77,7 @@ impl OwnImages {
     /// Returns the other hosts that run VMs.
     fn other_hosts<'a>(&self, state: &'a State) -> impl Iterator<Item = &'a Member> {
         let me = self.node.me;
-        state.members.values().filter(move |member| !member.witness && member.id != me)
+        state.cluster.members.values().filter(move |member| !member.witness && member.id != me)
     }
 
     /// Returns an objection to each of `volumes` if another host is known to be down, and so cannot block them.
@@ -107,7 +106,7 @@ impl OwnImages {
         volumes: &[Image],
     ) -> Result<(), Refusal> {
         let state = self.node.state();
-        if !state.site.bars.contains(&vm) && (volumes.is_empty() || self.other_hosts(&state).next().is_none()) {
+        if !state.vm(vm).volume_bar().is_some() && (volumes.is_empty() || self.other_hosts(&state).next().is_none()) {
             return Ok(());
         }
         let to_launch_image = |image: &Image| LaunchImage {
@@ -128,7 +127,7 @@ impl OwnImages {
 
     /// Lifts the other hosts' block on the volumes of `vm`, if there is one.
     pub(super) async fn lift_bar(&self, vm: VmId) -> Result<(), Refusal> {
-        let Some(left_by) = self.node.state().site.bars.get(&vm).map(|bar| bar.left_by) else { return Ok(()) };
+        let Some(left_by) = self.node.state().vm(vm).volume_bar().map(|bar| bar.left_by) else { return Ok(()) };
         self.commit_bar(vm, left_by, &[]).await
     }
 
@@ -141,7 +140,7 @@ impl OwnImages {
     ) -> Result<(), Refusal> {
         self.commit_bar(vm, left_by, volumes).await?;
         let Some(first) = volumes.first() else { return Ok(()) };
-        let answer = |state: &State, member: &Member| state.site.bars.get(&vm)?.answers.get(&member.id).cloned();
+        let answer = |state: &State, member: &Member| state.vm(vm).volume_bar()?.answers.get(&member.id).cloned();
         let all_answered = |state: &Arc<State>| self.other_hosts(state).all(|member| answer(state, member).is_some());
         let mut states = self.node.consensus.watch_state();
         _ = timeout(BAR_DEADLINE, async { states.wait_for(all_answered).await.is_ok() }).await;

@@ -23,14 +23,14 @@ pub(crate) async fn request_reverse_replica(
     promotion: &Promotion,
     check_only: bool,
 ) -> Result<Vec<Refusal>, Refusal> {
-    let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))?;
+    let replica = state.vm(vm).replica().ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))?;
     let to = &replica.primary;
     let peer = state.peers.get(to).ok_or_else(|| {
         Refusal::not_found("peer", to.as_str()).remedy(format!(
             "to pair the sites again, run `landfall peer invite` at {to}, then `landfall peer accept CODE` here"
         ))
     })?;
-    let id = state.rewound_under(vm).unwrap_or(promotion.id);
+    let id = state.vm(vm).rewound_under().unwrap_or(promotion.id);
     let reversal = Return { id, point: promotion.point, branch: promotion.order.is_none() };
     peers::ask_peer(node, peer, &rpc::reverse(vm, reversal, promotion.parent, check_only)).await?
 }
@@ -43,7 +43,7 @@ impl Reversals {
             self.tasks.set_step(vm, Step::Reversing, Some(vm));
         }
         // An explicitly chosen destination already agreed before the choice was committed.
-        if state.destination(vm).is_none() && !self.senders.is_precopy_done(vm) {
+        if state.vm(vm).destination().is_none() && !self.senders.is_precopy_done(vm) {
             request_reverse_replica(&self.node, &state, vm, &promotion, false)
                 .await?
                 .into_iter()
@@ -60,8 +60,8 @@ impl Reversals {
         }
         forget_resumed_images(&self.node, vm, promotion.id).await?;
         self.tasks.commit_step(vm, FailoverStep::Reversed { id: promotion.id }).await?;
-        if let Some(replica) = state.replicas.get(&vm) {
-            let (name, to) = (&replica.vm.name, state.destination(vm).unwrap_or(&replica.primary));
+        if let Some(replica) = state.vm(vm).replica() {
+            let (name, to) = (&replica.vm.name, state.vm(vm).destination().unwrap_or(&replica.primary));
             let message = format!("this site is now the primary site of {name} and replicates the VM to {to}");
             self.node.events.record(Happening::info("failover_reversed", message).vm(vm).node(&self.node.name));
         }
@@ -73,7 +73,7 @@ impl Reversals {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        if !is_owned_by_site(&state, vm) || state.ended_run(vm, &self.node.name).is_some() {
+        if !is_owned_by_site(&state, vm) || state.vm(vm).ended_run(&self.node.name).is_some() {
             return Ok(());
         }
         let service = self.node.vms.service()?;

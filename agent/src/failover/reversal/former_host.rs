@@ -77,7 +77,7 @@ impl Reversals {
         self.tasks.set_step(vm, Step::Returning, None);
         let service = self.node.vms.service()?;
         let old_copy = self.local.report_as(vm, VmRole::Primary).await?;
-        if old_copy.is_some() && self.node.state().rewinds_to(vm).is_none() {
+        if old_copy.is_some() && self.node.state().vm(vm).rewinds_to().is_none() {
             Box::pin(fetch_kept_points(&self.replicas, &replica)).await?;
         }
         let store = self.replicas.store(&replica).await?;
@@ -147,7 +147,7 @@ impl Reversals {
         );
         self.node.events.record(Happening::info("failover_returned", message).vm(vm).node(&self.node.name));
         // Wake the other site's sender. A lost notification is harmless, because the sender retries.
-        if self.node.state().rewound_under(vm).is_none() {
+        if self.node.state().vm(vm).rewound_under().is_none() {
             peers::announce_resumed(&self.node, vm);
         }
     }
@@ -219,7 +219,7 @@ fn imported_point(state: &State, store: &ReplicaStore, reversal: Return) -> Resu
     // If the VM made its own points here, its time at this site counts from the last point before the import.
     let before = store.manifest().points.iter().rev().nth(1).unwrap_or(newest).sequence;
     let first_point = |from: u64| if from > newest.sequence { before } else { from };
-    let began_with = state.present_stay(store.manifest().vm).map(|stay| first_point(stay.from));
+    let began_with = state.vm(store.manifest().vm).present_stay().map(|stay| first_point(stay.from));
     let is_abandoned = reversal.branch && newest.root != reversal.point.root;
     Ok(Some(TakenIn { point: newest.sequence, is_abandoned, disks: newest_disks(store, began_with)? }))
 }

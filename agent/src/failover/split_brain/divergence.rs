@@ -59,7 +59,7 @@ impl SplitBrain {
     /// Announces the branches that run here, and asks about those at the other site. Does not occupy any VM's task
     /// slot.
     pub(in crate::failover) fn exchange_branches(&self, state: &State) {
-        for (vm, promotion) in state.failovers().filter_map(|vm| Some((vm.id, vm.promotion?))) {
+        for (vm, promotion) in state.failovers().filter_map(|vm| Some((vm.id, vm.failover()?))) {
             let is_local = promotion.holder == self.node.me
                 && promotion.is_active_branch()
                 && !planted::is(Bug::BranchNotAnnounced);
@@ -68,10 +68,10 @@ impl SplitBrain {
                 self.node.tasks.spawn(async move { this.notify_of_branch(vm, promotion).await });
             }
         }
-        for (vm, primary) in state.primaries.iter().filter(|(_, primary)| primary.sender == Some(self.node.me)) {
+        for (vm, primary) in state.vms.primaries.iter().filter(|(_, primary)| primary.sender == Some(self.node.me)) {
             let record = state.vm(*vm);
-            if record.rival.is_none()
-                && record.departure.is_none()
+            if record.rival().is_none()
+                && record.departure().is_none()
                 && self.is_failed_over_remotely(*vm)
                 && self.branch_requests.lock().insert(*vm)
             {
@@ -98,12 +98,12 @@ impl SplitBrain {
         let guard = NoticeGuard { this: self.clone(), vm };
         let (state, mut states) = (self.node.state(), self.node.consensus.watch_state());
         let mut is_answered = false;
-        let peer = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary));
+        let peer = state.vm(vm).replica().and_then(|replica| state.peers.get(&replica.primary));
         if let Some(peer) = peer {
             let Promotion { id, parent, point, .. } = promotion;
             let branch = rpc::branch(vm, id, parent, point);
             let is_over = |state: &Arc<State>| {
-                !state.vm(vm).promotion.is_some_and(|current| current.id == id && current.is_active_branch())
+                !state.vm(vm).failover().is_some_and(|current| current.id == id && current.is_active_branch())
             };
             tokio::select! {
                 answer = peers::ask_peer(&guard.this.node, peer, &branch) => {
@@ -143,7 +143,7 @@ impl SplitBrain {
     /// Applies the operator's resolution of a split brain at the primary site, or polls the other site until there is
     /// one.
     pub(in crate::failover) async fn apply_resolution(&self, vm: VmId, rival: Rival) -> Result<(), Refusal> {
-        if self.node.state().is_locked(vm) {
+        if self.node.state().vm(vm).is_locked() {
             self.local.lock(vm, true).await?;
         }
         self.tasks.set_step(vm, if rival.yielded { Step::Yielded } else { Step::Branched }, None);
@@ -190,7 +190,7 @@ impl SplitBrain {
         unknown_right: UnknownRight,
     ) -> Result<(), Refusal> {
         self.local.lock(vm, true).await?;
-        if self.node.state().vm(vm).unknown_right == Some(&unknown_right) {
+        if self.node.state().vm(vm).unknown_right() == Some(&unknown_right) {
             self.local.stop_primary(vm).await
         } else {
             Ok(())

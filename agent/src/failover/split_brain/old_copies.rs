@@ -32,10 +32,12 @@ struct Notice {
 
 /// Returns a notice for each old copy at a paired site that may not know of the failover, because it was unplanned.
 fn required_notices(state: &State) -> impl Iterator<Item = (Notice, &OldCopy)> {
-    let copies =
-        state.old_copies().filter(|(_, old_copy)| old_copy.back.branch && state.peers.contains(&old_copy.site));
+    let copies = state
+        .vm_records()
+        .old_copies()
+        .filter(|(_, old_copy)| old_copy.back.branch && state.peers.contains(&old_copy.site));
     copies.map(|(vm, old_copy)| {
-        let runs_here = state.has_vm_itself(vm) && state.vm(vm).rival.is_none();
+        let runs_here = state.vm(vm).has_vm_itself() && state.vm(vm).rival().is_none();
         (Notice { vm, site: old_copy.site.clone(), runs_here }, old_copy)
     })
 }

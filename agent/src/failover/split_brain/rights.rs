@@ -13,7 +13,6 @@ use landfall_proto::model::{Command, FailoverStep, Outcome, Right, Side, Unknown
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_store::state::takeover::takeovers;
 use tokio::time::Instant;
 
 use super::divergence::commit_peer_step;
@@ -36,8 +35,8 @@ pub fn start(node: &Node) {
 /// Returns the VMs whose right to run is unknown, and those taken over here that the other site may also be running.
 fn unresolved_vms(state: &State) -> impl Iterator<Item = VmRecord<'_>> {
     let taken_over =
-        takeovers(state).map(|vm| state.vm(vm)).filter(|vm| vm.unknown_right.is_none() && vm.rival.is_none());
-    state.failovers().filter(|vm| vm.unknown_right.is_some()).chain(taken_over)
+        state.vms.takeovers().map(|vm| state.vm(vm)).filter(|vm| vm.unknown_right().is_none() && vm.rival().is_none());
+    state.failovers().filter(|vm| vm.unknown_right().is_some()).chain(taken_over)
 }
 
 async fn reconcile(node: &Node) {
@@ -46,7 +45,7 @@ async fn reconcile(node: &Node) {
     for record in unresolved_vms(&state).collect::<Vec<_>>() {
         let (vm, to) = (record.id, record.peer().filter(|to| !offline_sites.contains(to)).cloned());
         let Some(to) = to else { continue };
-        match reconcile_vm(node, &state, vm, record.unknown_right).await {
+        match reconcile_vm(node, &state, vm, record.unknown_right()).await {
             Err(refusal) if refusal.class == Class::Unreachable => offline_sites.push(to),
             Err(refusal) => tracing::debug!(%vm, %refusal, "cannot determine yet which site may run the VM"),
             Ok(()) => {}
@@ -72,11 +71,11 @@ async fn reconcile_vm(
         };
     };
     let right = query_right(node, state, vm, unknown_right.decided == Some(Side::Here)).await?;
-    if !state.is_settled_by(vm, &right) {
+    if !state.vm(vm).is_settled_by(&right) {
         return Ok(());
     }
     commit_peer_step(node, vm, FailoverStep::Learn { right }).await?;
-    let here = if node.state().may_run(vm) { "here" } else { "not here" };
+    let here = if node.state().vm(vm).may_run() { "here" } else { "not here" };
     let message = format!("the other site confirmed that the active copy of VM {vm} is {here}");
     node.events.record(Happening::info("right_known", message).vm(vm).node(&node.name));
     Ok(())
@@ -86,7 +85,7 @@ async fn reconcile_vm(
 pub async fn query_right(node: &Node, state: &State, vm: VmId, contested: bool) -> Result<Right, Refusal> {
     let to = state.vm(vm).peer().cloned().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let peer = state.peers.get(&to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
-    let before = Position::new(state.incarnation, 0);
+    let before = Position::new(state.cluster.incarnation, 0);
     peers::ask_peer(node, peer, &rpc::rights(vm, before, contested)).await?
 }
 

@@ -158,8 +158,8 @@ impl Owner {
     ) {
         let mut states = self.consensus.watch_state();
         let mut next_claim = async || {
-            let next_claim = states.wait_for(|state| state.claim.is_some_and(|claim| claim.term > term));
-            next_claim.await.ok().and_then(|state| state.claim)
+            let next_claim = states.wait_for(|state| state.cluster.claim.is_some_and(|claim| claim.term > term));
+            next_claim.await.ok().and_then(|state| state.cluster.claim)
         };
         let mut claim = timeout(self.lease, next_claim()).await.ok().flatten();
         drop(election_guard);

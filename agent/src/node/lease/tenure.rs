@@ -266,7 +266,7 @@ impl Owner {
                 }
             }
             *last_quorum = Some(t0);
-            if self.consensus.state().claim.map(|claim| claim.term) != Some(term) {
+            if self.consensus.state().cluster.claim.map(|claim| claim.term) != Some(term) {
                 tracing::info!(%term, "a newer leader term has started");
                 return TenureEnd::Lost;
             }
@@ -344,7 +344,8 @@ impl Owner {
                 let status = status.latest_and_update();
                 let state = self.consensus.state();
                 let electable = |member: &MemberId| {
-                    status.voters.contains(member) && state.members.get(member).is_some_and(|member| !member.witness)
+                    status.voters.contains(member)
+                        && state.cluster.members.get(member).is_some_and(|member| !member.witness)
                 };
                 let mut caught_up = status.followers.iter().filter(|(_, progress)| progress.lag == 0);
                 let next = caught_up.find(|(member, _)| electable(member)).map(|(member, _)| *member);

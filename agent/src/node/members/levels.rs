@@ -76,7 +76,12 @@ fn outdated_error(caller: &Caller) -> Refusal {
 /// A site that has died keeps its last level in the committed state, so a failover must not call this.
 pub(crate) fn check_sites(state: &State, site: &Fqdn) -> Result<(), Refusal> {
     let lists = state.peers.get(site).map(|peer| (site, peer.list.level.0));
-    match state.cap().map(|here| (here, state.level)).into_iter().chain(lists).find(|site| site.1 < Level::OLDEST_LIVE)
+    match state
+        .cap()
+        .map(|here| (here, state.cluster.level))
+        .into_iter()
+        .chain(lists)
+        .find(|site| site.1 < Level::OLDEST_LIVE)
     {
         Some((site, _)) => Err(Refusal::outdated(format!("a host of {site} runs a version that is older than 0.7.0"))),
         None => Ok(()),
@@ -88,7 +93,7 @@ pub(crate) fn member_versions(node: &Node) -> Vec<MemberVersion> {
     let state = node.state();
     let mut versions = crate::gossip::member_versions(&state, &node.view.latest());
     for (id, (level, _)) in node.outdated_members.0.lock().iter() {
-        let Some(member) = state.members.get(id) else { continue };
+        let Some(member) = state.cluster.members.get(id) else { continue };
         versions.retain(|published| published.node != member.node);
         versions.push(MemberVersion { node: member.node.clone(), version: "<0.7.0".to_owned(), level: *level });
     }

@@ -17,7 +17,7 @@ use crate::node::Node;
 /// Returns the seed for a random choice about `vm`. It changes with each commit, and differs for each `purpose`.
 pub fn random_seed(state: &State, vm: VmId, purpose: &str) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key(purpose);
-    hasher.update(&state.found.as_ref().map_or(0, |found| found.cluster_id).to_le_bytes());
+    hasher.update(&state.cluster.found.as_ref().map_or(0, |found| found.cluster_id).to_le_bytes());
     hasher.update(vm.0.as_bytes());
     hasher.update(&state.applied.number().to_le_bytes());
     *hasher.finalize().as_bytes()
@@ -32,6 +32,7 @@ pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
     let followers = node.consensus.status().followers;
     let has_answered = |member| followers.get(member).is_none_or(|progress| progress.matched.is_some());
     state
+        .cluster
         .members
         .values()
         .map(|member| {
@@ -51,7 +52,7 @@ pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
                 node: member.node.clone(),
                 witness: member.witness,
                 state: if is_up { NodeState::Up } else { NodeState::Suspect },
-                drained: state.drained.contains(&member.id),
+                drained: state.cluster.drained.contains(&member.id),
                 exclusion_reason: facts
                     .rolled_back
                     .map(|_| "was rolled back to an older state and is excluded from the site".to_owned()),
@@ -61,7 +62,7 @@ pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
                     .storage
                     .into_iter()
                     .map(|storage| StorageSpace {
-                        promised_bytes: promised_bytes(state.replicas.values(), vm, member.id, &storage.name),
+                        promised_bytes: promised_bytes(state.vms.replicas.values(), vm, member.id, &storage.name),
                         max_file_size: facts.largest_files.get(&storage.name).copied(),
                         limits: facts.storage_limits.get(&storage.name).cloned().unwrap_or_default(),
                         name: storage.name,
@@ -81,6 +82,7 @@ pub fn placement_candidates(node: &Node, vm: VmId) -> Vec<Candidate> {
 pub fn liveness(node: &Node) -> BTreeMap<MemberId, bool> {
     let view = node.view.latest();
     node.state()
+        .cluster
         .members
         .keys()
         .map(|member| (*member, *member == node.me || view.get(member).is_some_and(|status| status.live)))

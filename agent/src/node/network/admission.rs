@@ -8,8 +8,6 @@ use landfall_proto::trust::Caller;
 use landfall_proto::verb::{Party, Verb};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::forwarding::forwarding_target;
-use landfall_store::state::extension::home::{choice_needed_error, is_other_replica_site};
 
 use crate::codes;
 use crate::decide::failover::own_points::next_destination;
@@ -24,7 +22,7 @@ pub fn caller_roles(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Par
         Caller::PeerNode { cap, .. } => cap,
         // The caller may have been added to a member list since it connected. Its connection is rechecked shortly.
         Caller::Unlisted { cap, key, .. } => {
-            if let Some(member) = state.members.values().find(|member| member.key == *key) {
+            if let Some(member) = state.cluster.members.values().find(|member| member.key == *key) {
                 return member_roles(member.witness);
             }
             match state.peers.get(cap) {
@@ -34,7 +32,7 @@ pub fn caller_roles(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Par
         }
     };
     let Some(vm) = vm else { return vec![Party::Paired] };
-    let (incoming, outgoing) = (state.replicas.get(&vm), state.primaries.get(&vm));
+    let (incoming, outgoing) = (state.vm(vm).replica(), state.vm(vm).primary());
     let primary = incoming.is_some_and(|replica| replica.primary == *cap).then_some(Party::Primary);
     let keeper = outgoing.is_some_and(|primary| primary.to == *cap).then_some(Party::Keeper);
     match (primary, keeper) {
@@ -48,15 +46,15 @@ pub fn caller_roles(state: &State, caller: &Caller, vm: Option<VmId>) -> Vec<Par
 pub fn authorize(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> Result<(), Refusal> {
     let state = node.state();
     let is_involved = |(vm, cap)| match verb {
-        Verb::Branch | Verb::Runs | Verb::Rights if is_other_replica_site(&state, vm, cap) => true,
+        Verb::Branch | Verb::Runs | Verb::Rights if state.vm(vm).is_other_replica_site(cap) => true,
         Verb::Branches => {
-            state.old_copy_at(vm, cap).is_some()
-                || state.old_copies().any(|(other, old)| other == vm && old.site == *cap)
+            state.vm(vm).old_copy_at(cap).is_some()
+                || state.vm_records().old_copies().any(|(other, old)| other == vm && old.site == *cap)
         }
-        Verb::Moved | Verb::Resumed if forwarding_target(&state, vm) == Some(cap) => true,
+        Verb::Moved | Verb::Resumed if state.vm(vm).forwarding_target() == Some(cap) => true,
         // After a second failover, the VM runs at a third site, to which this site has never replicated it.
-        Verb::Branch => state.may_have_branch(vm, cap) || state.may_claim_branch(vm, cap),
-        Verb::Return => state.may_claim_branch(vm, cap),
+        Verb::Branch => state.vm(vm).may_have_branch(cap) || state.vm(vm).may_claim_branch(cap),
+        Verb::Return => state.vm(vm).may_claim_branch(cap),
         // The next destination receives recovery points before the reversal makes it the replica site.
         Verb::Resumed => next_destination(&state, vm) == Some(cap),
         _ => false,
@@ -65,8 +63,8 @@ pub fn authorize(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> 
     if verb.is_allowed(&caller_roles(&state, caller, vm)) || vm.zip(site).is_some_and(is_involved) {
         return Ok(());
     }
-    if let Some((vm, cap)) = vm.zip(site).filter(|(vm, cap)| is_other_replica_site(&state, *vm, cap)) {
-        return Err(choice_needed_error(&state, vm, cap));
+    if let Some((vm, cap)) = vm.zip(site).filter(|(vm, cap)| state.vm(*vm).is_other_replica_site(cap)) {
+        return Err(state.vm(vm).choice_needed_error(cap));
     }
     let refusal = not_allowed_error(caller, verb)
         .remedy("only hosts of this site, or of the VM's primary or replica site, may send this request");

@@ -57,8 +57,8 @@ pub async fn handle_exchange(node: &Node, cap: &Fqdn, news: News) -> ControlAnsw
 /// Returns this cluster's member list and CA chain, for sending to the peer `cap`.
 fn local_update(state: &State, cap: &Fqdn) -> Result<News, Refusal> {
     let peer = state.peers.get(cap).ok_or_else(|| Refusal::not_found("peer", cap.as_str()))?;
-    let list = state.member_list().ok_or_else(no_quorum_error)?;
-    Ok(News { list, line: state.ca.line.clone(), follows: ca_fingerprint(peer.line.newest()) })
+    let list = state.cluster.member_list().ok_or_else(no_quorum_error)?;
+    Ok(News { list, line: state.trust.ca.line.clone(), follows: ca_fingerprint(peer.line.newest()) })
 }
 
 /// Commits changes to a peer's member list and CA chain, and its acknowledgement of this cluster's newest CA.
@@ -68,8 +68,8 @@ async fn apply_peer_update(node: &Node, news: News) -> Result<(), Refusal> {
     update_member_list(node, list).await?;
     adopt_ca_chain(node, &cap, ca_chain).await;
     let state = node.state();
-    let newest = ca_fingerprint(state.ca.line.newest());
-    let awaits_ca_ack = state.waits_for_peer(&cap);
+    let newest = ca_fingerprint(state.trust.ca.line.newest());
+    let awaits_ca_ack = state.trust.waits_for_peer(&cap);
     if awaits_ca_ack && follows == newest {
         node.proposer.commit(Command::Followed { cap, ca: newest }).await?;
     }
@@ -109,7 +109,7 @@ pub fn expired_list_error(node: &Node, cap: &Fqdn) -> Option<Refusal> {
 pub async fn update_member_list(node: &Node, list: MemberList) -> Result<(), Refusal> {
     let state = node.state();
     let peer = state.peers.get(&list.cap).ok_or_else(|| Refusal::not_found("peer", list.cap.as_str()))?;
-    let list = with_manual_addresses(list.known_at(state.level), &peer.list);
+    let list = with_manual_addresses(list.known_at(state.cluster.level), &peer.list);
     let age = node.outside.clock.wall().0.saturating_sub(peer.confirmed_at.0);
     let is_stale = u128::from(age) >= REFRESH_INTERVAL.as_millis() / 2;
     if list.position > peer.list.position
@@ -161,11 +161,11 @@ async fn sync_peers(node: &Node, sync_state: &mut SyncState) {
     for (cap, peer) in state.peers.iter() {
         let now = node.outside.clock.now();
         // Each site commits the other's level only up to its own, so both lists change with this site's level.
-        let version = (state.members_changed, state.ca.line.changed, state.level);
+        let version = (state.cluster.members_changed, state.trust.ca.line.changed, state.cluster.level);
         let is_up_to_date = sent
             .get(cap)
             .is_some_and(|(sent_version, at)| *sent_version == version && now.since(*at) < REFRESH_INTERVAL);
-        let awaits_ca_ack = state.waits_for_peer(cap);
+        let awaits_ca_ack = state.trust.waits_for_peer(cap);
         // If the peer's list has expired or awaits an upgrade, keep requesting it regardless of earlier exchanges.
         let is_list_valid =
             !peer_list::is_expired(peer, node.outside.clock.wall()) && peer.list.level.0 >= Level::OLDEST_LIVE;
@@ -240,7 +240,7 @@ pub async fn notify_primary(node: &Node, state: &State, primary: &Fqdn, notice: 
 /// If this site has a replica of `vm`, notifies all hosts of its primary site that they may resume sending.
 pub(crate) fn announce_resumed(node: &Node, vm: VmId) {
     let state = node.state();
-    let Some(primary) = state.replicas.get(&vm).map(|replica| assignment::sending_site(&state, replica).clone()) else {
+    let Some(primary) = state.vm(vm).replica().map(|replica| assignment::sending_site(&state, replica).clone()) else {
         return;
     };
     let task_node = node.clone();
@@ -373,7 +373,7 @@ pub async fn announce_holder(node: Node, vm: VmId, epoch: Epoch) {
         return;
     }
     let Ok(state) = node.proposer.wait_applied(epoch.0, Instant::now() + APPLY_DEADLINE).await else { return };
-    if let Some(replica) = state.replicas.get(&vm)
+    if let Some(replica) = state.vm(vm).replica()
         && let Ok(location) = assignment::receiver_location(&state, replica)
     {
         notify_primary(&node, &state, assignment::sending_site(&state, replica), rpc::moved(vm, location)).await;

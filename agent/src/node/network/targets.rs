@@ -7,19 +7,19 @@ use landfall_store::State;
 
 /// Returns the control endpoint of a member of this cluster.
 pub fn control_target(state: &State, member: MemberId) -> Option<Target> {
-    let member = state.members.get(&member)?;
+    let member = state.cluster.members.get(&member)?;
     Some(member_target(state.cap()?, member, member.control))
 }
 
 /// Returns the data endpoint of a member of this cluster.
 pub fn data_target(state: &State, member: MemberId) -> Option<Target> {
-    let member = state.members.get(&member)?;
+    let member = state.cluster.members.get(&member)?;
     Some(member_target(state.cap()?, member, member.data))
 }
 
 /// Returns the other members that may hold the cluster's CA keys, which excludes witnesses.
 pub fn issuers(state: &State, me: MemberId) -> impl Iterator<Item = &Member> {
-    state.members.values().filter(move |member| !member.witness && member.id != me)
+    state.cluster.members.values().filter(move |member| !member.witness && member.id != me)
 }
 
 /// Returns the control endpoints of a paired site's members.

@@ -67,7 +67,7 @@ impl StateFreshness {
     }
 
     async fn renew_if_needed(self, node: &Node) {
-        if node.state().replicas.values().any(|replica| replica.receiver() == node.me) {
+        if node.state().vms.replicas.values().any(|replica| replica.receiver() == node.me) {
             self.renew(node).await;
         }
     }

@@ -144,7 +144,7 @@ impl Proposer {
         submitted: &mut bool,
     ) -> Result<(Answer, Position), Refusal> {
         let state = self.consensus.state();
-        if state.found.is_some() && state.level < Level::OLDEST_LIVE && !concerns_membership(&command) {
+        if state.cluster.found.is_some() && state.cluster.level < Level::OLDEST_LIVE && !concerns_membership(&command) {
             let message = "this site cannot act on VMs until its hosts are upgraded, because some are older than 0.7.0";
             return Err(Refusal::outdated(message));
         }
@@ -183,7 +183,7 @@ impl Proposer {
         if let Command::ClaimSender { vm, down: true, .. } = &command {
             // The claiming node sees only gossip. The leader decides whether the current sender is down.
             let state = self.consensus.state();
-            let sender = state.primaries.get(vm).and_then(|primary| primary.sender);
+            let sender = state.vms.primaries.get(vm).and_then(|primary| primary.sender);
             if let Some(sender) = sender.filter(|sender| !self.down.latest().contains_key(sender)) {
                 return Ok((Err(sender_not_down_error(&state, sender)), state.applied));
             }
@@ -291,8 +291,8 @@ impl Proposer {
 fn removed_member(state: &State, command: &Command) -> Option<MemberId> {
     match command {
         Command::Remove(member) => Some(*member),
-        Command::Join { ticket, .. } => match &state.tickets.get(ticket)?.kind {
-            TicketKind::Join { replaces: Some(node), .. } => state.member_named(node).map(|member| member.id),
+        Command::Join { ticket, .. } => match &state.cluster.tickets.get(ticket)?.kind {
+            TicketKind::Join { replaces: Some(node), .. } => state.cluster.member_named(node).map(|member| member.id),
             _ => None,
         },
         _ => None,
@@ -307,7 +307,7 @@ fn unknown_outcome_error(failure: Refusal) -> Refusal {
 
 /// Returns the error for a claim to replace a `sender` that the leader does not consider down.
 fn sender_not_down_error(state: &State, sender: MemberId) -> Refusal {
-    let name = state.members.get(&sender).map_or_else(|| sender.to_string(), |member| member.node.to_string());
+    let name = state.cluster.members.get(&sender).map_or_else(|| sender.to_string(), |member| member.node.to_string());
     Refusal::new(
         Class::Failed,
         Code::SenderNotDown.word(),

@@ -17,12 +17,12 @@ pub fn replica_visible_to<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Res
             .field("vm")
             .remedy("run `landfall vm disable VM`, then `landfall vm enable VM --to SITE` at the VM's primary site")
     };
-    let replica = state.replicas.get(&vm).ok_or_else(not_found)?;
+    let replica = state.vm(vm).replica().ok_or_else(not_found)?;
     if replica.primary == *primary {
         return Ok(replica);
     }
     // A VM may move between sites of one trust group, so any of them may locate the replica.
-    match state.permit(primary) {
+    match state.site().permit(primary) {
         Ok(entry) if entry.trust_group == replica.trust_group => Ok(replica),
         _ => Err(not_found()),
     }
@@ -46,7 +46,7 @@ pub fn replica_sent_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result
 pub fn replica_readable_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Result<&'a Replica, Refusal> {
     let replica = replica_sent_by(state, primary, vm)?;
     let why = match &replica.stopped {
-        _ if state.vm(vm).is_pinned() || state.site.awaits_start(vm) || state.must_fork_back(vm) => {
+        _ if state.vm(vm).is_pinned() || state.runs.awaits_start(vm) || state.vm(vm).must_fork_back() => {
             "is in use by a failover"
         }
         Some(_) => "is stopped",
@@ -58,7 +58,7 @@ pub fn replica_readable_by<'a>(state: &'a State, primary: &Fqdn, vm: VmId) -> Re
 
 /// Returns the site that sends to `replica`: its primary site, or the one that forwards the VM from there.
 pub(crate) fn sending_site<'a>(state: &'a State, replica: &'a Replica) -> &'a Fqdn {
-    landfall_store::state::extension::forwarding::forwarding_site(state, replica.vm.id).unwrap_or(&replica.primary)
+    state.vm(replica.vm.id).forwarding_site().unwrap_or(&replica.primary)
 }
 
 /// Returns the CA fingerprint of the paired site `primary` if `key` belongs to one of its members. The fingerprint
@@ -70,14 +70,14 @@ pub fn peer_ca_fingerprint(state: &State, primary: &Fqdn, key: &Fingerprint) -> 
 
 /// Returns the epochs (fencing numbers) to use when this cluster itself sends to `replica`, as for a failed-over VM.
 pub fn local_sender_epochs(state: &State, replica: &Replica) -> Result<Epochs, Refusal> {
-    let found = state.found.as_ref().ok_or_else(|| Refusal::not_found("cluster", "of this host"))?;
+    let found = state.cluster.found.as_ref().ok_or_else(|| Refusal::not_found("cluster", "of this host"))?;
     Ok(Epochs { assignment: replica.epoch, cluster: ca_fingerprint(&found.ca), sender: SenderEpoch(replica.epoch.0) })
 }
 
 /// Returns the location of the node that receives data for `replica`.
 pub fn receiver_location(state: &State, replica: &Replica) -> Result<Location, Refusal> {
     let id = replica.receiver();
-    let member = state.members.get(&id).ok_or_else(|| {
+    let member = state.cluster.members.get(&id).ok_or_else(|| {
         Refusal::new(
             Class::Failed,
             codes::HOLDER_REMOVED,

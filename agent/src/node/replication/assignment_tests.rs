@@ -114,10 +114,10 @@ fn replica_accepts_data_only_from_its_own_primary_until_removed() {
     let found = replica_visible_to(&site.state, &q.parse().unwrap(), VM);
     assert!(found.is_ok(), "one of its trust group may ask where it is");
     assert_eq!(site.sent_by(q), Err("other_primary".to_owned()));
-    let refused = site.state.refuse_other_primary(VM, &q.parse().unwrap()).unwrap_err();
+    let refused = site.state.vm(VM).refuse_other_primary(&q.parse().unwrap()).unwrap_err();
     assert!(refused.code == "other_primary" && !refused.to_string().contains(p), "{refused}");
     site.run(Command::RemoveReplica { vm: VM, primary: Some(p.parse().unwrap()) });
-    assert_eq!(site.state.refuse_other_primary(VM, &q.parse().unwrap()), Ok(()));
+    assert_eq!(site.state.vm(VM).refuse_other_primary(&q.parse().unwrap()), Ok(()));
     site.place(q);
     assert_eq!((site.sent_by(q), site.sent_by(p)), (Ok(()), Err("other_primary".to_owned())));
     site.run(Command::Deauthorize(p.parse().unwrap()));

@@ -70,6 +70,7 @@ pub fn check_member(node: &Node, member: MemberId, disk: &DiskSpec) -> Result<()
         .filter(|status| status.live)
         .and_then(|status| status.facts.as_ref()?.zeroes_bytes);
     node.state()
+        .cluster
         .members
         .get(&member)
         .zip(covered)
@@ -141,11 +142,12 @@ fn largest_disk(node: &Node) -> u64 {
     let reports = node.vms.vms().unwrap_or_default();
 
     let local = reports.iter().flat_map(|report| {
-        let max_bytes = if state.makes_own_points(report.vm.id) { MAX_DISK_BYTES } else { ORDINARY_DISK_BYTES_MAX };
+        let max_bytes =
+            if state.vm(report.vm.id).makes_own_points() { MAX_DISK_BYTES } else { ORDINARY_DISK_BYTES_MAX };
         report.vm.disks.iter().filter(move |disk| disk.bytes <= max_bytes)
     });
-    let primary_disks = state.primaries.values().flat_map(|primary| &primary.vm.disks);
+    let primary_disks = state.vms.primaries.values().flat_map(|primary| &primary.vm.disks);
     placement::largest_disk(
-        primary_disks.chain(state.replicas.values().flat_map(|replica| &replica.vm.disks)).chain(local),
+        primary_disks.chain(state.vms.replicas.values().flat_map(|replica| &replica.vm.disks)).chain(local),
     )
 }

@@ -70,7 +70,7 @@ fn plan_updates(node: &Node, retained: &mut Inner, status: &mut VmServiceStatus)
     }
     for report in status.vms.iter_mut().filter(|report| report.role == VmRole::Primary) {
         let id = report.vm.id;
-        let primary = state.primaries.get(&id);
+        let primary = state.vm(id).primary();
         let committed = primary.map(committed_images).unwrap_or_default();
         let is_trusted = match retained.images.get_mut(&id) {
             Some((accepted, has_reported)) if *accepted == committed => std::mem::replace(has_reported, true),

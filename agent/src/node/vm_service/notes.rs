@@ -35,5 +35,5 @@ pub async fn collect_local(node: &Node, vm: Option<VmId>) -> Vec<Note> {
 /// behind still names the old dirty bitmaps.
 fn is_outdated(node: &Node, note: &Note) -> bool {
     [codes::INTERNAL_SNAPSHOTS, codes::READ_FOR_SNAPSHOTS].contains(&note.code.as_str())
-        && node.state().sending(note.vm).and_then(|sending| sending.sender).is_some_and(|sender| sender != node.me)
+        && node.state().vm(note.vm).sending().and_then(|sending| sending.sender).is_some_and(|sender| sender != node.me)
 }

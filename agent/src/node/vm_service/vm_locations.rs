@@ -96,7 +96,7 @@ pub fn record_reporting_hosts(node: &Node, state: &State, reporting: &BTreeSet<M
     let mut since_run = node.vm_lists.since_run.lock();
     for (vm, observed) in since_run.iter_mut() {
         let has_claimed =
-            |host: MemberId| state.primaries.get(vm).is_some_and(|primary| primary.rivals.contains(&host));
+            |host: MemberId| state.vms.primaries.get(vm).is_some_and(|primary| primary.rivals.contains(&host));
         observed.ruled_out.retain(|host| reporting.contains(host) && !has_claimed(*host));
     }
     let Some(reports) = node.vms.vms() else { return };
@@ -133,7 +133,7 @@ async fn survey_hosts(node: &Node) -> HostSurvey {
         _ if live.get(&host) == Some(&true) => (host, vm_list::fetch_from_member(node, host, LIST_TIMEOUT).await),
         _ => (host, None),
     };
-    let hosts = state.members.values().filter(|member| !member.witness).map(|member| member.id);
+    let hosts = state.cluster.members.values().filter(|member| !member.witness).map(|member| member.id);
     for (host, vms) in join_all(hosts.map(list_vms).collect::<Vec<_>>()).await {
         survey.unreachable.extend(vms.is_none().then_some(host));
         for local in vms.into_iter().flatten().filter(|local| !local.replica) {
@@ -175,11 +175,12 @@ pub async fn observe(node: &Node, vm: VmId, max_age: Duration) -> (ObservedHosts
 /// Fails if a survey at most `max_age` old shows `vm` running on another host. Ignores unreachable hosts.
 pub async fn refuse_running_elsewhere(node: &Node, vm: VmId, max_age: Duration) -> Result<(), Refusal> {
     let state = node.state();
-    if state.members.values().all(|member| member.witness || member.id == node.me) {
+    if state.cluster.members.values().all(|member| member.witness || member.id == node.me) {
         return Ok(());
     }
     let runs_on = recent_survey(node, max_age).await.locate(vm).runs_on;
-    let Some(other) = runs_on.iter().filter(|host| **host != node.me).find_map(|host| state.members.get(host)) else {
+    let Some(other) = runs_on.iter().filter(|host| **host != node.me).find_map(|host| state.cluster.members.get(host))
+    else {
         return Ok(());
     };
     let (host, message) = (&other.node, format!("the VM is still running on {}", other.node));
@@ -192,7 +193,7 @@ pub async fn refuse_running_elsewhere(node: &Node, vm: VmId, max_age: Duration) 
 pub async fn refuse_migrated(node: &Node, vm: VmId, max_age: Duration) -> Result<(), Refusal> {
     let (survey, state) = (recent_survey(node, max_age).await, node.state());
     let other_host = |hosts: &[MemberId]| {
-        hosts.iter().filter(|host| **host != node.me).find_map(|host| Some(&state.members.get(host)?.node))
+        hosts.iter().filter(|host| **host != node.me).find_map(|host| Some(&state.cluster.members.get(host)?.node))
     };
     let busy_error = |reason: String| {
         let message = format!("the VM has migrated away from {}, and {reason}", node.name);
@@ -215,7 +216,7 @@ pub async fn refuse_second_definition(node: &Node, vm: VmId, max_age: Duration) 
     let observed = node.vm_lists.since_run.lock().get(&vm).cloned().unwrap_or_default();
     let may_have_run_vm =
         |member: &&Member| !member.witness && member.id != node.me && !observed.ruled_out.contains(&member.id);
-    let suspects: Vec<&Member> = state.members.values().filter(may_have_run_vm).collect();
+    let suspects: Vec<&Member> = state.cluster.members.values().filter(may_have_run_vm).collect();
     if suspects.is_empty() {
         return Ok(());
     }
@@ -241,7 +242,7 @@ pub async fn refuse_second_definition(node: &Node, vm: VmId, max_age: Duration) 
 pub async fn refuse_unreachable_host(node: &Node, vm: VmId, max_age: Duration) -> Result<(), Refusal> {
     let state = node.state();
     let mut others =
-        state.members.values().filter(|member| !member.witness && member.id != node.me).collect::<Vec<_>>();
+        state.cluster.members.values().filter(|member| !member.witness && member.id != node.me).collect::<Vec<_>>();
     if !others.is_empty() {
         let survey = recent_survey(node, max_age).await;
         others.retain(|member| survey.unreachable.contains(&member.id));
@@ -263,7 +264,7 @@ pub async fn refuse_unreachable_host(node: &Node, vm: VmId, max_age: Duration) -
 pub async fn unreachable_hosts_warning(node: &Node) -> Option<String> {
     let (survey, state) = (recent_survey(node, LIST_TIMEOUT).await, node.state());
     let hosts: Vec<&str> =
-        survey.unreachable.iter().filter_map(|host| Some(state.members.get(host)?.node.as_str())).collect();
+        survey.unreachable.iter().filter_map(|host| Some(state.cluster.members.get(host)?.node.as_str())).collect();
     let site = state.cap().filter(|_| !hosts.is_empty())?;
     Some(format!(
         "No answer from {} at {site}, where VMs may still be running. When a host comes back, it blocks the \

@@ -10,7 +10,7 @@ use landfall_proto::replica_record::{FoundFolder, ImportRequest, ImportStep};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::imports::{UNKNOWN_HOME, imported, is_live};
+use landfall_store::state::UNKNOWN_HOME;
 use uuid::Uuid;
 
 use crate::codes;
@@ -27,7 +27,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) async fn import(node: &Node, request: StorageImport) -> Result<StorageImported, Refusal> {
     confirm::catch_up(node).await?;
     let state = node.state();
-    let hosts = state.members.values().filter(|member| !member.witness);
+    let hosts = state.cluster.members.values().filter(|member| !member.witness);
     let mut found = survey(node, hosts, VmId(Uuid::nil())..=VmId(Uuid::max()), LIST_TIMEOUT).await;
     found.copies.retain(|vm, _| !is_selftest(*vm));
     let named = request.vms.iter().map(|vm| resolve(&vm.parse()?, &found)).collect::<Result<BTreeSet<_>, _>>()?;
@@ -89,8 +89,8 @@ async fn import_copy(
     row: &mut ImportedVm,
 ) -> Result<Vec<String>, Refusal> {
     let (state, vm) = (node.state(), folder.vm);
-    let is_being_filled = state.replicas.contains(&vm) && folder.newest.is_err();
-    if is_live(&state, vm) || is_being_filled || state.primaries.contains(&vm) || state.is_detached(vm) {
+    let is_being_filled = state.vm(vm).replica().is_some() && folder.newest.is_err();
+    if state.vm(vm).is_live() || is_being_filled || state.vm(vm).primary().is_some() || state.vm(vm).is_detached() {
         row.outcome = ImportOutcome::Present;
         return amend_earlier_import(node, &state, request, row).await.map(|()| Vec::new());
     }
@@ -117,7 +117,9 @@ async fn amend_earlier_import(
     request: &StorageImport,
     row: &mut ImportedVm,
 ) -> Result<(), Refusal> {
-    let Some((import, replica)) = imported(state, row.uuid).zip(state.replicas.get(&row.uuid)) else { return Ok(()) };
+    let Some((import, replica)) = state.vm(row.uuid).imported().zip(state.vm(row.uuid).replica()) else {
+        return Ok(());
+    };
     let trust = (request.trusted && !import.is_trusted)
         .then(|| (ImportStep::Trust, "its imported definition becomes trusted".to_owned()));
     let home = request.home.clone().filter(|_| replica.primary.as_str() == UNKNOWN_HOME);

@@ -16,14 +16,14 @@ fn locations(node: &Node) -> impl Iterator<Item = (NodeName, StorageSpace)> {
 
 /// Returns true if `storage` has replicas, or gets those of an authorized site.
 fn is_used(state: &State, storage: &StorageName) -> bool {
-    state.replicas.values().any(|replica| replica.storage == *storage)
-        || state.authorization.values().any(|entry| entry.storage == *storage)
+    state.vms.replicas.values().any(|replica| replica.storage == *storage)
+        || state.trust.authorization.values().any(|entry| entry.storage == *storage)
         || state.resolved_settings().default_storage_location.as_ref() == Some(storage)
 }
 
 /// Returns the findings and the advice about every location.
 pub fn findings(node: &Node, state: &State) -> Vec<Finding> {
-    let needs_rewind = |storage: &StorageName| state.rewind_span().is_some() && is_used(state, storage);
+    let needs_rewind = |storage: &StorageName| state.site().rewind_span().is_some() && is_used(state, storage);
     let of_location = |(host, location): (NodeName, StorageSpace)| {
         location.limits.findings(&host, &location.name, needs_rewind(&location.name))
     };
@@ -38,6 +38,6 @@ pub fn check_rewind(node: &Node, state: &State) -> Result<(), Refusal> {
 /// Fails if `state` has `rewind` set, and a location that is `selected` cannot have a rewind journal.
 pub fn check_rewind_in(node: &Node, state: &State, selected: impl Fn(&StorageName) -> bool) -> Result<(), Refusal> {
     let mut affected =
-        locations(node).filter(|(_, location)| state.rewind_span().is_some() && selected(&location.name));
+        locations(node).filter(|(_, location)| state.site().rewind_span().is_some() && selected(&location.name));
     affected.try_for_each(|(host, location)| location.limits.check_rewind(&host, &location.name))
 }

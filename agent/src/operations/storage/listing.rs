@@ -13,7 +13,6 @@ use landfall_proto::model::Member;
 use landfall_proto::replica_record::Standing;
 use landfall_replica::folder::removal::VmFolder;
 use landfall_store::State;
-use landfall_store::state::imports::is_live;
 use landfall_vm::service::VmRole;
 
 use crate::decide::operations::leftover_findings::{Leftover, LeftoverKind};
@@ -31,7 +30,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lists the replicas stored on all hosts of the site, largest first.
 pub(crate) async fn list(context: &AgentContext) -> Result<StorageList, Refusal> {
     let state = context.node.state();
-    let hosts = state.members.values().filter(|member| !member.witness);
+    let hosts = state.cluster.members.values().filter(|member| !member.witness);
     let requests = hosts.map(|member| async { (member.node.clone(), fetch_stored_files(context, member).await) });
     Ok(merge_reports(&state, join_all(requests).await))
 }
@@ -74,7 +73,7 @@ fn replica_row(state: &State, node: NodeName, files: StoredFiles) -> StoredRepli
         FilesUse::Superseded => (StoredState::Superseded, None),
         FilesUse::Ended => (StoredState::Ended, None),
     };
-    let committed_name = state.replicas.get(&files.vm).map(|replica| replica.vm.name.to_string());
+    let committed_name = state.vm(files.vm).replica().map(|replica| replica.vm.name.to_string());
     StoredReplica {
         node,
         uuid: files.vm,
@@ -99,18 +98,18 @@ pub(crate) async fn leftover_replicas(context: &AgentContext) -> Result<Vec<Left
         let is_current = standing(&state, node.me, vm, folder.record.as_ref()) == Standing::Current;
         // An adopted VM keeps the role of a failover for a moment.
         let is_adopted =
-            folder.record.as_ref().is_some_and(|record| is_own(&state, record)) && !state.replicas.contains(&vm);
+            folder.record.as_ref().is_some_and(|record| is_own(&state, record)) && !state.vm(vm).replica().is_some();
         let is_ordinary_vm = node.vms.vm(vm).is_some_and(|report| report.role == VmRole::Primary || is_adopted);
         let kind = match folder.is_foreign(&state) || is_unknown {
-            true if is_live(&state, vm) => LeftoverKind::Duplicate,
+            true if state.vm(vm).is_live() => LeftoverKind::Duplicate,
             // The VM may run from the images in the folder.
-            _ if is_ordinary_vm || state.primaries.contains(&vm) => return None,
+            _ if is_ordinary_vm || state.vm(vm).primary().is_some() => return None,
             true if is_current => LeftoverKind::Importable,
             true => LeftoverKind::Stale,
             // A host of this site that was reinstalled has the only copy of its former replicas.
-            false if state.replicas.contains(&vm) => {
-                let is_orphaned = has_points && !is_live(&state, vm) && folder.record.is_some();
-                let was_acknowledged = state.replicas.get(&vm).is_some_and(|replica| replica.acknowledged);
+            false if state.vm(vm).replica().is_some() => {
+                let is_orphaned = has_points && !state.vm(vm).is_live() && folder.record.is_some();
+                let was_acknowledged = state.vm(vm).replica().is_some_and(|replica| replica.acknowledged);
                 (is_orphaned && was_acknowledged).then_some(LeftoverKind::Importable)?
             }
             false => folder.manifest.as_ref().map(|_| LeftoverKind::Ended)?,

@@ -64,15 +64,16 @@ async fn select_replicas(node: &Node, state: &State, names: &[String]) -> Result
     let mut selected = BTreeSet::new();
     for name in names {
         let vm = resolve(node, &name.parse::<VmSelector>()?).await?;
-        if !state.replicas.contains(&vm) {
+        if !state.vm(vm).replica().is_some() {
             return Err(no_replica_error(&format!("this site has no replica of {name}")));
         }
         selected.insert(vm);
     }
-    if state.replicas.is_empty() {
+    if state.vms.replicas.is_empty() {
         return Err(no_replica_error("this site has no replicas"));
     }
     Ok(state
+        .vms
         .replicas
         .values()
         .filter(|replica| names.is_empty() || selected.contains(&replica.vm.id))
@@ -114,7 +115,7 @@ async fn rebuild_replica(context: &AgentContext, state: &State, replica: &Replic
             (RebuildAction::SecondCopy, detail, Command::Handover { vm, epoch, to: Some(to) })
         }
         RebuildStep::Resend => {
-            let is_disabled = state.site.ended.contains(&vm);
+            let is_disabled = state.vm(vm).ended_at().is_some();
             let condition = if is_disabled { " once you run `landfall vm enable` there" } else { "" };
             let detail = format!("it is missing on {holder}; {} sends its disks again{condition}", replica.primary);
             (RebuildAction::Resend, detail, Command::Site(Box::new(SiteChange::Rebuild(vm, epoch))))
@@ -159,5 +160,5 @@ async fn inspect_copy(context: &AgentContext, member: MemberId, vm: VmId) -> Cop
 }
 
 fn host_name(state: &State, member: MemberId) -> String {
-    state.members.get(&member).map_or_else(|| format!("member {member}"), |member| member.node.to_string())
+    state.cluster.members.get(&member).map_or_else(|| format!("member {member}"), |member| member.node.to_string())
 }

@@ -47,7 +47,7 @@ impl Removal {
 }
 
 fn replica_epoch(state: &State, vm: VmId) -> Option<Epoch> {
-    state.replicas.get(&vm).map(|replica| replica.epoch)
+    state.vm(vm).replica().map(|replica| replica.epoch)
 }
 
 /// Deletes the files of one replica from this host. Fails if they may still be needed, or include guest writes.
@@ -245,18 +245,20 @@ fn discard_remedy(vm: VmId) -> String {
 /// Returns the remedy for a folder that is needed. `keeps_writes` is true if it has guest writes that must remain.
 fn in_use_remedy(state: &State, folder: &ReplicaFolder, keeps_writes: bool) -> String {
     let vm = folder.vm;
-    let Some((replica, here)) = state.replicas.get(&vm).zip(state.cap()) else {
+    let Some((replica, here)) = state.vm(vm).replica().zip(state.cap()) else {
         return match (&folder.manifest, keeps_writes) {
             (None, _) => "delete the directory manually once no VM uses the disks in it and you no longer need the \
                  recovery points"
                 .to_owned(),
-            (_, true) if state.primaries.contains(&vm) => format!("the VM is still replicated; {}", discard_remedy(vm)),
+            (_, true) if state.vm(vm).primary().is_some() => {
+                format!("the VM is still replicated; {}", discard_remedy(vm))
+            }
             (_, true) => agree_remedy(vm),
             (_, false) => format!("if a VM on this host uses the files, {DETACH_REMEDY}; otherwise try again later"),
         };
     };
     let disable = format!("`landfall vm disable {vm}`");
-    match (state.site.ended.contains(&vm), state.site.kept_of(vm).next()) {
+    match (state.vm(vm).ended_at().is_some(), state.vm(vm).kept_points().next()) {
         (true, _) => {
             format!(
                 "replication has stopped, but the VM's daily and weekly recovery points are retained; to delete \

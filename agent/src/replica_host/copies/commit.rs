@@ -85,7 +85,7 @@ impl Receiver {
         self.replicas.retention.changes.count_staged(vm, store);
         let state = self.node.state();
         let settings = || self.node.state().resolved_settings();
-        let primary = state.replicas.get(&vm).map(|replica| replica.primary.clone());
+        let primary = state.vm(vm).replica().map(|replica| replica.primary.clone());
         // Report progress while queued behind other replicas, so the wait is not mistaken for a stall.
         let pulse = self.replicas.progress_counter(vm);
         let limit = || {
@@ -103,7 +103,7 @@ impl Receiver {
     fn copy_host_names(&self, mut others: BTreeSet<MemberId>) -> Vec<NodeName> {
         let state = self.node.state();
         others.insert(self.node.me);
-        others.iter().filter_map(|member| state.members.get(member)).map(|member| member.node.clone()).collect()
+        others.iter().filter_map(|member| state.cluster.members.get(member)).map(|member| member.node.clone()).collect()
     }
 
     /// Commits the state changes needed before a recovery point is acknowledged: this node must be the replica host,
@@ -116,14 +116,14 @@ impl Receiver {
     ) -> Result<(), Refusal> {
         check_session()?;
         let state = self.node.state();
-        let Some(replica) = state.replicas.get(&vm) else { return Err(Refusal::not_found("vm", &vm.to_string())) };
+        let Some(replica) = state.vm(vm).replica() else { return Err(Refusal::not_found("vm", &vm.to_string())) };
         if replica.seeding == Some(self.node.me) {
             self.node.proposer.commit(Command::Seeded { vm, epoch }).await?;
         } else if !replica.acknowledged {
             self.node.proposer.commit(Command::Acknowledged { vm, epoch }).await?;
         }
         if let Some(staging) = staging {
-            let others = self.pending.required_copies(self.node.state().replicas.get(&vm), self.node.me);
+            let others = self.pending.required_copies(self.node.state().vm(vm).replica(), self.node.me);
             for member in others.difference(&staging.staged_on) {
                 self.evict_copy(vm, epoch, *member, staging.failed_on.get(member)).await?;
             }
@@ -135,7 +135,9 @@ impl Receiver {
     async fn evict_copy(&self, vm: VmId, epoch: Epoch, member: MemberId, why: Option<&Refusal>) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Leave { vm, epoch, member }).await?;
         let state = self.node.state();
-        let (Some(replica), Some(host)) = (state.replicas.get(&vm), state.members.get(&member)) else { return Ok(()) };
+        let (Some(replica), Some(host)) = (state.vm(vm).replica(), state.cluster.members.get(&member)) else {
+            return Ok(());
+        };
         let why = why.map_or_else(
             || "the latest changes were not sent to that host".to_owned(),
             |refusal| refusal.message.clone(),
@@ -158,7 +160,7 @@ impl Receiver {
         loop {
             let guard = wait(store.lock());
             let is_for_new_copy =
-                || self.node.state().replicas.get(&vm).is_some_and(|replica| replica.handover.is_none());
+                || self.node.state().vm(vm).replica().is_some_and(|replica| replica.handover.is_none());
             if !guard.is_frozen() || !is_for_new_copy() {
                 return guard;
             }
@@ -184,9 +186,9 @@ impl Receiver {
         let is_hosted_here = |replica: &Replica| {
             replica.holder == self.node.me && replica.receiver() == self.node.me && replica.acknowledged
         };
-        reconciled.retain(|vm, _| state.replicas.get(vm).is_some_and(is_hosted_here));
+        reconciled.retain(|vm, _| state.vms.replicas.get(vm).is_some_and(is_hosted_here));
         failed_at.retain(|_, at| at.elapsed() < RETRY_DELAY);
-        for replica in state.replicas.values().filter(|replica| is_hosted_here(replica)) {
+        for replica in state.vms.replicas.values().filter(|replica| is_hosted_here(replica)) {
             let (vm, current) = (replica.vm.id, (replica.epoch, replica.in_sync.clone()));
             if failed_at.contains_key(&vm) {
                 continue;
@@ -237,7 +239,7 @@ impl Receiver {
     /// Fails unless the replica of `vm` is assigned to this node at `epoch`. Does not check the sender.
     pub(crate) fn check_assignment(&self, vm: VmId, epoch: Epoch) -> Result<(), Refusal> {
         let state = self.node.state();
-        let replica = state.replicas.get(&vm).filter(|replica| replica.receiver() == self.node.me);
+        let replica = state.vm(vm).replica().filter(|replica| replica.receiver() == self.node.me);
         if replica.is_some_and(|replica| replica.epoch == epoch) {
             return Ok(());
         }

@@ -17,7 +17,6 @@ use landfall_proto::message::pass::{PassAnswer, PassHello, PassRequest};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::{Epochs, ReplicaStore, StagedLog};
 use landfall_replica::image::change_set::ChangeSetReader;
-use landfall_store::state::imports::may_have_journal;
 use landfall_vm::aside::wait;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -68,7 +67,7 @@ impl Forwarder {
     }
 
     fn required_copies(&self) -> BTreeSet<MemberId> {
-        self.pending.required_copies(self.node.state().replicas.get(&self.vm), self.node.me)
+        self.pending.required_copies(self.node.state().vm(self.vm).replica(), self.node.me)
     }
 
     /// Opens a stream to each second copy, for a change set that `store` stages from its first extent.
@@ -209,7 +208,8 @@ impl Forwarder {
 
     /// Tells a second copy when the change set `tip` started to arrive here, if the rewind journal is enabled.
     async fn send_arrival_time(&self, stream: &mut CopyStream, store: &ReplicaStore, tip: Tip) -> Result<(), Refusal> {
-        let Some(at) = store.date_of(tip).filter(|_| may_have_journal(&self.node.state(), store.manifest().vm)) else {
+        let Some(at) = store.date_of(tip).filter(|_| self.node.state().vm(store.manifest().vm).may_have_journal())
+        else {
             return Ok(());
         };
         stream.send(&PassRequest::Dated(tip, at)).await
@@ -344,7 +344,7 @@ impl CopyStream {
 async fn wait_until_removed(node: Node, pending: PendingCopies, vm: VmId, member: MemberId) -> Refusal {
     let mut states = node.consensus.watch_state();
     loop {
-        let others = pending.required_copies(states.latest_and_update().replicas.get(&vm), node.me);
+        let others = pending.required_copies(states.latest_and_update().vm(vm).replica(), node.me);
         if !others.contains(&member) || states.changed().await.is_err() {
             return Refusal::new(
                 Class::Refused,

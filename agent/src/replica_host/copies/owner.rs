@@ -31,11 +31,11 @@ pub fn start(node: &Node) {
 async fn reconcile_copies(node: &Node, history: &mut CopyHistory) {
     let state = node.state();
     let settings = state.resolved_settings();
-    history.update(state.replicas.values(), node.outside.clock.now());
+    history.update(state.vms.replicas.values(), node.outside.clock.now());
     let down: BTreeSet<MemberId> = node.down.latest().keys().copied().collect();
     // Use the nil VM id: only the members' health matters here, not their disk space for a particular replica.
     let members = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
-    for replica in state.replicas.values() {
+    for replica in state.vms.replicas.values() {
         let unfit = history.update_unfit(replica, &members, settings.node_down_after, node.outside.clock.now());
         let has_lost_copy = replica.in_sync.iter().any(|member| down.contains(member));
         if !copies::needs_adjustment(replica, settings.copies) && unfit.is_empty() && !has_lost_copy {
@@ -44,7 +44,7 @@ async fn reconcile_copies(node: &Node, history: &mut CopyHistory) {
         let candidates = candidates(node, replica, &down);
         let in_cooldown = history.members_in_cooldown(replica.vm.id);
         let site = ClusterNodes { candidates: &candidates, down: &down, unfit: &unfit, in_cooldown: &in_cooldown };
-        let awaits_fork = state.vm(replica.vm.id).is_failed_over() && !state.has_forked(replica.vm.id);
+        let awaits_fork = state.vm(replica.vm.id).is_failed_over() && !state.vm(replica.vm.id).has_forked();
         let seed = member_view::random_seed(&state, replica.vm.id, SEED_CONTEXT);
         let (step, passed_over) = copies::next_step(replica, settings.copies, awaits_fork, site, seed);
         if let Some(step) = step {
@@ -63,7 +63,7 @@ fn candidates(node: &Node, replica: &Replica, down: &BTreeSet<MemberId>) -> Vec<
 
 async fn commit_step(node: &Node, state: &State, replica: &Replica, step: Step, passed_over: &[PassedOver]) {
     let (vm, epoch, name) = (replica.vm.id, replica.epoch, &replica.vm.name);
-    let name_of = |member: MemberId| state.members.get(&member).map(|member| member.node.clone());
+    let name_of = |member: MemberId| state.cluster.members.get(&member).map(|member| member.node.clone());
     let (command, affected) = match step {
         Step::Copy(to) => (Command::Copy { vm, epoch, to: Some(to) }, Some(to)),
         Step::GiveUp => (Command::Copy { vm, epoch, to: None }, replica.joiner.map(|joiner| joiner.member)),

@@ -94,7 +94,7 @@ impl CopySession<'_> {
     /// Returns the replica. Fails unless the caller hosts it at the stream's epoch and this node is assigned a copy.
     fn check_assignment<'a>(&self, state: &'a State) -> Result<&'a Replica, Refusal> {
         let vm = self.hello.vm;
-        let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        let replica = state.vm(vm).replica().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         if replica.receiver() != self.from || replica.epoch != self.hello.epoch {
             let message = format!(
                 "the replica of {} is no longer assigned to member {} at epoch {}",
@@ -130,8 +130,11 @@ impl CopySession<'_> {
             let mut states = self.node.consensus.watch_state();
             let is_newest = |fork: Fork| fork.number == newest.sequence;
             drop(
-                timeout(CATCH_UP_TIMEOUT, states.wait_for(|state| state.fork_of(self.hello.vm).is_some_and(is_newest)))
-                    .await,
+                timeout(
+                    CATCH_UP_TIMEOUT,
+                    states.wait_for(|state| state.vm(self.hello.vm).fork().is_some_and(is_newest)),
+                )
+                .await,
             );
         }
         let (replicas, replica) = (self.replicas.clone(), replica.clone());

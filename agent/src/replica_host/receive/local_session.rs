@@ -16,7 +16,7 @@ impl Receiver {
     /// Returns the replica of `vm`. Fails unless the VM is failed over to this host at the assignment `epoch`.
     pub(super) fn local_replica<'a>(&self, state: &'a State, vm: VmId, epoch: Epoch) -> Result<&'a Replica, Refusal> {
         let is_hosted_here = |replica: &&Replica| replica.holder == self.node.me && replica.epoch == epoch;
-        state.replicas.get(&vm).filter(is_hosted_here).filter(|_| state.makes_own_points(vm)).ok_or_else(|| {
+        state.vm(vm).replica().filter(is_hosted_here).filter(|_| state.vm(vm).makes_own_points()).ok_or_else(|| {
             Refusal::new(
                 Class::Refused,
                 Code::StaleEpoch.word(),
@@ -47,7 +47,7 @@ impl Receiver {
             Ok((guard, prepared.and_then(|prepared| this.replicas.space.check_shortage(vm).map(|()| prepared))))
         })
         .await?;
-        let fork = state.fork_of(vm).map(|fork| fork.number);
+        let fork = state.vm(vm).fork().map(|fork| fork.number);
         let welcome = self.build_welcome(vm, epoch, guard, prepared).await?;
         Ok((
             AdmittedSession { vm, source: super::Source::Primary(site), key, epochs, store, local_fork: fork },
@@ -60,7 +60,7 @@ impl Receiver {
     pub(super) fn check_local_session(&self, admitted: &AdmittedSession) -> Result<Replica, Refusal> {
         let state = self.node.state();
         let replica = self.local_replica(&state, admitted.vm, admitted.epochs.assignment)?;
-        if state.fork_of(admitted.vm).map(|fork| fork.number) != admitted.local_fork {
+        if state.vm(admitted.vm).fork().map(|fork| fork.number) != admitted.local_fork {
             return Err(Refusal::new(
                 Class::Refused,
                 Code::StaleEpoch.word(),

@@ -138,8 +138,8 @@ impl Receiver {
         let answer = async |request| {
             let state = self.node.state();
             let replica = state
-                .replicas
-                .get(&vm)
+                .vm(vm)
+                .replica()
                 .filter(|replica| replica.holder == holder && replica.in_sync.contains(&self.node.me));
             self.answer_upload(replica.ok_or_else(out_of_order_error)?, &session, request).await
         };
@@ -190,8 +190,9 @@ impl Receiver {
     ) -> Result<RoundAnswer, Refusal> {
         let state = self.node.state();
         let vm = replica.vm.id;
-        let start = state.vm(vm).promotion.ok_or_else(out_of_order_error)?.point;
-        let base_hint = if are_recent { state.outbound(vm).ok_or_else(out_of_order_error)?.point } else { Some(start) };
+        let start = state.vm(vm).failover().ok_or_else(out_of_order_error)?.point;
+        let base_hint =
+            if are_recent { state.vm(vm).outbound().ok_or_else(out_of_order_error)?.point } else { Some(start) };
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         let this = self.clone();
         blocking(move || {

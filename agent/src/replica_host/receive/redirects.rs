@@ -7,7 +7,6 @@ use landfall_proto::message::data::DataAnswer;
 use landfall_proto::model::{DiskSpec, Replica};
 use landfall_replica::folder::ReplicaStore;
 use landfall_store::state::State;
-use landfall_store::state::selftest::check_selftest_size;
 
 use super::{AdmittedSession, Receiver};
 use crate::codes;
@@ -32,10 +31,10 @@ impl Receiver {
         let larger: Vec<DiskSpec> = disks.iter().filter(|disk| disk.bytes > largest).cloned().collect();
         let state = self.node.state();
         check_limits(&larger)?;
-        check_selftest_size(&state, store.manifest().vm, disks)?;
+        state.vm(store.manifest().vm).check_selftest_size(disks)?;
         larger.iter().try_for_each(|disk| zeroes::check_local(&self.node, disk))?;
         // Other hosts precompute the hashes of empty space only for disks in the cluster's record of the replica.
-        let Some(replica) = state.replicas.get(&store.manifest().vm) else { return Ok(()) };
+        let Some(replica) = state.vm(store.manifest().vm).replica() else { return Ok(()) };
         for disk in larger.iter().filter(|disk| replica.vm.disks.contains(disk)) {
             replica.in_sync.iter().try_for_each(|member| zeroes::check_member(&self.node, *member, disk))?;
         }
@@ -54,8 +53,8 @@ impl Receiver {
     pub(super) fn error_answer(&self, admitted: &AdmittedSession, refusal: Refusal) -> DataAnswer {
         let state = self.node.state();
         let new_location = state
-            .replicas
-            .get(&admitted.vm)
+            .vm(admitted.vm)
+            .replica()
             .filter(|replica| replica.receiver() != self.node.me || replica.epoch != admitted.epochs.assignment)
             .and_then(|replica| self.redirect_location(&state, replica));
         match new_location {

@@ -13,7 +13,7 @@ use crate::node::Node;
 /// Returns an error if a failover blocks data from the primary: the VM is failed over, its old disks are still being
 /// imported, or the points of a cancelled failover are still being archived.
 pub(super) fn failed_over_error(state: &State, replica: &Replica, node: &Node) -> Option<Refusal> {
-    if state.vm(replica.vm.id).returning.is_some() {
+    if state.vm(replica.vm.id).returning().is_some() {
         if let Some(fault) = reversal_error(node.failover_progress.lock().get(&replica.vm.id)) {
             return Some(fault);
         }
@@ -23,7 +23,7 @@ pub(super) fn failed_over_error(state: &State, replica: &Replica, node: &Node) -
             Refusal::new(Class::Unreachable, codes::RETURNING, message).remedy("this is retried automatically"),
         );
     }
-    if state.must_fork_back(replica.vm.id) {
+    if state.vm(replica.vm.id).must_fork_back() {
         let message = format!(
             "the replica site is still archiving the recovery points from the cancelled failover of {}",
             replica.vm.name
@@ -31,7 +31,7 @@ pub(super) fn failed_over_error(state: &State, replica: &Replica, node: &Node) -
         let refusal = Refusal::new(Class::Unreachable, codes::RETURNING, message);
         return Some(refusal.remedy("this is retried automatically"));
     }
-    (state.vm(replica.vm.id).is_failed_over() || state.site.awaits_start(replica.vm.id)).then(|| {
+    (state.vm(replica.vm.id).is_failed_over() || state.runs.awaits_start(replica.vm.id)).then(|| {
         Refusal::new(
             Class::Refused,
             Code::FailedOver.word(),

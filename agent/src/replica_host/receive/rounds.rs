@@ -18,9 +18,6 @@ use landfall_replica::home::sources::{RoundSource, offer_renamed};
 use landfall_replica::image::change_set::logged_bytes;
 use landfall_replica::pack::{Packer, carried_bytes};
 use landfall_store::state::Outbound;
-use landfall_store::state::last_images::serves_disks;
-use landfall_store::state::restore_targets::pinned_points;
-use landfall_store::state::run_options::choices_of;
 use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::oneshot;
@@ -143,7 +140,7 @@ impl Receiver {
             }
         };
         let mut states = self.node.consensus.watch_state();
-        let ended = async { _ = states.wait_for(|state| state.outbound(home.vm).is_none()).await };
+        let ended = async { _ = states.wait_for(|state| state.vm(home.vm).outbound().is_none()).await };
         let served = tokio::select! {
             served = serving => served,
             _ = replaced => Ok(()),
@@ -161,7 +158,8 @@ impl Receiver {
         let settings = state.resolved_settings();
         let limit = &settings.bandwidth_limit;
         let site_rate = pacing::node_rate(limit.at(clock.wall()).bytes(), pacing::sending_nodes(&state));
-        let vm_rate = state.sending(vm).and_then(|sending| sending.limit?.at(limit.zone.local(clock.wall())).bytes());
+        let vm_rate =
+            state.vm(vm).sending().and_then(|sending| sending.limit?.at(limit.zone.local(clock.wall())).bytes());
         let site_delay = site_rate.map(|rate| self.rounds.bucket.lock().reserve(clock.now(), bytes, rate));
         site_delay.max(vm_rate.map(|rate| vm_bucket.reserve(clock.now(), bytes, rate))).unwrap_or_default()
     }
@@ -172,7 +170,7 @@ impl Receiver {
         let replica = assignment::replica_sent_by(&state, home.site, home.vm)?;
         let is_here =
             replica.holder == self.node.me && assignment::peer_ca_fingerprint(&state, home.site, &home.key).is_some();
-        let outbound = state.outbound(home.vm).filter(|_| is_here).ok_or_else(|| {
+        let outbound = state.vm(home.vm).outbound().filter(|_| is_here).ok_or_else(|| {
             Refusal::new(
                 Class::Refused,
                 codes::NO_RUN,
@@ -190,7 +188,7 @@ impl Receiver {
         let replica = assignment::replica_readable_by(&state, home.site, home.vm)?;
         let may_read = replica.in_sync.contains(&self.node.me)
             && assignment::peer_ca_fingerprint(&state, home.site, &home.key).is_some()
-            && pinned_points(&state, home.vm).next().is_some();
+            && state.vm(home.vm).pinned_points().next().is_some();
         may_read.then(|| replica.clone()).ok_or_else(|| Refusal::not_found("replica", &home.vm.to_string()))
     }
 
@@ -205,7 +203,7 @@ impl Receiver {
             return self.read_open_point(home.vm, session, request).await;
         };
         let state = self.node.state();
-        pinned_points(&state, home.vm).find(|pinned| *pinned == point).ok_or_else(out_of_order_error)?;
+        state.vm(home.vm).pinned_points().find(|pinned| *pinned == point).ok_or_else(out_of_order_error)?;
         let pinned = self.replicas.store(&replica).await?.lock().await.pin(Some(point.sequence))?;
         session.lock().offer = Some(offer_renamed(pinned, &names)?);
         Ok(RoundAnswer::Target(has_all_copies(&state, &replica)))
@@ -270,7 +268,7 @@ impl Receiver {
     /// Returns the options that the operator chose for the failback of `vm`.
     pub(super) fn failback_choices(&self, vm: VmId) -> RunChoices {
         let state = self.node.state();
-        state.site.run_of(vm).map(|(run, _)| choices_of(&state, run)).unwrap_or_default()
+        state.runs.run_of(vm).map(|(run, _)| state.runs.choices_of(run)).unwrap_or_default()
     }
 
     async fn open_point(
@@ -285,7 +283,7 @@ impl Receiver {
         if !outbound.is_last {
             self.senders.serve_disks_if_full(vm).await?;
         }
-        if serves_disks(&self.node.state(), vm) {
+        if self.node.state().vm(vm).serves_disks() {
             let offered = self.senders.open_live(vm, outbound, requested_point).await?;
             let mut session = session.lock();
             (session.offer, session.live) = (None, Some(offered.round.point.root));
@@ -309,7 +307,7 @@ impl Receiver {
         let offered = OfferedPoint {
             round: Round { point, taken_at: entry.taken_at },
             disks: entry.specs(),
-            vm: state.sending(vm).ok_or_else(out_of_order_error)?.vm,
+            vm: state.vm(vm).sending().ok_or_else(out_of_order_error)?.vm,
             was_off: entry.consistency == Consistency::Off,
             has_all_copies: has_all_copies(&state, replica),
             may_tear: choices.in_place,

@@ -9,8 +9,6 @@ use landfall_proto::model::{PromotionId, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::extension;
-use landfall_store::state::extension::forwarding::{check_forwarder, refuse_direct};
 
 use super::rejections::{failed_over_error, stopped_error};
 use super::{AdmittedSession, Receiver};
@@ -35,12 +33,12 @@ impl Source {
 
     /// Returns the primary site on whose behalf the data of `vm` is sent. Fails if the VM has another sender now.
     pub(super) fn primary_site<'a>(&'a self, state: &'a State, vm: VmId) -> Result<&'a Fqdn, Refusal> {
-        let home = extension(state, vm).map(|row| &row.chain.home);
+        let home = state.vm(vm).extension().map(|row| &row.chain.home);
         match self {
-            Self::Primary(site) if home == Some(site) => refuse_direct(state, vm).map(|()| site),
+            Self::Primary(site) if home == Some(site) => state.vm(vm).refuse_direct().map(|()| site),
             Self::Primary(site) => Ok(site),
             Self::Forwarder(site, failover) => {
-                check_forwarder(state, vm, site, *failover).map(|()| home.unwrap_or(site))
+                state.vm(vm).check_forwarder(site, *failover).map(|()| home.unwrap_or(site))
             }
         }
     }
@@ -60,7 +58,7 @@ impl Receiver {
         vm: VmId,
         welcome: &Welcome,
     ) -> Result<(), Refusal> {
-        let is_forwarded = extension(&self.node.state(), vm).is_some_and(|row| row.may_be_forwarded(None));
+        let is_forwarded = self.node.state().vm(vm).extension().is_some_and(|row| row.may_be_forwarded(None));
         let (Source::Primary(site), Welcome::Ready { points, .. }, true) = (source, welcome, is_forwarded) else {
             return Ok(());
         };

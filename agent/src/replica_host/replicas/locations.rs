@@ -10,7 +10,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::relocation::has_arrived;
 use landfall_store::State;
-use landfall_store::state::storage_moves::storage_move;
 use parking_lot::Mutex;
 
 use crate::codes;
@@ -41,7 +40,7 @@ impl Locations {
     pub(crate) fn location(&self, storage: &StorageName, vm: VmId) -> StorageName {
         // Read this first: an entry is removed only after the committed state has it.
         let uncommitted = self.uncommitted.lock().get(&vm).cloned();
-        let committed = || storage_move(&self.node.state(), vm)?.locations.get(&self.node.me).cloned();
+        let committed = || self.node.state().vm(vm).storage_move()?.locations.get(&self.node.me).cloned();
         uncommitted.or_else(committed).unwrap_or_else(|| storage.clone())
     }
 
@@ -112,7 +111,7 @@ impl Locations {
 
     /// Like `find_replica`, but uses only the committed state and the cache, without scanning the disks.
     pub(crate) fn cached_replica(&self, state: &State, vm: VmId) -> Option<Replica> {
-        state.replicas.get(&vm).cloned().or_else(|| {
+        state.vm(vm).replica().cloned().or_else(|| {
             let (storage, epoch) = self.former_replicas.lock().get(&vm).cloned()?;
             placeholder_replica(state, vm, self.node.me, storage, epoch)
         })
@@ -122,13 +121,13 @@ impl Locations {
     /// have moved to this site.
     pub(crate) fn test_folders(&self, state: &State, filter: impl Fn(VmId) -> bool) -> Vec<(VmId, PathBuf)> {
         let vm_folders = |vm: VmId| {
-            let location = state.replicas.get(&vm).map(|replica| self.location(&replica.storage, vm));
+            let location = state.vm(vm).replica().map(|replica| self.location(&replica.storage, vm));
             let mut folders = self.candidate_folders(vm);
             folders.retain(|(storage, _)| location.as_ref().is_none_or(|location| location == storage));
             folders.into_iter().map(move |(_, folder)| (vm, folder))
         };
-        let moved = state.lineages.keys().filter(|vm| !state.replicas.contains(vm));
-        state.replicas.keys().chain(moved).copied().filter(|vm| filter(*vm)).flat_map(vm_folders).collect()
+        let moved = state.vms.lineages.keys().filter(|vm| !state.vms.replicas.contains(vm));
+        state.vms.replicas.keys().chain(moved).copied().filter(|vm| filter(*vm)).flat_map(vm_folders).collect()
     }
 
     /// Forgets the VM's former replica if `replica` uses another storage location. Returns true in that case, and the

@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the VMs whose replica or failover differs between the earlier state `before` and `state`.
 fn changed_since(state: &State, before: &State) -> BTreeSet<VmId> {
-    let mut changed = state.replicas.changed_since(&before.replicas);
+    let mut changed = state.vms.replicas.changed_since(&before.vms.replicas);
     changed.extend(state.runs_changed_since(before));
     changed
 }
@@ -82,7 +82,7 @@ impl Registrar {
         let replicas: BTreeSet<VmId> = replicas.filter(&filter).collect();
         let failed_over = listed.iter().filter(|report| report.role == VmRole::FailedOver).map(|report| report.vm.id);
         let failed_over: BTreeSet<VmId> = failed_over.collect();
-        let selected_replicas = state.replicas.iter().filter(|(vm, _)| filter(vm)).map(|(_, replica)| replica);
+        let selected_replicas = state.vms.replicas.iter().filter(|(vm, _)| filter(vm)).map(|(_, replica)| replica);
         for replica in selected_replicas.filter(|replica| replica.receiver() == self.node.me) {
             let vm = replica.vm.id;
             if state.vm(vm).is_pinned() || failed_over.contains(&vm) {
@@ -116,12 +116,12 @@ impl Registrar {
                 Err(_) => tracing::warn!(%vm, "timed out registering a replica with the VM service"),
             }
         }
-        names.retain(|vm, _| state.replicas.contains(vm));
+        names.retain(|vm, _| state.vms.replicas.contains(vm));
         self.close_unassigned(state, &filter).await;
         let registered = self.node.registered.latest();
         self.unregistered.lock().retain(|vm| listed.iter().any(|report| report.vm.id == *vm));
         let is_hosted_here =
-            |vm: &VmId| state.replicas.get(vm).is_some_and(|replica| replica.receiver() == self.node.me);
+            |vm: &VmId| state.vms.replicas.get(vm).is_some_and(|replica| replica.receiver() == self.node.me);
         let obsolete: BTreeSet<VmId> =
             replicas.into_iter().filter(|vm| !is_hosted_here(vm) && !self.unregistered.lock().contains(vm)).collect();
         if !obsolete.is_empty() && self.node.consensus.status().leader.is_some() {
@@ -140,8 +140,9 @@ impl Registrar {
         let is_assigned = |vm: &VmId| {
             let me = self.node.me;
             // During a reversal, the new replica host may be copying retained points from this node.
-            state.vm(*vm).returning.is_some()
+            state.vm(*vm).returning().is_some()
                 || state
+                    .vms
                     .replicas
                     .get(vm)
                     .is_some_and(|replica| replica.is_kept_at(me) || replica.copying_since(me).is_some())
@@ -149,8 +150,8 @@ impl Registrar {
         // A former replica is opened on demand, and stays open while it is in use.
         let is_used = |vm: &VmId, store: &SharedStore| {
             let is_wanted =
-                self.stores.has_readers(*vm) || state.vm(*vm).test.is_some() || Arc::strong_count(store) > 1;
-            is_wanted && !state.replicas.contains(vm) && self.stores.locations.is_former(*vm)
+                self.stores.has_readers(*vm) || state.vm(*vm).test().is_some() || Arc::strong_count(store) > 1;
+            is_wanted && !state.vms.replicas.contains(vm) && self.stores.locations.is_former(*vm)
         };
         let should_close = |(vm, store): &(&VmId, &SharedStore)| filter(vm) && !is_assigned(vm) && !is_used(vm, store);
         let to_close: Vec<VmId> =

@@ -102,9 +102,9 @@ impl Statistics {
         let state = self.node.state();
         let mut copies = vec![self.node.name.clone()];
         if let Some(replica) =
-            state.replicas.get(&store.manifest().vm).filter(|record| record.in_sync.contains(&self.node.me))
+            state.vm(store.manifest().vm).replica().filter(|record| record.in_sync.contains(&self.node.me))
         {
-            let members = replica.in_sync.iter().filter_map(|member| state.members.get(member));
+            let members = replica.in_sync.iter().filter_map(|member| state.cluster.members.get(member));
             copies = members.map(|member| member.node.clone()).collect();
         }
         let mut points = store.points();
@@ -210,7 +210,7 @@ impl Statistics {
 
 /// Removes the recovery points of a cancelled failover from `points`, until the fork back to the primary's last point.
 pub(super) fn hide_cancelled(state: &State, vm: VmId, points: &mut Vec<Point>) {
-    if state.must_fork_back(vm) && points.iter().any(|point| !state.is_own_point(vm, point.sequence)) {
-        points.retain(|point| !state.is_own_point(vm, point.sequence));
+    if state.vm(vm).must_fork_back() && points.iter().any(|point| !state.vm(vm).is_own_point(point.sequence)) {
+        points.retain(|point| !state.vm(vm).is_own_point(point.sequence));
     }
 }

@@ -21,8 +21,6 @@ use landfall_replica::folder::removal::VmFolder;
 use landfall_replica::folder::trail::Trail;
 use landfall_replica::image::durable::fault;
 use landfall_store::State;
-use landfall_store::state::imports::imported;
-use landfall_store::state::replica_record::replica_record;
 use landfall_vm::config::StorageConfig;
 
 use crate::codes;
@@ -178,24 +176,24 @@ pub(crate) fn make_way(state: &State, folder: &Path, vm: VmId) -> Result<(), Ref
 /// blocking I/O.
 pub(super) fn claim(node: &Node, folder: &Path, vm: VmId) -> Result<(), Refusal> {
     let state = node.state();
-    let Some(replica) = state.replicas.get(&vm) else { return Ok(()) };
+    let Some(replica) = state.vm(vm).replica() else { return Ok(()) };
     make_way(&state, folder, vm)?;
     if !needs_claim(&state, folder, vm) || !folder.join(MANIFEST).exists() {
         return Ok(());
     }
     claim_folder(folder, replica.epoch)?;
-    state.running(vm).map_or(Ok(()), |run| disown_start(folder, run.id))?;
+    state.vm(vm).running().map_or(Ok(()), |run| disown_start(folder, run.id))?;
     // Under the old record, the next point would look like one of the other installation that was not imported.
     current_record(node, &state, vm).map_or(Ok(()), |record| write_record(folder, &record))
 }
 
 pub(super) fn current_record(node: &Node, state: &State, vm: VmId) -> Option<ReplicaRecord> {
-    replica_record(state, vm, node.retention_clock.now(), node.config.testing.day_ms())
+    state.vm(vm).replica_record(node.retention_clock.now(), node.config.testing.day_ms())
 }
 
 pub(super) fn needs_claim(state: &State, folder: &Path, vm: VmId) -> bool {
     match read_record(folder, vm).ok().flatten() {
         Some(record) => !is_own(state, &record),
-        None => imported(state, vm).is_some() || is_earlier_folder(state, folder, vm),
+        None => state.vm(vm).imported().is_some() || is_earlier_folder(state, folder, vm),
     }
 }

@@ -1,7 +1,7 @@
 //! Opens and closes the stores of this node's replicas, tracks who uses them, and applies committed forks.
 //!
 //! A *fork* lists an older recovery point again as the newest, so that later change sets build on it. See
-//! `store/src/state/forks.rs`.
+//! `store/src/state/vms/history/ancestry.rs`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,8 +19,7 @@ use landfall_replica::folder::leftover::{self, manifest_of};
 use landfall_replica::folder::reclaim::count_folds;
 use landfall_replica::folder::{Manifest, ReplicaStore};
 use landfall_store::State;
-use landfall_store::state::rebuild::lost_points;
-use landfall_store::state::restore_targets::is_relisting;
+use landfall_store::state::is_relisting;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -230,7 +229,7 @@ impl Stores {
     /// Applies the latest committed fork to `store`, if it is not applied yet. Performs blocking I/O.
     pub(crate) fn apply_fork(&self, replica: &Replica, store: &mut ReplicaStore) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        let fork = self.node.state().fork_of(vm).filter(|fork| !store.has_fork(fork.number));
+        let fork = self.node.state().vm(vm).fork().filter(|fork| !store.has_fork(fork.number));
         // A node that is receiving a new full copy has no earlier point to fork from.
         let Some(fork) = fork.filter(|_| replica.seeding.is_none()) else { return Ok(()) };
         let result = match is_relisting(&fork) {
@@ -257,7 +256,7 @@ impl Stores {
     /// Returns the recovery points, traffic and errors of this node's copy of a replica. Opens the store if necessary.
     pub async fn stats(self: &Arc<Self>, vm: VmId) -> Option<HolderFigures> {
         let state = self.node.state();
-        let replica = state.replicas.get(&vm)?;
+        let replica = state.vm(vm).replica()?;
         if !replica.is_kept_at(self.node.me) {
             return self.stale_copy_stats(&state, replica).await;
         }
@@ -271,7 +270,7 @@ impl Stores {
         // newest cached point may be the wrong one to use.
         let has_fork = |stats: &HolderFigures| {
             let newest = stats.points.last().map_or(u64::MAX, |point| point.sequence);
-            state.fork_of(vm).is_none_or(|fork| fork.run.is_some() || is_relisting(&fork) || newest >= fork.number)
+            state.vm(vm).fork().is_none_or(|fork| fork.run.is_some() || is_relisting(&fork) || newest >= fork.number)
         };
         if let Some(stats) = self.statistics.cached_stats(vm, replica.epoch).filter(has_fork) {
             return Some(stats);
@@ -296,7 +295,7 @@ impl Stores {
         let store = self.store(replica).await.ok()?;
         self.refresh_stats(vm, replica.epoch, &*store.lock().await);
         let stats = self.statistics.cached_stats(vm, replica.epoch);
-        if !self.node.state().replicas.get(&vm).is_some_and(|current| current.is_kept_at(self.node.me)) {
+        if !self.node.state().vm(vm).replica().is_some_and(|current| current.is_kept_at(self.node.me)) {
             self.close(vm).await;
         }
         stats
@@ -356,7 +355,7 @@ impl Stores {
         local: &Manifest,
         replacement: Option<&Manifest>,
     ) -> Result<(), Refusal> {
-        let lost = lost_points(&self.node.state(), local.vm, self.node.retention_clock.now());
+        let lost = self.node.state().vm(local.vm).lost_points(self.node.retention_clock.now());
         let is_only_here =
             |point: &&PointName| has_point(local, point) && !replacement.is_some_and(|other| has_point(other, point));
         let Some(point) = lost.iter().find(is_only_here) else { return Ok(()) };

@@ -117,7 +117,7 @@ impl IncomingTransfer<'_> {
         let (vm, me, purpose) = (self.replica.vm.id, self.node.me, self.purpose);
         tracing::info!(vm = %self.replica.vm.name, %broken, "the copy is complete; waiting for the replica host to commit it");
         self.wait_while_assigned().await;
-        match self.node.state().replicas.get(&vm) {
+        match self.node.state().vm(vm).replica() {
             Some(replica) if purpose == Purpose::Hold && replica.holder == me => Ok(CopyAnswer::Handed(replica.epoch)),
             Some(replica) if purpose == Purpose::Join && replica.in_sync.contains(&me) => Ok(CopyAnswer::Admitted),
             _ => Err(broken),
@@ -127,7 +127,7 @@ impl IncomingTransfer<'_> {
     async fn wait_while_assigned(&self) {
         let is_assigned = |replica: &Replica| self.purpose.is_assigned(replica, self.node.me);
         let mut states = self.node.consensus.watch_state();
-        let settled = states.wait_for(|state| !state.replicas.get(&self.replica.vm.id).is_some_and(is_assigned));
+        let settled = states.wait_for(|state| !state.vm(self.replica.vm.id).replica().is_some_and(is_assigned));
         drop(timeout(IO_TIMEOUT, settled).await);
     }
 
@@ -226,7 +226,7 @@ impl IncomingTransfer<'_> {
 /// opening fails, the first session reports why.
 fn open_copied_replica(node: &Node, replicas: &Replicas, vm: VmId, state: Option<Arc<State>>) {
     let is_hosted_here = |replica: &Replica| replica.receiver() == node.me;
-    let Some(replica) = state.and_then(|state| state.replicas.get(&vm).cloned()).filter(is_hosted_here) else { return };
+    let Some(replica) = state.and_then(|state| state.vm(vm).replica().cloned()).filter(is_hosted_here) else { return };
     let replicas = replicas.clone();
     node.tasks.spawn(async move { drop(replicas.store(&replica).await) });
 }

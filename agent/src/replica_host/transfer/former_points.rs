@@ -22,10 +22,10 @@ const RETRY_MINUTES: u64 = 3;
 /// Returns the kept, labelled and held points of `vm`, which this site must retain.
 fn retained_points(node: &Node, vm: VmId) -> Vec<PointName> {
     let state = node.state();
-    let kept = state.site.kept_of(vm).map(|(sequence, kept)| PointName { sequence, root: kept.root });
+    let kept = state.vm(vm).kept_points().map(|(sequence, kept)| PointName { sequence, root: kept.root });
     let now = node.retention_clock.now();
-    let held = landfall_store::state::unusual_change::change_holds(&state, vm, now).into_iter().map(|hold| hold.point);
-    kept.chain(state.site.labels_of(vm, now).map(|label| label.point)).chain(held).collect()
+    let held = state.vm(vm).change_holds(now).into_iter().map(|hold| hold.point);
+    kept.chain(state.vm(vm).labels(now).map(|label| label.point)).chain(held).collect()
 }
 
 /// Replaces this host's folder of `replica` with that of another host that has more of the retained points.
@@ -34,7 +34,7 @@ pub(crate) async fn fetch_kept_points(replicas: &Replicas, replica: &Replica) ->
     let vm = replica.vm.id;
     let state = node.state();
     let mut failure = None;
-    for host in state.members.values().filter(|member| !member.witness && member.id != node.me) {
+    for host in state.cluster.members.values().filter(|member| !member.witness && member.id != node.me) {
         let folder = replicas.folder(&replica.storage, vm)?;
         let local = blocking(move || Ok(manifest_of(&folder, vm))).await?;
         let (present, missing): (Vec<_>, Vec<_>) = retained_points(node, vm)

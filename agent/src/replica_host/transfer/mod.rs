@@ -96,7 +96,7 @@ async fn copy_next(replicas: &Replicas, purpose: Purpose, failures: &mut BTreeMa
         failures.get(&(replica.vm.id, assigned_at)).map_or(0, |tries| tries.count)
     };
     let next =
-        state.replicas.values().filter(|replica| purpose.is_assigned(replica, node.me)).min_by_key(failure_count);
+        state.vms.replicas.values().filter(|replica| purpose.is_assigned(replica, node.me)).min_by_key(failure_count);
     let Some(replica) = next.cloned() else {
         failures.clear();
         return;

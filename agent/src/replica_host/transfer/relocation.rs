@@ -18,7 +18,6 @@ use landfall_replica::folder::removal::VmFolder;
 use landfall_replica::image::durable;
 use landfall_replica::image::room::{self, Reservation};
 use landfall_store::State;
-use landfall_store::state::storage_moves::{permit_for, storage_move};
 use tokio::time::{Instant, sleep};
 
 use super::IO_TIMEOUT;
@@ -44,7 +43,7 @@ const PASSES_MAX: u32 = 12;
 
 /// Starts the worker that moves replicas between this node's storage locations.
 pub(super) fn start(replicas: &Replicas) {
-    let wake = Wake::on_commit(CHECK_INTERVAL).only_if(|state| !state.replicas.is_empty());
+    let wake = Wake::on_commit(CHECK_INTERVAL).only_if(|state| !state.vms.replicas.is_empty());
     replicas
         .node()
         .start_worker("storage-moves", wake, replicas, |replicas, swept_at| Box::pin(advance(replicas, swept_at)));
@@ -53,6 +52,7 @@ pub(super) fn start(replicas: &Replicas) {
 async fn advance(replicas: &Replicas, swept_at: &mut Option<Instant>) -> Result<(), Refusal> {
     let state = replicas.node().state();
     let moves: Vec<(Replica, StorageName)> = state
+        .vms
         .replicas
         .values()
         .filter_map(|replica| Some((replica.clone(), pending_destination(replicas, &state, replica.vm.id)?)))
@@ -69,7 +69,7 @@ async fn advance(replicas: &Replicas, swept_at: &mut Option<Instant>) -> Result<
     end_complete_moves(replicas).await?;
     if swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
         *swept_at = Some(Instant::now());
-        for replica in state.replicas.values() {
+        for replica in state.vms.replicas.values() {
             remove_leftovers(replicas, replica.vm.id).await?;
         }
     }
@@ -79,8 +79,8 @@ async fn advance(replicas: &Replicas, swept_at: &mut Option<Instant>) -> Result<
 /// Returns the location to which this node has yet to move its copy of the replica of `vm`.
 fn pending_destination(replicas: &Replicas, state: &State, vm: VmId) -> Option<StorageName> {
     let me = replicas.node().me;
-    let row = storage_move(state, vm)?;
-    let replica = state.replicas.get(&vm)?;
+    let row = state.vm(vm).storage_move()?;
+    let replica = state.vm(vm).replica()?;
     let has_arrived = replicas.locations.location(&replica.storage, vm) == row.to;
     (replica.is_kept_at(me) && !has_arrived && !row.failures.contains_key(&me)).then(|| row.to.clone())
 }
@@ -89,9 +89,9 @@ fn pending_destination(replicas: &Replicas, state: &State, vm: VmId) -> Option<S
 fn may_copy(replicas: &Replicas, vm: VmId, to: &StorageName) -> bool {
     let state = replicas.node().state();
     let record = state.vm(vm);
-    let is_rebuilt = record.replica.is_some_and(|replica| replica.seeding.is_some());
+    let is_rebuilt = record.replica().is_some_and(|replica| replica.seeding.is_some());
     pending_destination(replicas, &state, vm).as_ref() == Some(to)
-        && !(record.is_pinned() || record.test.is_some() || is_rebuilt)
+        && !(record.is_pinned() || record.test().is_some() || is_rebuilt)
 }
 
 /// Uses the files in `to` if the replica is there already: an operator has moved it, or the agent stopped after the
@@ -118,8 +118,8 @@ async fn commit(node: &Node, vm: VmId, step: StorageStep) -> Result<(), Refusal>
 /// replica any more.
 pub(crate) async fn forget_removed_location(node: &Node, primary: &Fqdn, vm: VmId) -> Result<(), Refusal> {
     let state = node.state();
-    let (usual, earlier) = (state.permit(primary)?.storage, permit_for(&state, primary, vm)?.storage);
-    if earlier == usual || state.replicas.contains(&vm) {
+    let (usual, earlier) = (state.site().permit(primary)?.storage, state.vm(vm).permit_for(primary)?.storage);
+    if earlier == usual || state.vm(vm).replica().is_some() {
         return Ok(());
     }
     // A host that reports no location is down or starting.
@@ -136,7 +136,7 @@ async fn commit_locations(replicas: &Replicas) -> Result<(), Refusal> {
     let node = replicas.node();
     let uncommitted = replicas.locations.uncommitted.lock().clone();
     for (vm, storage) in uncommitted {
-        let name = node.state().replicas.get(&vm).map(|replica| replica.vm.name.clone());
+        let name = node.state().vm(vm).replica().map(|replica| replica.vm.name.clone());
         if let Some(name) = name {
             commit(node, vm, StorageStep::Arrived(node.me, storage.clone())).await?;
             let message = format!("the replica of {name} is now in the storage location '{storage}' on this host");
@@ -152,9 +152,9 @@ async fn commit_locations(replicas: &Replicas) -> Result<(), Refusal> {
 async fn end_complete_moves(replicas: &Replicas) -> Result<(), Refusal> {
     let node = replicas.node();
     let state = node.state();
-    for replica in state.replicas.values().filter(|replica| replica.receiver() == node.me) {
+    for replica in state.vms.replicas.values().filter(|replica| replica.receiver() == node.me) {
         let vm = replica.vm.id;
-        if storage_move(&state, vm).is_some_and(|row| row.is_complete(&state, replica)) {
+        if state.vm(vm).storage_move().is_some_and(|row| row.is_complete(state.vm(vm), replica)) {
             commit(node, vm, StorageStep::Arrived(node.me, replicas.locations.location(&replica.storage, vm))).await?;
         }
     }
@@ -164,7 +164,7 @@ async fn end_complete_moves(replicas: &Replicas) -> Result<(), Refusal> {
 /// Deletes what moves have left in other locations. The location of the replica of `vm` must be committed.
 async fn remove_leftovers(replicas: &Replicas, vm: VmId) -> Result<(), Refusal> {
     let state = replicas.node().state();
-    let current = state.replicas.get(&vm).and_then(|replica| replicas.folder(&replica.storage, vm).ok());
+    let current = state.vm(vm).replica().and_then(|replica| replicas.folder(&replica.storage, vm).ok());
     let Some(current) = current else { return Ok(()) };
     let mut others = replicas.locations.candidate_folders(vm);
     others.retain(|(_, folder)| *folder != current);

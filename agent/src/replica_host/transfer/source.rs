@@ -108,7 +108,7 @@ impl SourceSession<'_> {
     /// that folder, and its copy would replace the recovery points of the outage.
     async fn ensure_has_run(&self, replica: &Replica) -> Result<(), Refusal> {
         let (state, vm) = (self.node.state(), replica.vm.id);
-        let Some(run) = state.running(vm).filter(|_| state.makes_own_points(vm)) else { return Ok(()) };
+        let Some(run) = state.vm(vm).running().filter(|_| state.vm(vm).makes_own_points()) else { return Ok(()) };
         let images = images_of(&self.replicas.folder(&replica.storage, vm)?, run.id);
         if blocking(move || Ok(images.exists())).await? {
             return Ok(());
@@ -134,7 +134,7 @@ impl SourceSession<'_> {
     fn check_assignment(&self) -> Result<Replica, Refusal> {
         let CopyParams { to, vm, epoch } = self.params;
         let state = self.node.state();
-        let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        let replica = state.vm(vm).replica().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         if replica.receiver() != self.node.me || replica.epoch != epoch || replica.copying_since(to).is_none() {
             let message = format!(
                 "this host is no longer assigned to copy the replica of {} to the requesting host (epoch {epoch})",
@@ -151,8 +151,8 @@ impl SourceSession<'_> {
         let state = self.node.state();
         let record = state.vm(vm);
         let is_for_caller =
-            |replica: &&Replica| record.returning.is_some() && replica.holder == to && replica.epoch == epoch;
-        let Some(replica) = record.replica.filter(is_for_caller) else { return Ok(None) };
+            |replica: &&Replica| record.returning().is_some() && replica.holder == to && replica.epoch == epoch;
+        let Some(replica) = record.replica().filter(is_for_caller) else { return Ok(None) };
         let folder = self.replicas.folder(&replica.storage, vm).ok();
         let manifest = blocking(move || Ok(folder.and_then(|folder| manifest_of(&folder, vm)))).await?;
         manifest

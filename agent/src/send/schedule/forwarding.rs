@@ -2,7 +2,6 @@
 
 use landfall_api::shapes::words::Activity;
 use landfall_proto::extension::{ChainState, ExtensionStep};
-use landfall_store::state::extension::extension;
 use tokio::time::sleep;
 
 use super::Sender;
@@ -31,10 +30,10 @@ impl Sender {
     /// Lets Near forward the VM, now that it has acknowledged a new point. Its earlier points may be older than Far's.
     pub(super) async fn activate_chain(&self) {
         let (state, vm) = (self.node.state(), self.primary.vm.id);
-        let chain = extension(&state, vm).map(|row| &row.chain);
+        let chain = state.vm(vm).extension().map(|row| &row.chain);
         let is_due = chain.is_some_and(|chain| chain.state == ChainState::Inactive && chain.near == self.primary.to);
         let has_point = self.spool.record.acknowledged.is_some() && !self.transport.is_holder_unconfirmed;
-        if is_due && has_point && state.primaries.contains(&vm) {
+        if is_due && has_point && state.vm(vm).primary().is_some() {
             let activation = ExtensionStep::Activate(self.primary.created_at).change(vm);
             if let Err(refusal) = self.node.proposer.commit_change(activation).await {
                 tracing::debug!(%vm, %refusal, "forwarding to the third site is not enabled yet");

@@ -52,7 +52,7 @@ impl Sender {
     /// error, because a site run gives up on a VM whose error persists.
     fn waits_for_shutdown(&self, error: &SessionError) -> bool {
         let has_code = |code: &str| matches!(error, SessionError::Here(refusal) if refusal.code == code);
-        let is_leaving = || self.node.state().awaits_last_point(self.primary.vm.id);
+        let is_leaving = || self.node.state().vm(self.primary.vm.id).awaits_last_point();
         let is_waiting = has_code(codes::VM_SHUTS_DOWN) || (has_code(codes::VM_FROZEN) && is_leaving());
         self.reporter.status.send_if_modified(|status| is_waiting && status.fault.take().is_some());
         is_waiting

@@ -58,7 +58,7 @@ pub(super) async fn export_seed(node: &Node, vm: VmId, folder: PathBuf, export: 
                 "run the command at the VM's primary site, and check that the VM service is running on the VM's host",
             )
     })?;
-    let primary = node.state().primaries.share(&vm);
+    let primary = node.state().vms.primaries.share(&vm);
     let excluded = primary.as_ref().map_or(&[][..], |primary| &primary.excluded);
     let fault = fault_beside_encrypted(report.fault.clone(), excluded, primary.as_ref().map(|primary| &primary.vm));
     if let Some(fault) = fault_beside_untracked(fault, excluded) {

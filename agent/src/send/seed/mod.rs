@@ -145,7 +145,7 @@ async fn import_seed(
     export: Arc<Export>,
 ) -> Result<Seed, Refusal> {
     let state = node.state();
-    let replica = state.replicas.get(&vm).filter(|replica| replica.receiver() == node.me).ok_or_else(|| {
+    let replica = state.vm(vm).replica().filter(|replica| replica.receiver() == node.me).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("{} is not the replica host of VM {vm}", node.name))
             .remedy(format!("run `landfall vm locate {vm}`, and import the seed on the host that it shows"))
             .field("vm")

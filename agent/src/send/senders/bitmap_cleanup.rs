@@ -39,11 +39,11 @@ async fn remove_unused_bitmaps(node: &Node, results: &mut BTreeMap<(VmId, u64), 
     for report in vms.iter().filter(|report| report.role == VmRole::Primary) {
         let (state, vm) = (node.state(), report.vm.id);
         // A node that has just joined does not yet know which VMs are replicated.
-        if !state.members.contains(&node.me) || state.primaries.contains(&vm) {
+        if !state.cluster.members.contains(&node.me) || state.vm(vm).primary().is_some() {
             continue;
         }
         // The VM's old images are being converted into a replica and must not change.
-        if state.replicas.contains(&vm) {
+        if state.vm(vm).replica().is_some() {
             continue;
         }
         let pause = match previous.get(&(vm, report.run)).copied() {

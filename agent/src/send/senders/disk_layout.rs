@@ -23,7 +23,7 @@ impl Senders {
     /// Propagates layout changes of the VMs that this node replicates, in one task per VM.
     pub(super) fn reconcile_layouts(&self, state: &State) {
         let node = self.node();
-        for primary in state.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
+        for primary in state.vms.primaries.values().filter(|primary| primary.sender == Some(node.me)) {
             let vm = primary.vm.id;
             let can_commit = can_change_layout(state, primary);
             let Some(report) = node
@@ -61,7 +61,7 @@ impl Senders {
     /// Returns the reason why a newly added disk of `vm` is not replicated, if there is such a disk.
     pub(crate) fn skipped_disk_error(&self, vm: VmId) -> Option<Refusal> {
         let (state, report) = (self.node().state(), self.node().vms.vm(vm)?);
-        let primary = state.sending(vm)?;
+        let primary = state.vm(vm).sending()?;
         let has_new = report.vm.disks.iter().any(|disk| unsupported_disks::is_new(&primary, &disk.target));
         let too_large = match Destination::from_primary(&state, &primary) {
             Destination::LocalReplica => failed_over::oversized_new_disks(&primary, &report).into_values().next(),
@@ -109,7 +109,7 @@ pub(super) fn can_change_layout(state: &State, primary: &Primary) -> bool {
     primary.rivals.is_empty()
         && primary.stopped.is_none()
         && !state.vm(vm).is_released()
-        && !state.site.inbound.contains(&vm)
+        && !state.vm(vm).inbound().is_some()
 }
 
 fn disk_bytes(vm: &VmSpec, target: &DiskTarget) -> Option<u64> {

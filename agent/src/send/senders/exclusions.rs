@@ -10,7 +10,6 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{DiskSpec, Primary, SiteChange};
 use landfall_proto::seam::Time;
 use landfall_store::State;
-use landfall_store::state::exclusions::exclusions;
 use landfall_vm::disk_origin::DiskOrigin;
 use landfall_vm::service::VmReport;
 use parking_lot::Mutex;
@@ -33,10 +32,11 @@ impl Senders {
         let now = node.outside.clock.now();
         self.exclusion_checks.lock().retain(|_, (.., at)| now.since(*at) < RECHECK_INTERVAL);
         let has_exclusions = |primary: &&Primary| {
-            !primary.excluded.is_empty() || exclusions(state, primary.vm.id).is_some_and(|all| !all.reused.is_empty())
+            !primary.excluded.is_empty()
+                || state.vm(primary.vm.id).exclusions().is_some_and(|all| !all.reused.is_empty())
         };
         let is_due = |primary: &&Primary| primary.sender == Some(node.me) && can_change_layout(state, primary);
-        for primary in state.primaries.values().filter(has_exclusions).filter(is_due) {
+        for primary in state.vms.primaries.values().filter(has_exclusions).filter(is_due) {
             let vm = primary.vm.id;
             let Some(report) = node.vms.vm(vm) else { continue };
             let is_checked =
@@ -72,7 +72,7 @@ impl Senders {
             let origin = origins.iter().find(|origin| origin.target == spec.target).cloned().or(reported);
             AttachedDisk { spec: spec.clone(), origin }
         };
-        let before = exclusions(&node.state(), vm).cloned().unwrap_or_default();
+        let before = node.state().vm(vm).exclusions().cloned().unwrap_or_default();
         let after = follow(&primary.excluded, &before, &Vec::from_iter(report.vm.disks.iter().map(attach)));
         if after == before {
             return Ok(());

@@ -1,6 +1,6 @@
 //! Creates recovery points of a failed-over VM by replicating it into the local replica from which it was started.
 //!
-//! Such a VM has no other destination. It uses an ordinary sender and replication settings ([`State::sending`]).
+//! Such a VM has no other destination. It uses an ordinary sender and replication settings (`VmRecord::sending`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +32,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// has to approve the disks.
 pub(super) fn sender_config(node: &Node, state: &State, vm: VmId) -> Option<Primary> {
     let primary = state
-        .sending(vm)
+        .vm(vm)
+        .sending()
         .filter(|sending| sending.sender == Some(node.me) && !Destination::from_primary(state, sending).is_peer())?;
     let report = node.vms.vm(vm).filter(|report| report.role == VmRole::FailedOver)?;
     // A faulty disk has no known size, so keep the committed layout. The sender reports the error.
@@ -63,7 +64,7 @@ impl Senders {
         let failovers = state.failovers();
         for current in failovers.filter_map(|vm| sender_config(node, state, vm.id)) {
             let vm = current.vm.id;
-            let Some(run) = state.running(vm).filter(|_| state.sending(vm).as_ref() != Some(&current)) else {
+            let Some(run) = state.vm(vm).running().filter(|_| state.vm(vm).sending().as_ref() != Some(&current)) else {
                 continue;
             };
             if self.try_begin_commit(vm) {
@@ -83,9 +84,9 @@ impl Senders {
     /// Returns a warning for each local failed-over VM whose recovery points have stopped or lack a disk.
     pub(super) fn failed_over_warnings(&self, state: &State) -> Vec<Note> {
         let note = |vm: VmId| {
-            let status = self.sender_status(vm).filter(|_| state.makes_own_points(vm))?;
+            let status = self.sender_status(vm).filter(|_| state.vm(vm).makes_own_points())?;
             let now = self.node().outside.clock.wall();
-            let forked_at = state.fork_of(vm).map(|fork| fork.at);
+            let forked_at = state.vm(vm).fork().map(|fork| fork.at);
             let fault = status.fault.filter(|fault| !is_due_to_boot(&fault.code, forked_at, now));
             let (summary, why) = match (fault, status.reading.0.left_out) {
                 (Some(fault), _) => ("the VM is failed over and is getting no new recovery points", fault),

@@ -15,8 +15,6 @@ use landfall_proto::message::control::SenderFigures;
 use landfall_proto::model::{Frequency, Primary};
 use landfall_store::State;
 use landfall_store::settings::Settings;
-use landfall_store::state::extension::forwarding::{forwarding_target, wanted_mark};
-use landfall_store::state::extension::{extension, extensions, live_chain};
 use parking_lot::Mutex;
 
 use super::startup::Purpose;
@@ -82,12 +80,12 @@ impl Forwarders {
 impl Senders {
     /// Returns the settings for forwarding `vm` from this host, without a sender epoch.
     fn forwarder_config(&self, state: &State, vm: VmId) -> Option<Primary> {
-        let to = forwarding_target(state, vm)?.clone();
-        let replica = state.replicas.get(&vm).filter(|replica| replica.holder == self.node.me)?;
+        let to = state.vm(vm).forwarding_target()?.clone();
+        let replica = state.vm(vm).replica().filter(|replica| replica.holder == self.node.me)?;
         let is_slow = u32::from(replica.frequency) > u32::from(Frequency::FiveMinutes);
         Some(Primary {
             // A failed-over VM may have other disks than it had at home.
-            vm: state.sending(vm).map_or_else(|| replica.vm.clone(), |sending| sending.vm),
+            vm: state.vm(vm).sending().map_or_else(|| replica.vm.clone(), |sending| sending.vm),
             to,
             frequency: if is_slow { replica.frequency } else { Frequency::FiveMinutes },
             recovery_points: replica.recovery_points,
@@ -95,7 +93,7 @@ impl Senders {
             sender_epoch: SenderEpoch::default(),
             rivals: BTreeSet::new(),
             stopped: None,
-            created_at: extension(state, vm)?.since,
+            created_at: state.vm(vm).extension()?.since,
             paused: None,
             resync: None,
             starts_at: None,
@@ -114,16 +112,16 @@ impl Senders {
         running.retain(|vm, Forwarder { sender, mark }| {
             let current = Primary { sender_epoch: SenderEpoch::default(), ..sender.primary.clone() };
             self.forwarder_config(state, *vm) == Some(current)
-                && wanted_mark(state, *vm) == *mark
+                && state.vm(*vm).wanted_mark() == *mark
                 && !sender.task.is_finished()
         });
-        for (vm, _) in extensions(state) {
+        for (vm, _) in state.vm_records().extensions() {
             let Some(primary) = self.forwarder_config(state, vm).filter(|_| !running.contains_key(&vm)) else {
                 continue;
             };
             // This epoch is higher than that of every earlier forwarder at this site.
             let (primary, mark) =
-                (Primary { sender_epoch: SenderEpoch(state.applied), ..primary }, wanted_mark(state, vm));
+                (Primary { sender_epoch: SenderEpoch(state.applied), ..primary }, state.vm(vm).wanted_mark());
             match self.start_sender(state, &primary, None, &Purpose::Forwarding(mark)) {
                 Ok(sender) => drop(running.insert(vm, Forwarder { sender, mark })),
                 Err(refusal) => tracing::warn!(%vm, %refusal, "failed to start forwarding a VM"),
@@ -143,8 +141,8 @@ impl Senders {
     }
 
     fn needs_forwarder_folder(&self, state: &State, vm: VmId) -> bool {
-        let is_near = live_chain(state, vm).is_some_and(|chain| state.cap() == Some(&chain.near));
-        is_near && state.replicas.get(&vm).is_some_and(|replica| replica.holder == self.node.me)
+        let is_near = state.vm(vm).live_chain().is_some_and(|chain| state.cap() == Some(&chain.near));
+        is_near && state.vm(vm).replica().is_some_and(|replica| replica.holder == self.node.me)
     }
 
     /// Deletes the folders of VMs that this host will not forward again, whenever that set changes.
@@ -153,8 +151,12 @@ impl Senders {
         if !self.node.consensus.has_caught_up() {
             return;
         }
-        let needed: BTreeSet<VmId> =
-            extensions(state).map(|(vm, _)| vm).filter(|vm| self.needs_forwarder_folder(state, *vm)).collect();
+        let needed: BTreeSet<VmId> = state
+            .vm_records()
+            .extensions()
+            .map(|(vm, _)| vm)
+            .filter(|vm| self.needs_forwarder_folder(state, *vm))
+            .collect();
         let before = self.forwarders.folders.lock().needed.replace(needed.clone());
         if before.is_some_and(|before| before.is_subset(&needed)) {
             return;

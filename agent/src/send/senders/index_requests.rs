@@ -12,7 +12,7 @@ impl Senders {
     /// Answers an index request from the node that now replicates `vm`.
     pub async fn serve_index_request(&self, vm: VmId, request: IndexRequest) -> ControlAnswer {
         let not_found = move || Refusal::not_found("index", &vm.to_string());
-        let Some(relationship) = self.node().state().primaries.get(&vm).map(|primary| primary.created_at) else {
+        let Some(relationship) = self.node().state().vm(vm).primary().map(|primary| primary.created_at) else {
             return ControlAnswer::Refused(not_found());
         };
         let sender_folder = self.sender_folder(vm);

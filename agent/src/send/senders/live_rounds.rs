@@ -15,7 +15,6 @@ use landfall_replica::folder::run::images_of;
 use landfall_replica::home::sources::RoundSource;
 use landfall_store::State;
 use landfall_store::state::Outbound;
-use landfall_store::state::last_images::serves_disks;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{Image, VmReport};
 use tokio::sync::OwnedMutexGuard;
@@ -43,7 +42,7 @@ impl Senders {
     /// Returns true if the failed-over `vm` gets no recovery points for lack of disk space.
     pub(crate) fn lacks_space(&self, vm: VmId) -> bool {
         let is_full = |fault: Refusal| [codes::DISK_FULL, codes::NO_ROOM].contains(&fault.code.as_str());
-        self.node().state().makes_own_points(vm)
+        self.node().state().vm(vm).makes_own_points()
             && (self.replicas.space.lacks_space(vm)
                 || self.sender_status(vm).and_then(|status| status.fault).is_some_and(is_full))
     }
@@ -51,7 +50,7 @@ impl Senders {
     async fn commit_live_source(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node().state();
         let (outbound, replica) =
-            state.outbound(vm).zip(state.replicas.get(&vm)).ok_or_else(transfer_restarted_error)?;
+            state.vm(vm).outbound().zip(state.vm(vm).replica()).ok_or_else(transfer_restarted_error)?;
         let mut store = self.replicas.store(replica).await?.lock_owned().await;
         // This also deletes the received parts of a recovery point that will never be completed.
         let newest =
@@ -65,9 +64,9 @@ impl Senders {
     fn checked_live_report(&self, vm: VmId) -> Result<(VmSpec, VmReport), Refusal> {
         let state = self.node().state();
         let report = self.node().vms.vm(vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-        let (replica, run) = state.replicas.get(&vm).zip(state.running(vm)).ok_or_else(transfer_restarted_error)?;
+        let (replica, run) = state.vm(vm).replica().zip(state.vm(vm).running()).ok_or_else(transfer_restarted_error)?;
         let folder = images_of(&self.replicas.folder(&replica.storage, vm)?, run.id);
-        let spec = report.vm.clone().without(state.site.excluded(vm));
+        let spec = report.vm.clone().without(state.vm(vm).excluded());
         let is_failover_image = |image: &Image| image.path == folder.join(format!("{}.qcow2", image.target));
         let is_sent = |image: &&Image| {
             is_disk_of_guest(image.target.as_str()) && spec.disks.iter().any(|disk| disk.target == image.target)
@@ -126,7 +125,8 @@ impl Senders {
     /// Removes the temporary files of finished failbacks once they are no longer in use.
     pub(super) fn clean_up_live_disks(&self, state: &State) {
         self.live_disks.lock().retain(|vm, live| {
-            let Some(mut live) = Arc::clone(live).try_lock_owned().ok().filter(|_| !serves_disks(state, *vm)) else {
+            let Some(mut live) = Arc::clone(live).try_lock_owned().ok().filter(|_| !state.vm(*vm).serves_disks())
+            else {
                 return true;
             };
             self.node().tasks.spawn(async move {
@@ -145,7 +145,7 @@ impl Senders {
 impl LiveRounds for Senders {
     async fn serve_disks_if_full(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node().state();
-        if serves_disks(&state, vm) || !self.lacks_space(vm) {
+        if state.vm(vm).serves_disks() || !self.lacks_space(vm) {
             return Ok(());
         }
         self.checked_live_report(vm)?;
@@ -161,7 +161,7 @@ impl LiveRounds for Senders {
         let opening = async {
             let mut live = self.shared_live_disks(vm).lock_owned().await;
             // Reuse the current view during the VM's shutdown, which a new capture must not overlap.
-            let reuse_view = live.is_new || self.node().state().stops_for_failback(vm).is_some();
+            let reuse_view = live.is_new || self.node().state().vm(vm).stops_for_failback().is_some();
             if !live.offered.as_ref().is_some_and(|offered| reuse_view || wanted == Some(offered.round.point)) {
                 live = self.refresh_live_disks(vm, live).await?;
             }

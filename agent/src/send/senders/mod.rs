@@ -29,7 +29,6 @@ use landfall_proto::message::control::{SenderFigures, Traffic};
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::State;
-use landfall_store::state::last_images::serves_disks;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
@@ -164,12 +163,12 @@ impl Senders {
         let is_off = |vm: &VmId| {
             self.node.vms.presence(*vm).flatten().is_some_and(|local| local.is_definition && !local.running)
         };
-        state.primaries.keys().copied().filter(is_off).for_each(|vm| self.trigger_cycle(vm));
+        state.vms.primaries.keys().copied().filter(is_off).for_each(|vm| self.trigger_cycle(vm));
     }
 
     /// Ends the back-off of each sender that is behind its replica, once a restore needs it.
     fn wake_for_undo_points(&self, state: &State) {
-        let restored = state.site.restores().map(|(.., row)| row.vm);
+        let restored = state.runs.restores().map(|(.., row)| row.vm);
         for vm in restored.filter(|vm| target_awaiting_undo(state, *vm).is_some() && self.behind_error(*vm).is_some()) {
             self.running.lock().get(&vm).inspect(|sender| sender.retry_now.notify_one());
         }
@@ -211,17 +210,20 @@ impl Senders {
     fn reconcile_senders(&self, state: &State) {
         let should_send = |primary: &&Primary| {
             let vm = primary.vm.id;
-            let is_released = state.vm(vm).is_released() || state.site.is_being_restored(vm);
-            let is_unblocked =
-                primary.rivals.is_empty() && primary.stopped.is_none() && !is_released && state.vm(vm).rival.is_none();
+            let is_released = state.vm(vm).is_released() || state.vm(vm).is_being_restored();
+            let is_unblocked = primary.rivals.is_empty()
+                && primary.stopped.is_none()
+                && !is_released
+                && state.vm(vm).rival().is_none();
             primary.sender == Some(self.node.me) && is_unblocked
         };
         let failed_over_vms: Vec<Primary> = state
             .failovers()
-            .filter(|vm| !serves_disks(state, vm.id))
+            .filter(|vm| !state.vm(vm.id).serves_disks())
             .filter_map(|vm| failed_over::sender_config(&self.node, state, vm.id))
             .collect();
         let wanted: BTreeMap<VmId, &Primary> = state
+            .vms
             .primaries
             .values()
             .filter(should_send)
@@ -343,7 +345,7 @@ impl Senders {
 
     /// Returns this node's traffic for `vm` since replication was enabled, even if another node is now the sender.
     pub async fn traffic(&self, vm: VmId) -> Traffic {
-        match self.node.state().primaries.get(&vm) {
+        match self.node.state().vm(vm).primary() {
             Some(primary) => self.counters.traffic(primary, self.folder_path(vm)).await,
             None => Traffic::default(),
         }

@@ -19,15 +19,17 @@ impl Senders {
     /// Returns the settings for pre-copying `vm` from this host. The caller sets the sender epoch.
     fn precopy_config(&self, state: &State, vm: VmId) -> Option<Primary> {
         let to = next_destination(state, vm)?.clone();
-        let sending =
-            state.sending(vm).filter(|primary| primary.sender == Some(self.node().me) && primary.paused.is_none())?;
+        let sending = state
+            .vm(vm)
+            .sending()
+            .filter(|primary| primary.sender == Some(self.node().me) && primary.paused.is_none())?;
         Some(Primary { to, resync: None, ..sending })
     }
 
     /// Starts pre-copying `vm` to its next destination, which must already have accepted a replica.
     pub(crate) async fn start_precopy(&self, vm: VmId) -> Result<(), Refusal> {
         let state = self.node().state();
-        let Some((primary, replica)) = self.precopy_config(&state, vm).zip(state.replicas.get(&vm)) else {
+        let Some((primary, replica)) = self.precopy_config(&state, vm).zip(state.vm(vm).replica()) else {
             return Ok(());
         };
         // The destination only knows the disk layout from before the failover.

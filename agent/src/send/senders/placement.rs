@@ -65,7 +65,7 @@ impl Senders {
         takes_over: bool,
     ) -> Result<Location, Refusal> {
         let broker = self.broker_client(&self.node().state(), to)?;
-        let lineage = self.node().state().lineage_for(vm.id, to);
+        let lineage = self.node().state().vm(vm.id).lineage_for(to);
         let request = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
         let (location, passed_over) = match takes_over {
             true => broker.take_over(request, BROKER_DEADLINE).await?,

@@ -22,7 +22,7 @@ const ERROR_TIMEOUT: Duration = Duration::from_secs(10);
 impl Senders {
     /// Fails if replication of `vm` is paused at this site or, as far as the sender knows, at the replica site.
     pub(crate) fn ensure_not_paused(&self, vm: VmId) -> Result<(), Refusal> {
-        self.node().state().sending(vm).as_ref().and_then(paused_error).map_or(Ok(()), Err)?;
+        self.node().state().vm(vm).sending().as_ref().and_then(paused_error).map_or(Ok(()), Err)?;
         let fault = self.peer_sender_status(vm).and_then(|status| status.fault);
         fault.filter(|fault| Code::of(fault) == Some(Code::PausedAtReplica)).map_or(Ok(()), Err)
     }
@@ -41,7 +41,7 @@ impl Senders {
         let persistent_error = async {
             let mut has_failed = false;
             loop {
-                if self.node().state().sending(vm).is_some_and(|primary| primary.paused.is_some()) {
+                if self.node().state().vm(vm).sending().is_some_and(|primary| primary.paused.is_some()) {
                     return not_sent_error("replication is paused")
                         .remedy(format!("run `landfall vm resume {vm}` to resume replication"));
                 }

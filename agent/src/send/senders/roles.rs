@@ -17,13 +17,13 @@ impl Senders {
     pub(super) fn reconcile_roles(&self, state: &State) {
         let now = self.node().outside.clock.now();
         let view = self.node().view.latest();
-        for primary in state.primaries.values() {
+        for primary in state.vms.primaries.values() {
             let vm = primary.vm.id;
             let Some(presence) = self.node().vms.presence(vm) else { continue };
             // The host that writes the VM's disks in a failback remains the sender, even while it redefines the VM.
-            if state.site.inbound.contains(&vm)
+            if state.vm(vm).inbound().is_some()
                 && primary.sender == Some(self.node().me)
-                && state.inbound_host(vm) == primary.sender
+                && state.vm(vm).inbound_host() == primary.sender
             {
                 continue;
             }
@@ -67,12 +67,8 @@ impl Senders {
         };
         match committed {
             Ok(_) => {
-                let is_sender = self
-                    .node()
-                    .state()
-                    .primaries
-                    .get(&vm)
-                    .is_some_and(|current| current.sender == Some(self.node().me));
+                let is_sender =
+                    self.node().state().vm(vm).primary().is_some_and(|current| current.sender == Some(self.node().me));
                 let message = match step {
                     Step::Claim { .. } if is_sender => format!("{name} is now replicated from this host"),
                     Step::Claim { .. } => {

@@ -127,7 +127,7 @@ impl Senders {
 
     /// Fetches the other nodes' traffic for `vm` into `counters`, once and in the background.
     fn fetch_remote_traffic(&self, state: &State, vm: VmId, counters: &Counters) {
-        let others = state.members.values().filter(|member| !member.witness && member.id != self.node.me);
+        let others = state.cluster.members.values().filter(|member| !member.witness && member.id != self.node.me);
         let targets: Vec<_> = others.filter_map(|member| control_target(state, member.id)).collect();
         let (calls, counters) = (self.node.calls.clone(), counters.clone());
         self.node.tasks.spawn(async move {

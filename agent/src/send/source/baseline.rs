@@ -145,7 +145,7 @@ impl SourceReader {
         let state = self.node.state();
         let vm = self.primary.vm.id;
         // The VM is stopped or about to stop, so converting an index would add to its downtime.
-        let is_urgent = state.awaits_last_point(vm);
+        let is_urgent = state.vm(vm).awaits_last_point();
         self.sender_folder
             .run_locked(move |folder| {
                 let mut index_state = IndexState::Whole;

@@ -6,7 +6,6 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{PointEntry, ReplicaStore};
 use landfall_store::State;
-use landfall_store::state::extension::forwarding::{forwarded_ancestor, forwarding_target, wanted_mark};
 use tokio::sync::OwnedMutexGuard;
 
 use super::SourceReader;
@@ -23,7 +22,7 @@ impl SourceReader {
     pub(super) fn check_forwardable(&self) -> Result<(), Refusal> {
         let Destination::ThirdSite(far, mark) = &self.destination else { return Ok(()) };
         let (state, vm) = (self.node.state(), self.primary.vm.id);
-        match forwarding_target(&state, vm) == Some(far) && wanted_mark(&state, vm) == *mark {
+        match state.vm(vm).forwarding_target() == Some(far) && state.vm(vm).wanted_mark() == *mark {
             true => Ok(()),
             false => Err(not_ready_error("a failover of the VM has just begun or ended")),
         }
@@ -75,7 +74,7 @@ impl SourceReader {
         let (state, vm, entry) = (self.node.state(), self.primary.vm.id, point.pinned.entry());
         let name = PointName { sequence: entry.sequence, root: entry.root };
         let newest = session.newest_point();
-        let ancestor = point.forwarded_as.and(newest).and_then(|newest| forwarded_ancestor(&state, vm, newest.root));
+        let ancestor = point.forwarded_as.and(newest).and_then(|newest| state.vm(vm).forwarded_ancestor(newest.root));
         let replaces =
             newest.filter(|newest| ancestor.is_none() && newest.root != name.root).map(|newest| newest.sequence);
         let disks = self.identify_disks(&state, name.sequence, point.forwarded_as, compared);
@@ -102,7 +101,7 @@ impl SourceReader {
         forwarded_as: Option<u64>,
         compared: Vec<SeenDisk>,
     ) -> Vec<SeenDisk> {
-        let disks_at = |point: u64| Some(state.site.disks_at(self.primary.vm.id, point)?.disks);
+        let disks_at = |point: u64| Some(state.vm(self.primary.vm.id).disks_at(point)?.disks);
         let has_all =
             |known: &&[KnownDisk]| compared.iter().all(|seen| known.iter().any(|disk| disk.target == seen.target));
         let Some(known) = disks_at(point).filter(has_all) else { return compared };

@@ -66,7 +66,7 @@ impl SourceReader {
 
     async fn fetch_indexes(&self, content_root: Root) -> Result<Vec<(DiskTarget, Root)>, String> {
         let state = self.node.state();
-        let others = state.members.values().filter(|member| !member.witness && member.id != self.node.me);
+        let others = state.cluster.members.values().filter(|member| !member.witness && member.id != self.node.me);
         let request_roots = |from: Target| {
             Box::pin(async move {
                 self.request_index(&from, IndexRequest::Roots(content_root)).await.map(|roots| (from, roots))
@@ -131,7 +131,7 @@ impl SourceReader {
     /// Copies the indexes of the newest recovery point from the local replica.
     pub(super) async fn import_replica_indexes(&self, spool: &mut Spool) -> Result<(), Refusal> {
         let state = self.node.state();
-        let Some(replica) = state.replicas.get(&self.primary.vm.id) else { return Ok(()) };
+        let Some(replica) = state.vm(self.primary.vm.id).replica() else { return Ok(()) };
         let mut store = self.replicas.lock_with_fork(replica).await?;
         let newest = self.sender_folder.run_locked(move |folder| folder.import_indexes(&mut store));
         spool.record.scans.clear();

@@ -78,7 +78,7 @@ impl ExtentSink for CancellationSink {
     }
 
     fn progress(&mut self, _: u64) -> Result<(), Refusal> {
-        self.0.state().outbound(self.1).map(drop).ok_or_else(|| {
+        self.0.state().vm(self.1).outbound().map(drop).ok_or_else(|| {
             Refusal::new(Class::Refused, codes::RUN_MOVED_ON, "the failback has ended")
                 .remedy("run `landfall status` to see the current state")
         })

@@ -17,7 +17,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{Offer, PinnedPoint};
 use landfall_replica::home::sources::differing_leaves;
 use landfall_replica::image::ChangeSetWriter;
-use landfall_store::state::extension::extension;
 use landfall_vm::launching::is_disk_of_guest;
 
 use super::instant::disk_identity;
@@ -86,7 +85,7 @@ impl SourceReader {
     }
 
     fn source_replica(&self) -> Result<Replica, Refusal> {
-        let replica = self.node.state().replicas.get(&self.primary.vm.id).cloned();
+        let replica = self.node.state().vm(self.primary.vm.id).replica().cloned();
         replica.ok_or_else(|| not_ready_error("this site no longer has the VM's replica"))
     }
 
@@ -130,7 +129,7 @@ impl SourceReader {
 
     /// Pins the newest recovery point, and fills `backlog` with the leaves in which it differs from the destination.
     async fn pin_newest_point(&mut self, mut backlog: Backlog, session: &Session) -> Result<Backlog, Refusal> {
-        let breaks = extension(&self.node.state(), self.primary.vm.id).map_or(0, |row| row.breaks);
+        let breaks = self.node.state().vm(self.primary.vm.id).extension().map_or(0, |row| row.breaks);
         let store = self.replicas.lock_with_fork(&self.source_replica()?).await?;
         let (pinned, offer) = (store.pin(None)?, Offer::new(store.pin(None)?));
         self.check_forwardable()?;

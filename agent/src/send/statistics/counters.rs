@@ -232,7 +232,7 @@ impl CounterRegistry {
         let now = node.outside.clock.wall();
         let window = monitoring_window::window_at(now, settings.monitoring_start_time, settings.monitoring_interval);
         let mut by_vm = self.0.lock();
-        by_vm.retain(|vm, _| state.primaries.contains(vm) || state.makes_own_points(*vm));
+        by_vm.retain(|vm, _| state.vms.primaries.contains(vm) || state.vm(*vm).makes_own_points());
         for (vm, counters) in by_vm.iter() {
             let Some(spec) = state.vm(*vm).spec() else { continue };
             let Some(ended) = counters.roll_window(now, window) else { continue };

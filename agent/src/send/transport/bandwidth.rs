@@ -50,7 +50,7 @@ impl BandwidthLimits {
         self.node.lock().rate = pacing::node_rate(site_rate, pacing::sending_nodes(state));
         let mut vms = self.vms.lock();
         vms.retain(|vm, limiter| {
-            let Some(sending) = state.sending(*vm) else { return false };
+            let Some(sending) = state.vm(*vm).sending() else { return false };
             limiter.lock().rate = sending.limit.and_then(|limit| limit.at(local_time).bytes());
             true
         });

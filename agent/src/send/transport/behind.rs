@@ -9,8 +9,6 @@ use landfall_proto::message::rewind::{RestoreRequest, RewindRequest};
 use landfall_proto::model::{BehindReport, Label, PointName, RunStep};
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
-use landfall_store::state::behind::ordered_resync;
-use landfall_store::state::run_options::choices_of;
 
 use super::Transport;
 use crate::decide::replica_host::arrival_times::point_name;
@@ -22,8 +20,8 @@ const REPLACED_LABEL: &str = "the last point before the VM's host went back in t
 
 /// Returns the target of the restore of `vm`, if that restore still needs an undo point.
 pub(crate) fn target_awaiting_undo(state: &State, vm: VmId) -> Option<PointName> {
-    let (_, run, row) = state.site.restore_of(vm)?;
-    row.progress.point.filter(|_| row.progress.step < RunStep::Stopped && !choices_of(state, run).no_undo)
+    let (_, run, row) = state.runs.restore_of(vm)?;
+    row.progress.point.filter(|_| row.progress.step < RunStep::Stopped && !state.runs.choices_of(run).no_undo)
 }
 
 fn is_newest(point: PointName, listed: &[Point]) -> bool {
@@ -35,14 +33,14 @@ impl Transport {
     pub(super) async fn accept_points(&self, spool: &mut Spool, listed: &[Point]) -> Result<(), Refusal> {
         let (state, vm) = (self.node.state(), self.primary.vm.id);
         // A failed-over VM sends from or to a replica at this site, whose points it makes itself.
-        if !state.primaries.contains(&vm) {
+        if !state.vm(vm).primary().is_some() {
             return spool.record_listed_points(listed).await;
         }
-        let is_only_host = state.members.values().all(|member| member.witness || member.id == self.node.me);
+        let is_only_host = state.cluster.members.values().all(|member| member.witness || member.id == self.node.me);
         let term = SenderTerm { epoch: self.primary.sender_epoch, is_only_host, resync: self.primary.resync };
         let saved = spool.continuity;
         if let Some(newer) = behind::newer_point(&saved, term, &spool.knowledge(), listed) {
-            if !behind::is_resync_chosen(&saved, term, ordered_resync(&state, vm)) {
+            if !behind::is_resync_chosen(&saved, term, state.vm(vm).ordered_resync()) {
                 spool
                     .save_continuity(Continuity { term: saved.term.or(Some(term)), newer: Some(newer), ..saved })
                     .await?;

@@ -50,7 +50,7 @@ impl Transport {
         self.reporter.set_activity(Activity::Locating);
         if let Destination::LocalReplica = self.destination {
             let (state, vm) = (self.node.state(), self.primary.vm.id);
-            let replica = state.replicas.get(&vm).ok_or(SessionError::NotHere)?;
+            let replica = state.vm(vm).replica().ok_or(SessionError::NotHere)?;
             return Ok(self.location.insert(assignment::receiver_location(&state, replica)?).clone());
         }
         if let Some(peer) = self.node.state().peers.get(&self.primary.to) {

@@ -8,8 +8,6 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::PromotionId;
 use landfall_proto::planted::{self, Bug};
-use landfall_store::state::extension::extension;
-use landfall_store::state::extension::forwarding::marked_failovers;
 
 use super::Transport;
 use super::session::SessionError;
@@ -36,12 +34,12 @@ impl Transport {
     pub(super) async fn mark_third_site(&self) -> Result<(), SessionError> {
         let Destination::ThirdSite(far, mark) = &self.destination else { return Ok(()) };
         let (vm, failover) = (self.primary.vm.id, mark.map(|mark| mark.failover));
-        let mut ended = marked_failovers(&self.node.state(), vm).to_vec();
+        let mut ended = self.node.state().vm(vm).marked_failovers().to_vec();
         if let Some(id) = failover.filter(|id| !ended.contains(id)) {
             self.node.proposer.commit_change(ExtensionStep::WillMark(id).change(vm)).await?;
         }
         // This forwarder may be about to be replaced, and must not report the next failover as ended.
-        let current = self.node.state().vm(vm).promotion.map(|promotion| promotion.id);
+        let current = self.node.state().vm(vm).failover().map(|promotion| promotion.id);
         ended.retain(|id| ![failover, current].contains(&Some(*id)));
         ask_third_site(&self.node, far, ExtensionRequest::Mark { vm, mark: *mark, ended }).await
     }
@@ -50,8 +48,9 @@ impl Transport {
     /// the VM's disks, options or lineage may have changed.
     pub(super) fn must_place(&self) -> bool {
         let state = self.node.state();
-        let was_idle = extension(&state, self.primary.vm.id).is_some_and(|row| row.chain.state != ChainState::Active);
-        let is_direct = was_idle && state.primaries.contains(&self.primary.vm.id);
+        let was_idle =
+            state.vm(self.primary.vm.id).extension().is_some_and(|row| row.chain.state != ChainState::Active);
+        let is_direct = was_idle && state.vm(self.primary.vm.id).primary().is_some();
         !self.has_placed && (is_direct || matches!(self.destination, Destination::ThirdSite(..)))
     }
 
@@ -60,8 +59,8 @@ impl Transport {
     pub(super) fn lineage(&self) -> Option<PromotionId> {
         let (state, vm) = (self.node.state(), self.primary.vm.id);
         match self.destination {
-            Destination::ThirdSite(..) if !planted::is(Bug::ForwardedUnderFailover) => state.lineage(vm),
-            _ => state.lineage_for(vm, &self.primary.to),
+            Destination::ThirdSite(..) if !planted::is(Bug::ForwardedUnderFailover) => state.vm(vm).lineage(),
+            _ => state.vm(vm).lineage_for(&self.primary.to),
         }
     }
 }

@@ -8,10 +8,6 @@ use landfall_proto::model::{Command, DiskSpec, Goal, RunChoices, RunVm, SiteRun}
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_store::state::extension::home::{choice_needed_error, is_other_replica_site};
-use landfall_store::state::run_options::choices_of;
-use landfall_store::state::selftest::check_selftest_run;
-use landfall_store::state::takeover::refuse_takeover;
 
 use super::failover;
 use super::failover::Selection;
@@ -81,8 +77,8 @@ pub(in crate::site) async fn plan_arrival(
         context.node.proposer.commit(Command::Probe).await?;
     }
     let state = context.node.state();
-    if let Some(vm) = remote_rows.keys().find(|vm| is_other_replica_site(&state, **vm, from)) {
-        return Err(choice_needed_error(&state, *vm, from));
+    if let Some(vm) = remote_rows.keys().find(|vm| state.vm(**vm).is_other_replica_site(from)) {
+        return Err(state.vm(*vm).choice_needed_error(from));
     }
     let incoming: Vec<VmRecord<'_>> =
         vms_shared_with(&state, from).into_iter().filter(|vm| remote_rows.contains_key(&vm.id)).collect();
@@ -97,11 +93,11 @@ pub(in crate::site) async fn plan_arrival(
     }
     let row = |vm: &VmRecord<'_>| {
         let mut row = Selection::default().row(&state, vm.spec()?);
-        let in_rounds = remote.plans_rounds(remote_rows.get(&vm.id)?) && state.inbound_host(vm.id).is_some();
+        let in_rounds = remote.plans_rounds(remote_rows.get(&vm.id)?) && state.vm(vm.id).inbound_host().is_some();
         row.progress.point = remote_rows.get(&vm.id)?.progress.point.filter(|_| in_rounds);
         // Use the source's boot settings for a newly placed VM, for which this site has none yet.
         let boot = Some(remote_rows.get(&vm.id)?.boot)
-            .filter(|boot| boot.check().is_ok() && !state.site.plans.contains(&vm.id));
+            .filter(|boot| boot.check().is_ok() && !state.vm(vm.id).plan().is_some());
         Some(RunVm { boot: boot.unwrap_or(row.boot), ..row })
     };
     let mut vms: Vec<RunVm> = incoming.iter().filter_map(row).collect();
@@ -113,22 +109,23 @@ pub(in crate::site) async fn plan_arrival(
         blockers: Vec::new(),
     };
     // Allow overcommit here: the admission check later rejects a VM that fits on no host.
-    failover::assign_hosts(context, &state, &mut plan, true, |vm| state.replicas.get(&vm));
+    failover::assign_hosts(context, &state, &mut plan, true, |vm| state.vm(vm).replica());
     for row in &mut plan.run.vms {
         // A VM that returns home starts on the host that has its original images.
-        row.progress.node.take_if(|_| state.homes.contains(&row.vm));
+        row.progress.node.take_if(|_| state.vm(row.vm).is_home());
     }
-    if state.site.half(from, remote.token).is_none() {
-        plan.blockers.extend(incoming.iter().filter_map(|vm| refuse_takeover(&state, vm.id).err()).take(BLOCKERS_MAX));
+    if state.runs.half(from, remote.token).is_none() {
+        plan.blockers
+            .extend(incoming.iter().filter_map(|vm| state.vm(vm.id).refuse_takeover().err()).take(BLOCKERS_MAX));
         super::last_run::describe_versions(context, &mut plan.blockers).await;
-        let old_copies = incoming.iter().filter(|vm| vm.primary.is_some() && remote.goal == Goal::Failback);
+        let old_copies = incoming.iter().filter(|vm| vm.primary().is_some() && remote.goal == Goal::Failback);
         let checks = old_copies.map(|vm| Box::pin(versions::refuse_second_version(context, vm.id)));
         let second_versions = join_bounded(checks.collect()).await.into_iter().filter_map(Result::err);
         // Leave space for other blockers, which still apply if the operator gives these versions up.
         plan.blockers.extend(second_versions.take(BLOCKERS_MAX / 2));
         plan.blockers.extend(failed_over_error(&state, from, &incoming));
-        plan.blockers.extend(check_selftest_run(&state, &plan.run).err());
-        plan.blockers.extend(state.refuse_run(from, remote.goal).err());
+        plan.blockers.extend(state.vm_records().check_selftest_run(&plan.run).err());
+        plan.blockers.extend(state.vm_records().refuse_run(from, remote.goal).err());
     }
     if let Some(disks) = dry_run_disks.map(BTreeMap::from_iter) {
         plan.warnings.extend(failover::low_space_warnings(context).await);
@@ -160,14 +157,14 @@ fn failed_over_error(state: &State, from: &Fqdn, incoming: &[VmRecord<'_>]) -> O
 /// Adds the target hosts' preflight results to `plan`. The checks are repeated before the first VM is stopped.
 async fn check_admission(context: &AgentContext, state: &State, remote: &SiteRun, plan: &mut RunPlan) {
     let start = |row: &RunVm| {
-        let chosen = row.progress.node.as_ref().and_then(|node| state.member_named(node));
+        let chosen = row.progress.node.as_ref().and_then(|node| state.cluster.member_named(node));
         let host = chosen.map(|member| member.id).or_else(|| target_host(context, state, &state.vm(row.vm)))?;
         Some(Start { vm: row.vm, host, stays_off: remote.row(row.vm)?.progress.stays_off })
     };
     let starts: Vec<Start> = plan.run.vms.iter().filter_map(start).collect();
     for (start, vm_admission) in starts
         .iter()
-        .zip(context.failover.admissions.admit(&starts, choices_of(&context.node.state(), remote).overcommit).await)
+        .zip(context.failover.admissions.admit(&starts, context.node.state().runs.choices_of(remote).overcommit).await)
     {
         let Some(row) = plan.run.row(start.vm) else { continue };
         plan.notes.extend(admission::warnings(&vm_admission).into_iter().map(|text| (row.vm, text)));
@@ -179,8 +176,8 @@ async fn check_admission(context: &AgentContext, state: &State, remote: &SiteRun
 /// Returns the host for an incoming VM: the host with its old copy or original images, or else its replica host.
 pub(in crate::site) fn target_host(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Option<MemberId> {
     let live = member_view::capacity_offers(&context.node).into_keys().collect();
-    let replica_host = vm.replica.map(|replica| old_images_host(state, vm.id, &live).unwrap_or(replica.holder));
-    vm.primary.and_then(|primary| primary.sender).or(replica_host)
+    let replica_host = vm.replica().map(|replica| old_images_host(state, vm.id, &live).unwrap_or(replica.holder));
+    vm.primary().and_then(|primary| primary.sender).or(replica_host)
 }
 
 /// Describes what will happen to the old copy of an incoming VM. Fails if the operator's consent is required.
@@ -191,18 +188,18 @@ pub(in crate::site) async fn old_copy_notes(
     vm: &VmRecord<'_>,
     disks: Option<&Vec<DiskSpec>>,
 ) -> Result<Vec<(VmId, String)>, Refusal> {
-    if refuse_takeover(state, vm.id).is_err() {
+    if state.vm(vm.id).refuse_takeover().is_err() {
         return Ok(Vec::new());
     }
     let mut notes = Vec::new();
-    if vm.primary.is_some()
+    if vm.primary().is_some()
         && release::answer_is_running(context, from, vm.id).await
             == landfall_proto::message::control::ControlAnswer::Runs(Some(true))
     {
         notes.push("the VM's old copy is running at the destination and will be stopped".to_owned());
     }
     let node = target_host(context, state, vm);
-    if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home) {
+    if let Some((node, spec)) = node.zip(vm.spec()).filter(|_| vm.is_home()) {
         let request = MemberRequest::OldImages(vm.id, disks.unwrap_or(&spec.disks).clone());
         match ask_node(context, node, request, PLAN_TIMEOUT / 2).await {
             Ok(MemberAnswer::Notes(host_notes)) => notes.extend(host_notes),
@@ -215,7 +212,7 @@ pub(in crate::site) async fn old_copy_notes(
             )),
         }
     }
-    if vm.primary.is_some() && node.is_none() {
+    if vm.primary().is_some() && node.is_none() {
         notes.push(
             "no host has the VM's old copy any more, so its disks will be copied in full to new images".to_owned(),
         );

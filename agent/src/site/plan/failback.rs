@@ -45,18 +45,19 @@ impl FailbackScope {
         }
         let home_vms = || {
             state
+                .vms
                 .homes
                 .keys()
                 .filter(|vm| !is_selftest(**vm))
                 .map(|vm| state.vm(*vm))
-                .filter(|vm| vm.lineage.is_some() || vm.is_in_failover())
+                .filter(|vm| vm.lineage().is_some() || vm.is_in_failover())
         };
         let has_displaced_vms = |cap: &Fqdn| {
             let is_away =
-                home_vms().any(|vm| vm.peer() == Some(cap) && (vm.replica.is_some() || vm.is_leaving_or_branched()));
-            is_away || state.guests().any(|(_, home)| home == cap)
+                home_vms().any(|vm| vm.peer() == Some(cap) && (vm.replica().is_some() || vm.is_leaving_or_branched()));
+            is_away || state.vm_records().guests().any(|(_, home)| home == cap)
         };
-        let unpaired_home = state.guests().map(|(_, home)| home).next().filter(|_| self.from.is_none());
+        let unpaired_home = state.vm_records().guests().map(|(_, home)| home).next().filter(|_| self.from.is_none());
         match unpaired_home.filter(|_| !state.peers.keys().any(has_displaced_vms)) {
             Some(home) => Err(not_paired_error(home)),
             None => pick_peer(state, self.from.as_ref(), "peer", has_displaced_vms),
@@ -66,11 +67,11 @@ impl FailbackScope {
     /// Returns the VMs at this site that the failback would move to `peer`.
     pub(in crate::site) fn departing_vms(&self, state: &State, peer: &Fqdn) -> Vec<VmId> {
         if let Some(vm) = self.selftest {
-            return Vec::from_iter((state.home_of(vm) == Some(peer)).then_some(vm));
+            return Vec::from_iter((state.vm(vm).home() == Some(peer)).then_some(vm));
         }
         let is_included =
             |home: &Fqdn| home == peer || (self.to.is_some() && self.from.as_ref().is_none_or(|from| from == home));
-        let guests = state.guests().filter(|(vm, home)| is_included(home) && !self.with.contains(vm));
+        let guests = state.vm_records().guests().filter(|(vm, home)| is_included(home) && !self.with.contains(vm));
         guests.map(|(vm, _)| vm).chain(self.with.iter().copied()).collect()
     }
 
@@ -86,7 +87,8 @@ impl FailbackScope {
         let rows = || run.taking_part().map(|row| row.vm);
         if self.is_remote
             && rows().any(|vm| {
-                state.is_home_founded_again(vm) || (unknown_vms.contains(&vm) && !state.has_idle_replica(vm, peer))
+                state.vm(vm).is_home_founded_again()
+                    || (unknown_vms.contains(&vm) && !state.vm(vm).has_idle_replica(peer))
             })
         {
             let message = format!(
@@ -96,7 +98,7 @@ impl FailbackScope {
             return Err(Refusal::new(Class::Refused, codes::ONLY_FROM_AWAY, message)
                 .remedy(format!("run `landfall site failback` at {here}")));
         }
-        if rows().all(|vm| state.vm(vm).rival.is_some_and(|rival| rival.from == *peer)) {
+        if rows().all(|vm| state.vm(vm).rival().is_some_and(|rival| rival.from == *peer)) {
             let message = format!("the VMs are running at {peer} again, and {here} has only outdated copies of them");
             return Err(Refusal::new(Class::Refused, codes::BRANCHED, message)
                 .remedy(format!("run `landfall site failback` at {peer}")));
@@ -140,10 +142,10 @@ pub(in crate::site) async fn plan_reprotection(
 ) -> Option<(RunPlan, OldCopies)> {
     let state = context.node.state();
     let row = |vm: VmId| {
-        let (mut row, promotion) = (selection.row(&state, state.vm(vm).spec()?), state.vm(vm).promotion?);
-        let node = state.members.get(&promotion.holder).map(|member| member.node.clone());
+        let (mut row, promotion) = (selection.row(&state, state.vm(vm).spec()?), state.vm(vm).failover()?);
+        let node = state.cluster.members.get(&promotion.holder).map(|member| member.node.clone());
         if row.progress.step == RunStep::Waiting {
-            let step = if state.may_move_in(vm) { RunStep::Waiting } else { RunStep::Finishing };
+            let step = if state.vm(vm).may_move_in() { RunStep::Waiting } else { RunStep::Finishing };
             row.progress = Progress { step, failover: Some(promotion.id), node, ..Progress::default() };
         }
         Some(row)

@@ -9,8 +9,6 @@ use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{DiskSpec, Goal, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::run_options::choices_of;
-use landfall_store::state::takeover::takeover_here;
 
 use super::failover::{Selection, leave_out};
 use super::planned_move::PLAN_TIMEOUT;
@@ -39,8 +37,8 @@ pub(in crate::site) async fn propose_rounds(context: &AgentContext, state: &Stat
                 && !location.off_on.contains(&holder);
             location.runs_on.iter().any(|host| *host != holder) || (has_left && !location.off_on.is_empty())
         };
-        let promotion = vm.promotion.filter(|promotion| !has_migrated(promotion.holder));
-        let is_eligible = vm.peer() == Some(&run.peer) && state.may_leave_in_rounds(row.vm);
+        let promotion = vm.failover().filter(|promotion| !has_migrated(promotion.holder));
+        let is_eligible = vm.peer() == Some(&run.peer) && state.vm(row.vm).may_leave_in_rounds();
         row.progress.point = promotion.filter(|_| is_eligible).map(|promotion| promotion.point);
     }
 }
@@ -56,7 +54,7 @@ pub(in crate::site) async fn confirm_rounds(
         let disks = disks.get(&row.vm).or(state.vm(row.vm).spec().map(|spec| &spec.disks))?.clone();
         let request = MemberRequest::TakesRounds(row.vm, disks);
         // An unreachable host does not rule out rounds, because the run waits for the host.
-        let why = ask_node(context, state.inbound_host(row.vm)?, request, PLAN_TIMEOUT / 2)
+        let why = ask_node(context, state.vm(row.vm).inbound_host()?, request, PLAN_TIMEOUT / 2)
             .await
             .err()
             .filter(|why| !why.is_retryable() && why.code != codes::CONSENT_NEEDED)?;
@@ -75,7 +73,7 @@ pub(in crate::site) fn half_for_peer(state: &State, run: &SiteRun) -> SiteRun {
         row.progress.failover = None;
     }
     // Hide `GIVEN_BACK` if this site has since taken the VM over, or the other site would start the VM too.
-    for row in half.vms.iter_mut().filter(|row| run.arrives && takeover_here(state, row.vm).is_some()) {
+    for row in half.vms.iter_mut().filter(|row| run.arrives && state.vm(row.vm).takeover_here().is_some()) {
         row.progress.fault.take_if(|fault| fault.code == codes::GIVEN_BACK);
     }
     half
@@ -89,7 +87,8 @@ pub(in crate::site) async fn add_inbound_vms(
     selection: &Selection,
 ) {
     let peer = plan.run.peer.clone();
-    let inbound_vms = state.site.inbound.iter().filter_map(|(vm, inbound)| Some((state.primaries.get(vm)?, inbound)));
+    let inbound_vms =
+        state.vms.inbound.iter().filter_map(|(vm, inbound)| Some((state.vms.primaries.get(vm)?, inbound)));
     let inbound_vms: Vec<_> =
         inbound_vms.filter(|(primary, _)| primary.to == peer && selection.considers(primary.vm.id)).collect();
     if inbound_vms.is_empty() {
@@ -98,7 +97,9 @@ pub(in crate::site) async fn add_inbound_vms(
     let contact = super::primary_site::probe_site(&context.node, state, &peer).await;
     let is_reachable = contact.is_ok();
     let rejection = match contact {
-        Err(NoAnswer::Rejected(why)) if !choices_of(state, &plan.run).may_run_twice => Some(refused_error(&peer, &why)),
+        Err(NoAnswer::Rejected(why)) if !state.runs.choices_of(&plan.run).may_run_twice => {
+            Some(refused_error(&peer, &why))
+        }
         _ => None,
     };
     for (primary, inbound) in inbound_vms {
@@ -121,14 +122,14 @@ pub(in crate::site) async fn add_inbound_vms(
                     .to_owned(),
                 "repeat the command without --before",
             )
-        } else if !state.members.contains(&inbound.host) {
+        } else if !state.cluster.members.contains(&inbound.host) {
             refused(
                 codes::NO_DISKS,
                 "the host that received the VM's disks during the failback was removed from this site".to_owned(),
                 "bring the other site back online",
             )
         } else {
-            state.refuse_torn(row.vm).err()
+            state.vm(row.vm).refuse_torn().err()
         };
         match blocker {
             _ if row.progress.step == RunStep::LeftOut => {}

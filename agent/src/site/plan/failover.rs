@@ -14,8 +14,6 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::extension;
-use landfall_store::state::imports::{awaits_start, may_have_journal};
 
 use super::storage_faults::{lacks_readable_points, row_without_points};
 use crate::codes;
@@ -69,7 +67,7 @@ impl Selection {
     /// Creates the run row for `vm`, marked as left out if the selection excludes the VM.
     pub(in crate::site) fn row(&self, state: &State, vm: &VmSpec) -> RunVm {
         let mut row =
-            RunVm { vm: vm.id, name: vm.name.clone(), boot: state.site.boot(vm.id), progress: Progress::default() };
+            RunVm { vm: vm.id, name: vm.name.clone(), boot: state.vm(vm.id).boot(), progress: Progress::default() };
         if self.except.contains(&vm.id) || !(self.only.is_empty() || self.only.contains(&vm.id)) {
             leave_out(&mut row, Refusal::new(Class::Refused, EXCEPTED, "on request"));
         }
@@ -102,7 +100,7 @@ pub(in crate::site) fn unknown_age_error(replica: &Replica, before: UnixMillis, 
 
 /// Returns the recovery points of a replica. Falls back to the second copy if the replica host does not answer.
 async fn fetch_points(context: &AgentContext, state: &State, replica: &Replica) -> Result<Vec<Point>, Refusal> {
-    if !state.replicas.contains(&replica.vm.id) {
+    if !state.vm(replica.vm.id).replica().is_some() {
         let mut former_replicas = history::former_replicas(context, replica.vm.id).await.into_iter();
         return Ok(former_replicas
             .find(|(former, _)| former.holder == replica.holder)
@@ -140,7 +138,7 @@ pub(in crate::site) async fn find_point(
         }
     };
     let point = arrival_times::newest_before(state, vm, &points, before, seen_sequence.await).cloned();
-    let rewind_point = match before.filter(|_| may_have_journal(state, vm)) {
+    let rewind_point = match before.filter(|_| state.vm(vm).may_have_journal()) {
         Some(time) => find_rewind_point(context, replica, time).await?,
         None => None,
     };
@@ -176,8 +174,8 @@ async fn find_rewind_point(
 
 /// Returns the replica that has the recovery points of `vm`: the current replica, or else the first former replica.
 pub(in crate::site) async fn source_replica(context: &AgentContext, state: &State, vm: VmId) -> Option<Replica> {
-    match state.replicas.get(&vm) {
-        Some(replica) if state.has_vm_itself(vm) => {
+    match state.vm(vm).replica() {
+        Some(replica) if state.vm(vm).has_vm_itself() => {
             Some(Replica { in_sync: [replica.holder].into(), ..replica.clone() })
         }
         Some(replica) => Some(replica.clone()),
@@ -194,14 +192,15 @@ pub(in crate::site) async fn plan_failover(
     dry_run: bool,
 ) -> RunPlan {
     let state = context.node.state();
-    let has_moved =
-        |vm: &&VmId| run.options.before.is_some() && state.lineage(**vm).is_some() && !state.homes.contains(vm);
-    let vm_ids = state.replicas.keys().chain(state.primaries.keys().filter(has_moved));
+    let has_moved = |vm: &&VmId| {
+        run.options.before.is_some() && state.vm(**vm).lineage().is_some() && !state.vms.homes.contains(vm)
+    };
+    let vm_ids = state.vms.replicas.keys().chain(state.vms.primaries.keys().filter(has_moved));
     let mut vm_ids: Vec<VmId> = vm_ids.copied().filter(|vm| state.vm(*vm).peer() == Some(&run.peer)).collect();
     vm_ids.retain(|vm| selection.considers(*vm));
     let sources = vm_ids.iter().map(|vm| source_replica(context, &state, *vm));
     let mut replicas: Vec<Replica> = join_bounded(sources.collect()).await.into_iter().flatten().collect();
-    replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
+    replicas.sort_by_key(|replica| (state.vm(replica.vm.id).boot().order, replica.vm.name.clone()));
     let mut rows =
         join_bounded(replicas.iter().map(|replica| row(context, &state, &run, replica, selection)).collect()).await;
     vm_ids.retain(|vm| run.goal == Goal::Failover && replicas.iter().all(|replica| replica.vm.id != *vm));
@@ -220,13 +219,13 @@ pub(in crate::site) async fn plan_failover(
         let note = "the VM is already at this site, so it is stopped first and its current disks are saved as a branch";
         plan.notes.extend(plan.run.taking_part().filter(must_stop).map(|row| (row.vm, note.to_owned())));
     }
-    let import_note = |row: &RunVm| Some((row.vm, describe_resumption(awaits_start(&state, row.vm)?)));
+    let import_note = |row: &RunVm| Some((row.vm, describe_resumption(state.vm(row.vm).awaits_start()?)));
     plan.notes.extend(plan.run.taking_part().filter(|_| plan.run.goal == Goal::Failover).filter_map(import_note));
     let restore_note =
         |row: &RunVm| Some((row.vm, reported_restores::start_note(&state, row.vm, row.progress.point?)?));
     plan.notes.extend(plan.run.taking_part().filter_map(restore_note));
     // A VM that has already moved here keeps its host. Only a drill needs additional memory for such a VM.
-    replicas.retain(|replica| plan.run.goal == Goal::Drill || state.replicas.contains(&replica.vm.id));
+    replicas.retain(|replica| plan.run.goal == Goal::Drill || state.vm(replica.vm.id).replica().is_some());
     assign_hosts(context, &state, &mut plan, overcommit, |vm| replicas.iter().find(|replica| replica.vm.id == vm));
     if plan.run.goal == Goal::Failover {
         super::storage_faults::prefer_last_images(&state, &mut plan);
@@ -251,7 +250,7 @@ pub(in crate::site) async fn plan_failover(
 
 /// Returns a VM and host pair for each participating VM of `run` that has been assigned a host.
 pub(in crate::site) fn planned_starts(state: &State, run: &SiteRun) -> Vec<Start> {
-    let start = |row: &RunVm| Some(Start::on(state.member_named(row.progress.node.as_ref()?)?.id, row.vm));
+    let start = |row: &RunVm| Some(Start::on(state.cluster.member_named(row.progress.node.as_ref()?)?.id, row.vm));
     run.taking_part().filter_map(start).collect()
 }
 
@@ -274,9 +273,9 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
     let refused = |code, why: String| Refusal::new(Class::Refused, code, why);
     let (time, day_ms) = (before.unwrap_or(run.begun_at), context.node.config.testing.day_ms());
     let deleted_error = |is_late| site::deleted_vm_error(state, replica, time, day_ms, is_late);
-    match (vm.promotion, state.site.ended.get(&vm.id)) {
+    match (vm.failover(), state.vm(vm.id).ended_at()) {
         _ if row.progress.step == RunStep::LeftOut => {}
-        (Some(_), _) if run.goal == Goal::Drill && before.is_none() && !state.makes_own_points(vm.id) => {
+        (Some(_), _) if run.goal == Goal::Drill && before.is_none() && !state.vm(vm.id).makes_own_points() => {
             let why = refused(codes::FAILED_OVER, "the VM is failed over".to_owned());
             leave_out(&mut row, why.remedy("add --before to test one of the VM's older recovery points"));
         }
@@ -298,7 +297,7 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
         _ if !replica.acknowledged => leave_out(&mut row, no_point_error(None)),
         // If the replica host does not answer, the VM remains in the run and waits for the host.
         _ => match find_point(context, state, replica, before, max_start_point(state, run, vm.id)).await {
-            Ok(point) if run.goal == Goal::Failover && state.has_vm_itself(vm.id) => {
+            Ok(point) if run.goal == Goal::Failover && state.vm(vm.id).has_vm_itself() => {
                 match check_rollback(context, state, run, vm.id, point).await {
                     Ok(point) => set_point(state, &mut row, &point),
                     Err(why) => (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why)),
@@ -332,7 +331,7 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
 fn is_late(context: &AgentContext, state: &State, replica: &Replica, point: &Point, now: UnixMillis) -> bool {
     let last_contact = context.monitor.unreachable_since(&replica.primary).unwrap_or(now);
     let interval = Duration::from_secs(u32::from(replica.frequency).into());
-    let interval = if extension(state, replica.vm.id).is_some() { forwarding_interval(interval) } else { interval };
+    let interval = if state.vm(replica.vm.id).extension().is_some() { forwarding_interval(interval) } else { interval };
     age_if_late(arrival_times::capture_time(state, replica.vm.id, point), interval, last_contact).is_some()
 }
 
@@ -340,7 +339,7 @@ fn is_late(context: &AgentContext, state: &State, replica: &Replica, point: &Poi
 /// that an already failed-over VM has created here.
 fn max_start_point(state: &State, run: &SiteRun, vm: VmId) -> Option<u64> {
     let promotion =
-        state.vm(vm).promotion.filter(|_| run.goal == Goal::Failover && state.first_own_point(vm).is_some());
+        state.vm(vm).failover().filter(|_| run.goal == Goal::Failover && state.vm(vm).first_own_point().is_some());
     promotion.map(|promotion| promotion.point.sequence)
 }
 
@@ -348,7 +347,7 @@ fn max_start_point(state: &State, run: &SiteRun, vm: VmId) -> Option<u64> {
 /// a UPS shuts all VMs down just before their last point.
 fn set_point_or_skip(context: &AgentContext, state: &State, row: &mut RunVm, point: &Point) {
     let taken_at = arrival_times::capture_time(state, row.vm, point);
-    let off_since = state.site.plans.get(&row.vm).and_then(|plan| plan.profile.off_since);
+    let off_since = state.vm(row.vm).plan().and_then(|plan| plan.profile.off_since);
     let is_long_off = |since: &UnixMillis| taken_at.0.saturating_sub(since.0) >= context.node.config.testing.day_ms();
     if let Some(since) = off_since.filter(is_long_off).filter(|_| point.consistency == Consistency::Off) {
         let why = Refusal::new(
@@ -390,7 +389,7 @@ async fn check_rollback(
 
 /// Returns true if `vm` is already at this site with data newer than the point `sequence`.
 fn needs_rollback(state: &State, vm: VmId, sequence: u64) -> bool {
-    state.has_vm_itself(vm) && state.vm(vm).promotion.is_none_or(|promotion| sequence < promotion.point.sequence)
+    state.vm(vm).has_vm_itself() && state.vm(vm).failover().is_none_or(|promotion| sequence < promotion.point.sequence)
 }
 
 /// Returns warnings about low disk space. Low space is not a blocker: a VM with little space is better than no VM.

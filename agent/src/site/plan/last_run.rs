@@ -46,13 +46,14 @@ pub(in crate::site) async fn describe_versions(context: &AgentContext, blockers:
 
 async fn describe_last_run(context: &AgentContext, state: &State, vm: VmId) -> String {
     let record = state.vm(vm);
-    let host = record.promotion.map(|promotion| promotion.holder).or(record.primary.and_then(|primary| primary.sender));
+    let host =
+        record.failover().map(|promotion| promotion.holder).or(record.primary().and_then(|primary| primary.sender));
     let answer = ask_node(context, host.unwrap_or(context.node.me), MemberRequest::LastRun(vm), REQUEST_TIMEOUT).await;
     let Ok(MemberAnswer::LastRun { is_running, written_at }) = answer else {
         return "is on a host that does not report its state".to_owned();
     };
     // A volume has no modification time, so fall back to the recorded shutdown time.
-    let off_since = || record.primary.and(state.site.plans.get(&vm)?.profile.off_since);
+    let off_since = || record.primary().and(state.vm(vm).plan()?.profile.off_since);
     match written_at.or_else(off_since) {
         _ if is_running => "is running".to_owned(),
         Some(at) => format!("last ran at {}", Utc(at)),

@@ -20,7 +20,6 @@ use landfall_proto::model::{
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::selftest::active_real_runs;
 
 use super::failover::{Selection, leave_out};
 use crate::codes;
@@ -45,16 +44,16 @@ const STOP_DEADLINE: Duration = Duration::from_secs(60);
 /// a member or has rejoined.
 fn ran_on_host(state: &State, vm: VmId, host: &NodeName) -> bool {
     let record = state.vm(vm);
-    let Some(promotion) = record.promotion.filter(|promotion| !promotion.state.is_over()) else { return false };
-    let member = state.member_named(host).map(|member| member.id);
-    match record.unknown_right.is_some_and(|mark| mark.lost_run && mark.decided.is_none()) {
-        true => member.is_none() || state.left_behind_on(vm) == Some(host),
+    let Some(promotion) = record.failover().filter(|promotion| !promotion.state.is_over()) else { return false };
+    let member = state.cluster.member_named(host).map(|member| member.id);
+    match record.unknown_right().is_some_and(|mark| mark.lost_run && mark.decided.is_none()) {
+        true => member.is_none() || state.vm(vm).left_behind_on() == Some(host),
         false => member == Some(promotion.holder),
     }
 }
 
 async fn is_reachable(node: &Node, state: &State, host: MemberId) -> bool {
-    let Some(member) = state.members.get(&host) else { return false };
+    let Some(member) = state.cluster.members.get(&host) else { return false };
     host == node.me
         || member_view::liveness(node).get(&host) == Some(&true)
         || census::list_member_vms(node, member).await.is_some()
@@ -116,13 +115,14 @@ async fn choose_host_and_point(
     let recovered_host = state.vm(vm).is_right_unknown().then_some(replica.holder);
     // A host that was briefly down has left the in-sync set, but still has recovery points.
     let out_of_sync = live.iter().copied().filter(|host| {
-        !replica.in_sync.contains(host) && state.members.get(host).is_some_and(|member| !member.witness)
+        !replica.in_sync.contains(host) && state.cluster.members.get(host).is_some_and(|member| !member.witness)
     });
     // The VM's current host is a candidate too: it may have lost the running VM's images but kept the replica.
     let in_sync = restart_candidates(state, replica, &live).into_iter().chain(live.get(&replica.holder).copied());
     // The fork (the first point since the failover) is unknown if `cluster recover` ran on a host without points.
-    let is_since_failover =
-        |point: &&Point| state.fork_of(vm).map_or(state.runs_from(vm).is_none(), |fork| point.sequence >= fork.number);
+    let is_since_failover = |point: &&Point| {
+        state.vm(vm).fork().map_or(state.vm(vm).runs_from().is_none(), |fork| point.sequence >= fork.number)
+    };
     let mut best: Option<(MemberId, Point)> = None;
     let mut unreadable_on = None;
     for host in recovered_host.into_iter().chain(in_sync).chain(out_of_sync) {
@@ -132,8 +132,9 @@ async fn choose_host_and_point(
         }
         let newest_own_point = newest_reachable(&copy.points).filter(is_since_failover);
         let start = state
-            .runs_from(vm)
-            .filter(|_| newest_own_point.is_none() || !(state.has_forked(vm) || recovered_host.is_some()));
+            .vm(vm)
+            .runs_from()
+            .filter(|_| newest_own_point.is_none() || !(state.vm(vm).has_forked() || recovered_host.is_some()));
         let start = start.map(|start| copy.points.iter().find(|point| arrival_times::point_name(point) == start));
         let Some(point) = start.unwrap_or(newest_own_point) else { continue };
         if replica.in_sync.contains(&host) {
@@ -165,11 +166,11 @@ async fn plan_row(context: &AgentContext, state: &State, replica: &Replica, sele
     if row.progress.step == RunStep::LeftOut {
         return row;
     }
-    let is_after_fork = |point: &Point| state.fork_of(vm).is_some_and(|fork| point.sequence > fork.number);
+    let is_after_fork = |point: &Point| state.vm(vm).fork().is_some_and(|fork| point.sequence > fork.number);
     let was_off = |point: &Point| point.consistency == Consistency::Off && is_after_fork(point);
     match choose_host_and_point(context, state, replica).await {
-        Ok((_, point)) if was_off(&point) && selection.only.is_empty() && !state.stays_off(vm) => {
-            let host = state.left_behind_on(vm).cloned().unwrap_or_else(|| member_name(state, replica.holder));
+        Ok((_, point)) if was_off(&point) && selection.only.is_empty() && !state.vm(vm).stays_off() => {
+            let host = state.vm(vm).left_behind_on().cloned().unwrap_or_else(|| member_name(state, replica.holder));
             let start = format!("run `landfall failover unplanned {} --lost-host {host}` to start it", replica.vm.name);
             // Repeat the remedy in the message, because the run's table shows only the message.
             leave_out(
@@ -179,9 +180,9 @@ async fn plan_row(context: &AgentContext, state: &State, replica: &Replica, sele
         }
         Ok((host, point)) => {
             // A row that starts out with a failover ID makes the run move the VM to the host named in the row.
-            row.progress.failover = state.vm(vm).promotion.map(|promotion| promotion.id);
+            row.progress.failover = state.vm(vm).failover().map(|promotion| promotion.id);
             row.progress.node = Some(member_name(state, host));
-            row.progress.stays_off = state.stays_off(vm) && selection.only.is_empty();
+            row.progress.stays_off = state.vm(vm).stays_off() && selection.only.is_empty();
             row.progress.point = Some(arrival_times::point_name(&point));
             row.progress.taken_at = Some(arrival_times::capture_time(state, vm, &point));
         }
@@ -194,7 +195,7 @@ async fn plan_row(context: &AgentContext, state: &State, replica: &Replica, sele
 pub(in crate::site) async fn restart(context: &AgentContext, vm: VmId, to: MemberId) -> Result<(), Refusal> {
     let node = &context.node;
     let state = node.state();
-    let replica = state.replicas.get(&vm).ok_or_else(|| no_replica_error(vm))?;
+    let replica = state.vm(vm).replica().ok_or_else(|| no_replica_error(vm))?;
     if member_view::liveness(node).get(&replica.holder) == Some(&true) {
         return ask_to_release(context, replica.holder, vm, Some(to)).await;
     }
@@ -210,7 +211,7 @@ async fn skip_unreleased_vms(context: &AgentContext, host: MemberId, rows: &mut 
     let state = context.node.state();
     let selected = rows.iter_mut().filter(|row| row.progress.step != RunStep::LeftOut);
     let check = async |row: &mut RunVm| {
-        if state.left_behind_on(row.vm).is_some() {
+        if state.vm(row.vm).left_behind_on().is_some() {
             return Ok(());
         }
         ask_to_release(context, host, row.vm, None).await.inspect_err(|why| leave_out(row, why.clone()))
@@ -223,11 +224,11 @@ pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) ->
     let (node, state, host) = (&context.node, context.node.state(), &request.host);
     let selection =
         Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
-    let member = state.member_named(host).map(|member| member.id);
+    let member = state.cluster.member_named(host).map(|member| member.id);
     let mut replicas: Vec<&Replica> =
-        state.replicas.values().filter(|replica| ran_on_host(&state, replica.vm.id, host)).collect();
+        state.vms.replicas.values().filter(|replica| ran_on_host(&state, replica.vm.id, host)).collect();
     replicas.retain(|replica| selection.considers(replica.vm.id));
-    replicas.sort_by_key(|replica| (state.site.boot(replica.vm.id).order, replica.vm.name.clone()));
+    replicas.sort_by_key(|replica| (state.vm(replica.vm.id).boot().order, replica.vm.name.clone()));
     let Some(first) = replicas.iter().find(|entry| selection.row(&state, &entry.vm).progress.step != RunStep::LeftOut)
     else {
         return Err(Refusal::new(
@@ -306,17 +307,18 @@ async fn host_warnings(context: &AgentContext, state: &State, run: &SiteRun) -> 
 async fn execute_plan(context: &AgentContext, state: &State, mut plan: RunPlan) -> Result<RunStatus, Refusal> {
     plan.blockers.pop().map_or(Ok(()), Err)?;
     let peer = plan.run.peer.clone();
-    if let Some(failback) = plan.run.taking_part().find_map(|row| state.failback_of(row.vm)) {
+    if let Some(failback) = plan.run.taking_part().find_map(|row| state.vm(row.vm).failback_run()) {
         context.node.proposer.commit_change(SiteChange::Cancel(failback, None)).await?;
     }
     let state = &context.node.state();
-    let active = active_real_runs(state).find(|(_, run)| run.peer == peer && run.goal != Goal::Drill);
-    let active = active.filter(|_| state.refuse_run(&peer, Goal::Failover).is_err()).map(|(number, _)| number);
+    let active = state.vm_records().active_real_runs().find(|(_, run)| run.peer == peer && run.goal != Goal::Drill);
+    let active =
+        active.filter(|_| state.vm_records().refuse_run(&peer, Goal::Failover).is_err()).map(|(number, _)| number);
     let is_of_peer = |row: &RunVm| state.vm(row.vm).peer() == Some(&peer);
     for row in plan.run.vms.iter().filter(|row| row.progress.step == RunStep::Waiting) {
-        let host = row.progress.node.as_ref().and_then(|host| state.member_named(host));
+        let host = row.progress.node.as_ref().and_then(|host| state.cluster.member_named(host));
         set_stays_off(&context.node, row.vm, row.progress.stays_off).await?;
-        let is_holder = |host: MemberId| state.replicas.get(&row.vm).is_some_and(|replica| replica.holder == host);
+        let is_holder = |host: MemberId| state.vm(row.vm).replica().is_some_and(|replica| replica.holder == host);
         if state.vm(row.vm).is_right_unknown() {
             let keep = FailoverRequest { keep: Some(Side::Here), yes: true, ..FailoverAction::Resolve.into() };
             Box::pin(failover::run_action(context, &row.vm.into(), keep)).await?;

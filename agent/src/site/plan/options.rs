@@ -6,7 +6,6 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Goal, RunChoices};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::state::run_options::choices_of;
 
 use crate::codes;
 use crate::site::commands;
@@ -42,7 +41,7 @@ pub(in crate::site) fn ensure_supported(state: &State, peer: &Fqdn, choices: &Ru
 /// Fails if `choices` has an option that the active run `number` was started without.
 pub(in crate::site) fn ensure_no_new_options(state: &State, number: u64, choices: &RunChoices) -> Result<(), Refusal> {
     let active_flags =
-        state.site.runs.get(&number).map(|run| recovery_flags(&choices_of(state, run))).unwrap_or_default();
+        state.runs.get(&number).map(|run| recovery_flags(&state.runs.choices_of(run))).unwrap_or_default();
     let Some(flag) = recovery_flags(choices).into_iter().find(|flag| !active_flags.contains(flag)) else {
         return Ok(());
     };
@@ -68,8 +67,8 @@ pub(crate) async fn begin_failback(
             .await?;
     let state = context.node.state();
     // Enable `--in-place` separately if the run was already in progress.
-    match status.id.and_then(|number| state.site.runs.get(&number)) {
-        Some(run) if in_place && !choices_of(&state, run).in_place => {
+    match status.id.and_then(|number| state.runs.get(&number)) {
+        Some(run) if in_place && !state.runs.choices_of(run).in_place => {
             commands::allow_in_place(context, RunSelector(status.id)).await
         }
         _ => Ok(status),

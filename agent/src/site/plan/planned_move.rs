@@ -13,8 +13,6 @@ use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_store::state::extension::live_chain;
-use landfall_store::state::selftest::check_selftest_run;
 use landfall_vm::service::PACEMAKER_GROUP;
 
 use super::arrival::{local_half, truncate_to_frame};
@@ -44,9 +42,9 @@ const TIMEOUT_PER_VM: Duration = Duration::from_millis(100);
 
 /// Returns the VMs that replicate to or from `peer`, in boot order.
 pub(in crate::site) fn vms_shared_with<'a>(state: &'a State, peer: &Fqdn) -> Vec<VmRecord<'a>> {
-    let records = state.primaries.keys().chain(state.replicas.keys()).map(|vm| state.vm(*vm));
+    let records = state.vms.primaries.keys().chain(state.vms.replicas.keys()).map(|vm| state.vm(*vm));
     let mut related: Vec<_> = records.filter(|vm| vm.peer() == Some(peer)).collect();
-    related.sort_by_key(|vm| (state.site.boot(vm.id).order, vm.spec().map(|spec| &spec.name)));
+    related.sort_by_key(|vm| (state.vm(vm.id).boot().order, vm.spec().map(|spec| &spec.name)));
     related
 }
 
@@ -57,7 +55,7 @@ pub(in crate::site) async fn ask_for_plan(
     request: SiteRequest,
 ) -> Result<RunPlan, Refusal> {
     let state = context.node.state();
-    let deadline = scale_duration(PLAN_TIMEOUT, TIMEOUT_PER_VM, state.primaries.len() + state.replicas.len());
+    let deadline = scale_duration(PLAN_TIMEOUT, TIMEOUT_PER_VM, state.vms.primaries.len() + state.vms.replicas.len());
     match ask_peer(&context.node, peer, &rpc::site(request), deadline).await? {
         SiteAnswer::Plan(plan) => Ok(RunPlan { run: plan.run.bounded(), ..plan }),
         _ => Err(unexpected_response_error(peer.as_str())),
@@ -73,18 +71,20 @@ async fn departing_rows(
 ) -> Result<Vec<RunVm>, Refusal> {
     let vms: Vec<VmId> = match run.goal {
         Goal::Failback => scope.departing_vms(state, &run.peer),
-        _ => state.primaries.values().filter(|primary| primary.to == run.peer).map(|primary| primary.vm.id).collect(),
+        _ => {
+            state.vms.primaries.values().filter(|primary| primary.to == run.peer).map(|primary| primary.vm.id).collect()
+        }
     };
     let local = if scope.with.is_empty() { BTreeMap::new() } else { collect_inventory(&context.node).await.vms };
     let mut rows = Vec::new();
     for vm in vms.into_iter().filter(|vm| selection.considers(*vm)) {
-        let recorded_spec = state.vm(vm).spec().filter(|_| state.has_vm_itself(vm));
+        let recorded_spec = state.vm(vm).spec().filter(|_| state.vm(vm).has_vm_itself());
         let spec = recorded_spec.or(local.get(&vm).map(|(_, local)| &local.vm));
         let spec =
             spec.ok_or_else(|| Refusal::invalid("with", &vm.to_string(), "specify a VM that is running at this site"))?;
         let mut row =
             if scope.with.contains(&vm) { Selection::default().row(state, spec) } else { selection.row(state, spec) };
-        if state.gone_since(vm).is_some() && row.progress.step == RunStep::Waiting {
+        if state.vm(vm).gone_since().is_some() && row.progress.step == RunStep::Waiting {
             let why = Refusal::new(Class::Refused, codes::VM_GONE, "the VM no longer exists on any host");
             failover::leave_out(
                 &mut row,
@@ -114,8 +114,8 @@ pub(in crate::site) async fn plan_departure(
         return Err(Refusal::new(Class::NotFound, codes::NOTHING_TO_MOVE, message)
             .remedy("run `landfall site status` to see where the VMs are running"));
     }
-    check_selftest_run(&state, &run)?;
-    state.refuse_run(&peer, run.goal)?;
+    state.vm_records().check_selftest_run(&run)?;
+    state.vm_records().refuse_run(&peer, run.goal)?;
     enforce_vm_limit(&mut run)?;
     // Detect an unreachable site once, instead of timing out for each VM.
     ask_peer(&context.node, &peer, &rpc::clock(), PLAN_TIMEOUT / 4).await?;
@@ -135,8 +135,9 @@ pub(in crate::site) async fn plan_departure(
         return Err(plan.blockers.swap_remove(0));
     }
     // The VMs will replicate back afterwards, so the peer must be authorized here.
-    plan.blockers
-        .extend(state.permit(&peer).err().into_iter().chain(checks.into_iter().flat_map(|check| check.blockers)));
+    plan.blockers.extend(
+        state.site().permit(&peer).err().into_iter().chain(checks.into_iter().flat_map(|check| check.blockers)),
+    );
     let findings = Box::pin(check_destination(context, &state, &peer, Move::Site(&plan.run))).await;
     plan.run.options.keep |= findings.skips_replicas;
     plan.blockers.extend(findings.blockers);
@@ -166,7 +167,7 @@ pub(in crate::site) async fn plan_departure(
 fn suspension_notes(state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
     let note = |row: &RunVm| {
         let chain =
-            live_chain(state, row.vm).filter(|chain| state.cap() == Some(&chain.near) && !run.plans_rounds(row))?;
+            state.vm(row.vm).live_chain().filter(|chain| state.cap() == Some(&chain.near) && !run.plans_rounds(row))?;
         Some((row.vm, format!("{} gets no new recovery points until the VM is back at {}", chain.far, chain.home)))
     };
     run.taking_part().filter_map(note).collect()
@@ -178,8 +179,8 @@ async fn pacemaker_notes(context: &AgentContext, state: &State, run: &SiteRun) -
         let notes = planned::sender_notes(&context.node, primary).await.into_iter();
         notes.filter(|note| note.code == PACEMAKER_GROUP).map(|note| (note.vm, note.message)).collect::<Vec<_>>()
     };
-    let transient = run.taking_part().filter(|row| state.site.transient.contains(&row.vm));
-    join_bounded(transient.filter_map(|row| state.primaries.get(&row.vm)).map(vm_notes).collect()).await.concat()
+    let transient = run.taking_part().filter(|row| state.vm(row.vm).is_transient());
+    join_bounded(transient.filter_map(|row| state.vm(row.vm).primary()).map(vm_notes).collect()).await.concat()
 }
 
 fn enforce_vm_limit(run: &mut SiteRun) -> Result<(), Refusal> {
@@ -200,7 +201,7 @@ fn enforce_vm_limit(run: &mut SiteRun) -> Result<(), Refusal> {
 /// VMs that it knows.
 async fn place_missing_replicas(context: &AgentContext, run: &SiteRun, unknown_vms: &[VmId]) -> Result<(), Refusal> {
     let state = context.node.state();
-    let place_vm = async |vm: VmId| match state.has_vm_itself(vm) {
+    let place_vm = async |vm: VmId| match state.vm(vm).has_vm_itself() {
         true => destination::place_replica(context, &state, vm, &run.peer).await,
         false => rule::enable_one(context, &rule::effective_rule(&state, &run.peer), vm).await,
     };
@@ -237,7 +238,7 @@ async fn fetch_remote_plan(
         plan = RunPlan { run: run.clone(), ..remote };
     }
     plan.run.vms.iter_mut().for_each(|row| _ = row.progress.point.take_if(|_| !accepted.contains(&row.vm)));
-    let note = |vm: VmId| match state.has_idle_replica(vm, &run.peer) {
+    let note = |vm: VmId| match state.vm(vm).has_idle_replica(&run.peer) {
         true => format!("the VM will replicate to {} again; only the differences will be sent", run.peer),
         false => format!("{} has no copy of the VM, so its disks will be copied in full to new images", run.peer),
     };
@@ -273,16 +274,19 @@ pub(in crate::site) async fn check_vm(
 ) -> ReplicaSiteCheck {
     let vm = state.vm(row.vm);
     let with_old_copy = |blockers| ReplicaSiteCheck { has_old_copy: true, blockers };
-    let mut check = match (vm.promotion, vm.primary) {
+    let mut check = match (vm.failover(), vm.primary()) {
         (Some(promotion), _) if promotion.state.is_over() => {
-            with_old_copy(State::not_final(promotion).into_iter().collect())
+            with_old_copy(landfall_store::state::not_final(promotion).into_iter().collect())
         }
         (_, Some(primary)) if primary.to == *to => with_old_copy(
             crate::vms::actions::failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await,
         ),
         _ => probe_with_retries(context, state, row.vm, to).await.unwrap_or_else(|error| with_old_copy(vec![error])),
     };
-    if !vm.is_home && (vm.peer() != Some(to) || state.home_of(row.vm) != Some(to)) && state.has_vm_itself(row.vm) {
+    if !vm.is_home()
+        && (vm.peer() != Some(to) || state.vm(row.vm).home() != Some(to))
+        && state.vm(row.vm).has_vm_itself()
+    {
         check.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
     // An unreachable host is not a blocker, because the run waits for the host.
@@ -293,7 +297,7 @@ pub(in crate::site) async fn check_vm(
     check.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
     check.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
     // Check now: finding these problems at shutdown would needlessly restart the VMs that were stopped earlier.
-    if let Some(sending) = vm.promotion.and_then(|_| state.sending(row.vm)) {
+    if let Some(sending) = vm.failover().and_then(|_| state.vm(row.vm).sending()) {
         check.blockers.extend(shutdown_blockers(&sending.vm, planned::sender_notes(&context.node, &sending).await));
     }
     check
@@ -307,7 +311,8 @@ pub(in crate::site) fn failback_request(
     choices: RunChoices,
     dry_run: bool,
 ) -> SiteRequest {
-    let home_vms = vms_shared_with(state, &run.peer).into_iter().filter(|vm| vm.is_home && selection.considers(vm.id));
+    let home_vms =
+        vms_shared_with(state, &run.peer).into_iter().filter(|vm| vm.is_home() && selection.considers(vm.id));
     let vms = home_vms.filter_map(|vm| Some(selection.row(state, vm.spec()?))).collect();
     let run = compact_run(&SiteRun { vms, ..run.clone() });
     SiteRequest::FailbackWith { run, dry_run, choices }
@@ -322,7 +327,7 @@ pub(in crate::site) async fn handle_failback(
     dry_run: bool,
 ) -> Result<RunPlan, Refusal> {
     let state = context.node.state();
-    if let Some((_, run)) = state.site.half(home, remote.token).filter(|(_, run)| run.goal == Goal::Failback) {
+    if let Some((_, run)) = state.runs.half(home, remote.token).filter(|(_, run)| run.goal == Goal::Failback) {
         // The run already exists, because the request reached two hosts of this site.
         return Ok(RunPlan {
             run: run.clone().bounded(),
@@ -337,7 +342,9 @@ pub(in crate::site) async fn handle_failback(
     let scope = FailbackScope { is_remote: true, selftest: selection.selftest(), ..FailbackScope::default() };
     let affected_vms =
         vms_shared_with(&state, home).into_iter().map(|vm| vm.id).chain(scope.departing_vms(&state, home));
-    affected_vms.filter(|vm| selection.considers(*vm)).try_for_each(|vm| state.refuse_suspect(vm, "site failback"))?;
+    affected_vms
+        .filter(|vm| selection.considers(*vm))
+        .try_for_each(|vm| state.vm(vm).refuse_suspect("site failback"))?;
     let run = SiteRun { goal: Goal::Failback, ..local_half(home, remote) };
     let choices = RunChoices { in_place, discard_old_copy, ..RunChoices::default() };
     plan_departure(context, run, (&selection, &scope), choices, dry_run).await.map(truncate_to_frame)

@@ -5,8 +5,6 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{RunStep, RunVm, SiteRun};
 use landfall_store::State;
-use landfall_store::state::imports::awaits_start;
-use landfall_store::state::run_options::choices_of;
 
 use super::failover::leave_out;
 use crate::node::network::peers::{self, NoAnswer};
@@ -45,8 +43,8 @@ async fn verify_first_points(context: &AgentContext, run: &SiteRun, dry_run: boo
 
 /// Asks the primary site and each VM's other replica site concurrently. Unless forced, skips the VMs that run there.
 pub(super) async fn check_other_sites(context: &AgentContext, state: &State, plan: &mut RunPlan, dry_run: bool) {
-    let (run, force) = (&plan.run, choices_of(state, &plan.run).may_run_twice);
-    let would_start = |row: &&RunVm| !state.has_vm_itself(row.vm) || awaits_start(state, row.vm).is_some();
+    let (run, force) = (&plan.run, state.runs.choices_of(&plan.run).may_run_twice);
+    let would_start = |row: &&RunVm| !state.vm(row.vm).has_vm_itself() || state.vm(row.vm).awaits_start().is_some();
     let starting = || run.taking_part().filter(would_start);
     let captured =
         starting().map(|row| (row.vm, row.progress.taken_at.filter(|_| run.options.before.is_none()))).collect();

@@ -18,7 +18,6 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::restore::check_restore;
 
 use super::failover::Selection;
 use super::options::{ensure_no_new_options, ensure_supported};
@@ -70,7 +69,7 @@ pub async fn begin(
     let arrival = restore_source::arrival(&state, vm).filter(|arrival| arrival.uses_local_points(before));
     if arrival.is_none() {
         rewind_points::require_primary(&state, vm, "vm restore")?;
-        check_restore(&state, vm, &choices)?;
+        state.vm(vm).check_restore(&choices)?;
     }
     let (spec, peer) = state.vm(vm).spec().zip(state.vm(vm).peer()).ok_or_else(|| no_replica_error(vm))?;
     ensure_supported(&state, peer, &choices)?;
@@ -118,7 +117,7 @@ async fn pin_and_commit(context: &AgentContext, plan: RunPlan, choices: &RunChoi
     let node = &context.node;
     let state = node.state();
     let should_pin = plan.run.goal == Goal::Restore;
-    let target = plan.run.vms.first().and_then(|row| state.primaries.get(&row.vm).zip(row.progress.point));
+    let target = plan.run.vms.first().and_then(|row| state.vm(row.vm).primary().zip(row.progress.point));
     let Some((primary, point)) = target.filter(|_| should_pin) else {
         return commit_plan(context, plan, choices).await;
     };
@@ -142,9 +141,9 @@ async fn is_target_unused(node: &Node, vm: VmId, point: PointName) -> bool {
     }
     let state = node.state();
     state
-        .site
+        .runs
         .restore_of(vm)
-        .map_or_else(|| !state.site.is_being_restored(vm), |(_, _, row)| row.progress.point != Some(point))
+        .map_or_else(|| !state.vm(vm).is_being_restored(), |(_, _, row)| row.progress.point != Some(point))
 }
 
 fn initial_progress(point: &Point) -> Progress {
@@ -203,17 +202,17 @@ async fn plan_local_restore(
         Err(error)
             if error.class == Class::NotFound && !arrival.is_failed_over && matches!(which, Which::Before(_)) =>
         {
-            check_restore(state, vm, choices)?;
+            state.vm(vm).check_restore(choices)?;
             return plan_remote_restore(context, state, vm, which, choices).await;
         }
         result => result?,
     };
-    state.refuse_rewind(vm)?;
+    state.vm(vm).refuse_rewind()?;
     let rewind = history::prepare_rewind(context, vm, point.sequence, false).await?;
     let node = Some(member_name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
     let mut notes = rewind_points::dropped_data_warnings(context, vm, point.sequence).await?;
-    notes.extend(state.third_destination(vm).map(|to| {
+    notes.extend(state.vm(vm).third_destination().map(|to| {
         format!(
             "the VM's initial replication to {to} will stop; after the restore, run `landfall site protect --to \
              {to}` to resume it"
@@ -235,7 +234,7 @@ async fn find_ancestor_point(
 ) -> Result<Point, Refusal> {
     let lookup = rewind_points::make_local_point(context, vm, Which::Before(time)).await;
     if let Ok(point) = &lookup
-        && state.first_own_point(vm).is_some_and(|first| point.sequence >= first)
+        && state.vm(vm).first_own_point().is_some_and(|first| point.sequence >= first)
     {
         return lookup;
     }
@@ -245,7 +244,7 @@ async fn find_ancestor_point(
     arrival_times::check_not_failed_over_at(state, vm, time, &point)?;
     // A point that a failover abandoned may be encrypted by ransomware. Such a point can be read by time, but restored
     // only by number, so use the failover's start point instead.
-    match state.own_stays(vm).into_iter().find(|stay| stay.abandons(point.sequence)) {
+    match state.vm(vm).own_stays().into_iter().find(|stay| stay.abandons(point.sequence)) {
         Some(stay) => rewind_points::make_local_point(context, vm, Which::Number(stay.from)).await,
         None => Ok(point),
     }

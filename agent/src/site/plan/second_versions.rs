@@ -7,7 +7,7 @@ use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Goal, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::takeover::{awaits_choice, choice_remedy};
+use landfall_store::state::choice_remedy;
 
 use crate::codes;
 use crate::decide::site::summarize_names;
@@ -44,7 +44,8 @@ impl OldCopies {
         let mut split: BTreeSet<VmId> = reported.filter_map(|blocker| blocker.field?.parse().ok()).collect();
         split.extend(self.0.iter().filter(|(_, comparison)| comparison.second.is_some()).map(|(vm, _)| *vm));
         split.retain(|vm| self.0.contains_key(vm));
-        let (recovered, trusted): (Vec<VmId>, Vec<VmId>) = split.into_iter().partition(|vm| state.is_recovered(*vm));
+        let (recovered, trusted): (Vec<VmId>, Vec<VmId>) =
+            split.into_iter().partition(|vm| state.vm(*vm).is_recovered());
         let (here, peer) = (state.cap().unwrap_or(&plan.run.peer).clone(), plan.run.peer.clone());
         if let Some(first) = trusted.first() {
             // A plan would suggest that the failback only needs a confirmation.
@@ -81,7 +82,7 @@ impl OldCopies {
             return Err(Refusal::new(Class::Refused, codes::SECOND_VERSION, report)
                 .remedy(format!("{}; or confirm the failback with --name {here}", choice_remedy(&here, &peer))));
         }
-        let give_up = async |vm: VmId| match state.old_copy_at(vm, &peer).zip(state.peers.get(&peer)) {
+        let give_up = async |vm: VmId| match state.vm(vm).old_copy_at(&peer).zip(state.peers.get(&peer)) {
             Some((old, peer)) => ask_peer_to_yield(context, peer, vm, (old.back.id, old.parent, old.back.point)).await,
             None => Ok(()),
         };
@@ -101,7 +102,7 @@ impl OldCopies {
             plan.notes.extend(comparison.lines.iter().map(|line| (row.vm, line.clone())));
             // The time tells the plan's reader that the old copy's later writes go into a branch.
             let point_time =
-                state.vm(row.vm).promotion.and_then(|own| own.started_at.0.checked_sub(own.loss.known_millis()?));
+                state.vm(row.vm).failover().and_then(|own| own.started_at.0.checked_sub(own.loss.known_millis()?));
             row.progress.taken_at = Some(point_time.map_or(plan.run.begun_at, UnixMillis));
         }
     }
@@ -110,7 +111,7 @@ impl OldCopies {
 /// Returns true if `run` is a failback that must be confirmed with this site's name.
 pub(in crate::site) fn overrules_suspect_site(state: &State, run: &SiteRun) -> bool {
     run.goal == Goal::Failback
-        && run.taking_part().any(|row| state.is_recovered(row.vm) && awaits_choice(state, row.vm))
+        && run.taking_part().any(|row| state.vm(row.vm).is_recovered() && state.vm(row.vm).awaits_choice())
 }
 
 fn names(run: &SiteRun, vms: &[VmId]) -> String {

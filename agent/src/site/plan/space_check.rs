@@ -28,7 +28,7 @@ pub async fn findings(context: &AgentContext) -> Vec<Finding> {
         let (_, needs) = measure_departure(context, host, vm, &primary.to, PLAN_TIMEOUT / 10).await?;
         Some(space_check::ReplicaFailback { name: primary.vm.name.clone(), why, needs })
     };
-    let at_home = state.primaries.values().filter(|primary| state.vm(primary.vm.id).is_home);
+    let at_home = state.vms.primaries.values().filter(|primary| state.vm(primary.vm.id).is_home());
     let vms: Vec<_> = join_bounded(at_home.map(ask).collect()).await.into_iter().flatten().collect();
     state.cap().and_then(|site| space_check::failback_space_finding(site, &vms)).into_iter().collect()
 }
@@ -40,13 +40,13 @@ pub(in crate::site) async fn local_needs(
     loads: Vec<VmLoad>,
 ) -> Result<Vec<RoomNeed>, Refusal> {
     let state = context.node.state();
-    state.permit(from)?;
+    state.site().permit(from)?;
     let mut candidates = member_view::placement_candidates(&context.node, VmId(uuid::Uuid::nil()));
     let mut requests = Vec::new();
     for load in loads {
         let vm = state.vm(load.vm);
         // Do not reveal anything about the VMs of a third site.
-        if vm.peer().is_some_and(|peer| peer != from) && !state.may_claim_branch(vm.id, from) {
+        if vm.peer().is_some_and(|peer| peer != from) && !state.vm(vm.id).may_claim_branch(from) {
             continue;
         }
         let host = target_host(context, &state, &vm)

@@ -63,7 +63,7 @@ pub(in crate::site) fn prefer_last_images(state: &State, plan: &mut RunPlan) {
 /// host reports. The row fails: without it, the run would report success while the VM keeps running on bad data.
 pub(super) fn row_without_points(state: &State, selection: &Selection, vm: VmId) -> Option<RunVm> {
     // A VM in an unfinished failback gets its row from `add_inbound_vms`.
-    let mut row = selection.row(state, state.vm(vm).spec().filter(|_| !state.site.inbound.contains(&vm))?);
+    let mut row = selection.row(state, state.vm(vm).spec().filter(|_| !state.vm(vm).inbound().is_some())?);
     if row.progress.step != RunStep::LeftOut {
         let message = "the VM keeps its present data, because no reachable host here has its earlier recovery points";
         let remedy = "start the hosts that are down and repeat this command, or run `landfall vm restore VM`";

@@ -38,12 +38,14 @@ pub(in crate::site) fn start_worker(context: &AgentContext) {
 
 async fn apply(context: &AgentContext, alerts: &mut Alerts) -> Result<(), Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    alerts.retain(|vm, (since, _)| since.elapsed() < ALERT_DURATION && state.replicas.contains(vm));
+    alerts.retain(|vm, (since, _)| since.elapsed() < ALERT_DURATION && state.vms.replicas.contains(vm));
     publish(context, alerts);
-    if !state.has_default_retention() || !node.consensus.has_caught_up() {
+    if !state.site().has_default_retention() || !node.consensus.has_caught_up() {
         return Ok(());
     }
-    for replica in state.site.ended.keys().filter_map(|vm| state.replicas.get(vm)).filter(|row| row.holder == node.me) {
+    for replica in
+        state.vms.ended.keys().filter_map(|vm| state.vms.replicas.get(vm)).filter(|row| row.holder == node.me)
+    {
         if let Err(refusal) = Box::pin(expire(context, replica)).await {
             tracing::debug!(vm = %replica.vm.id, %refusal, "expired recovery points cannot be removed yet");
         }
@@ -86,9 +88,9 @@ async fn remove(context: &AgentContext, vm: VmId, points: Vec<u64>) -> Result<()
 async fn expire(context: &AgentContext, replica: &Replica) -> Result<(), Refusal> {
     let (node, vm) = (&context.node, replica.vm.id);
     let (state, now) = (node.state(), node.retention_clock.now());
-    let expired = retention::policy(node, &state).unretained(&state.site, vm, now);
-    let is_last = expired.len() == state.site.kept_of(vm).count() && state.vm(vm).test.is_none();
-    if !state.is_expiring(vm, now) || (expired.is_empty() && !is_last) {
+    let expired = retention::policy(node, &state).unretained(state.vm(vm), now);
+    let is_last = expired.len() == state.vm(vm).kept_points().count() && state.vm(vm).test().is_none();
+    if !state.vm(vm).is_expiring(now) || (expired.is_empty() && !is_last) {
         return Ok(());
     }
     let is_removable = |held: &HeldPoint| {

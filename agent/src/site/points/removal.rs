@@ -14,7 +14,6 @@ use landfall_proto::model::{PointName, SiteChange};
 use landfall_proto::unusual_change::ChangeStep;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::unusual_change::change_holds;
 
 use crate::codes;
 use crate::decide::replica_host::arrival_times::{had_arrived_by, point_name};
@@ -39,7 +38,7 @@ async fn points_by_host(
     vm: VmId,
 ) -> Result<Vec<(MemberId, Vec<Point>)>, Refusal> {
     let mut host_points = Vec::new();
-    if let Some(replica) = state.replicas.get(&vm) {
+    if let Some(replica) = state.vm(vm).replica() {
         host_points.push((replica.holder, release::holder_report(context, state, replica).await?.points));
         host_points
             .extend(copy_reports(context, replica).await.into_iter().map(|(member, copy)| (member, copy.points)));
@@ -54,14 +53,14 @@ async fn points_by_host(
 
 /// Returns true if the point `number` of `vm` is held because other data has replaced it.
 fn is_replaced(state: &State, vm: VmId, number: u64, now: UnixMillis) -> bool {
-    state.replaced_holds(vm, now).iter().any(|(held, _)| *held == number)
+    state.vm(vm).replaced_holds(now).iter().any(|(held, _)| *held == number)
 }
 
 /// Returns the `points` that `request` selects. Selection by age spares the newest point, held points and those
 /// in use.
 fn select_points(state: &State, vm: VmId, points: &[Point], request: &PointRemove, now: UnixMillis) -> Vec<PointName> {
     let mut needed = points_in_use(state, vm, now);
-    needed.extend(change_holds(state, vm, now).iter().map(|hold| hold.point));
+    needed.extend(state.vm(vm).change_holds(now).iter().map(|hold| hold.point));
     needed.extend(points.iter().filter(|point| is_replaced(state, vm, point.sequence, now)).map(point_name));
     needed.extend(points.last().map(point_name));
     let cutoff = request.older_than_seconds.map(|age| UnixMillis(now.0.saturating_sub(age.saturating_mul(1000))));
@@ -94,12 +93,12 @@ pub async fn remove(
         let remedy = format!("run `landfall point list {vm}` to see the VM's recovery points");
         return Err(Refusal::not_found("point", &unknown.to_string()).remedy(remedy));
     }
-    let in_sync = state.replicas.get(&vm).into_iter().flat_map(|replica| &replica.in_sync);
+    let in_sync = state.vm(vm).replica().into_iter().flat_map(|replica| &replica.in_sync);
     let unreachable_hosts = in_sync.filter(|member| host_points.iter().all(|(host, _)| host != *member));
     let is_kept = |number: &u64| {
-        state.site.kept(vm, *number).is_some()
-            || change_holds(&state, vm, now).iter().any(|hold| hold.point.sequence == *number)
-            || state.site.labels_of(vm, now).any(|label| label.point.sequence == *number)
+        state.vm(vm).kept_point(*number).is_some()
+            || state.vm(vm).change_holds(now).iter().any(|hold| hold.point.sequence == *number)
+            || state.vm(vm).labels(now).any(|label| label.point.sequence == *number)
             || is_replaced(&state, vm, *number, now)
     };
     let mut removed = PointsRemoved {
@@ -132,19 +131,19 @@ pub(in crate::site) async fn remove_local(
     let message = format!("the recovery points {numbers:?} of {vm} were removed");
     node.events.record(Happening::info("points_removed", message).vm(vm).node(&node.name));
     let state = node.state();
-    if state.site.labels_of(vm, node.retention_clock.now()).any(|label| points.contains(&label.point)) {
+    if state.vm(vm).labels(node.retention_clock.now()).any(|label| points.contains(&label.point)) {
         node.proposer.commit_change(SiteChange::Unlabel(vm, points.clone())).await?;
     }
-    if change_holds(&state, vm, node.retention_clock.now()).iter().any(|hold| points.contains(&hold.point)) {
+    if state.vm(vm).change_holds(node.retention_clock.now()).iter().any(|hold| points.contains(&hold.point)) {
         node.proposer.commit_change(SiteChange::Changes(vm, ChangeStep::Release(points.clone()))).await?;
     }
     if numbers.iter().any(|number| is_replaced(&state, vm, *number, node.retention_clock.now())) {
         node.proposer.commit_change(ExtensionStep::Release(numbers).change(vm)).await?;
     }
     let dropped_numbers: Vec<u64> =
-        points.iter().filter(|point| state.site.kept_as(vm, **point).is_some()).map(|point| point.sequence).collect();
+        points.iter().filter(|point| state.vm(vm).kept_as(**point).is_some()).map(|point| point.sequence).collect();
     let hosted_replica =
-        state.replicas.get(&vm).filter(|replica| replica.holder == node.me && !dropped_numbers.is_empty());
+        state.vm(vm).replica().filter(|replica| replica.holder == node.me && !dropped_numbers.is_empty());
     if let Some((replica, newest)) = hosted_replica.zip(newest) {
         let change = SiteChange::Arrived {
             vm,

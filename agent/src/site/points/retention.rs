@@ -7,7 +7,6 @@ use landfall_proto::Refusal;
 use landfall_proto::model::{Dating, PointName, Replica, SiteChange};
 use landfall_store::State;
 use landfall_store::limits::CLOCK_STEP_MAX;
-use landfall_store::state::imports::imported_until;
 
 use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::kept_points::{RetentionChange, RetentionPolicy};
@@ -32,7 +31,7 @@ pub(in crate::site) fn start_arrival_worker(context: &AgentContext) {
 async fn record_arrivals(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let (state, now) = (node.state(), node.outside.clock.wall());
-    let hosted_replicas = state.replicas.values().filter(|replica| replica.holder == node.me);
+    let hosted_replicas = state.vms.replicas.values().filter(|replica| replica.holder == node.me);
     let due_dates = |replica: &Replica| {
         let seen = context.replicas.retention.arrival_times.get(replica.vm.id);
         arrival_times::dates_to_commit(&state, replica, &seen, now, node.config.testing.minute_ms())
@@ -64,12 +63,14 @@ async fn apply_retention(context: &AgentContext) {
     let node = &context.node;
     let state = node.state();
     let policy = policy(node, &state);
-    for replica in state.replicas.values().filter(|replica| replica.holder == node.me && replica.acknowledged) {
+    for replica in state.vms.replicas.values().filter(|replica| replica.holder == node.me && replica.acknowledged) {
         let vm = replica.vm.id;
-        let has_retention = policy.days > 0 || state.site.kept_of(vm).next().is_some();
-        let is_receiving = state.makes_own_points(vm) || !(state.vm(vm).is_pinned() || state.must_fork_back(vm));
-        let is_running_out =
-            state.has_default_retention() && state.site.ended.contains(&vm) && !state.makes_own_points(vm);
+        let has_retention = policy.days > 0 || state.vm(vm).kept_points().next().is_some();
+        let is_receiving =
+            state.vm(vm).makes_own_points() || !(state.vm(vm).is_pinned() || state.vm(vm).must_fork_back());
+        let is_running_out = state.site().has_default_retention()
+            && state.vm(vm).ended_at().is_some()
+            && !state.vm(vm).makes_own_points();
         if has_retention && is_receiving && !is_running_out && replica.seeding.is_none() {
             drop(apply_to_replica(context, replica, policy).await);
         }
@@ -83,21 +84,23 @@ async fn apply_to_replica(context: &AgentContext, replica: &Replica, policy: Ret
     let Some(newest) = store.points().pop() else { return Ok(()) };
     let (state, now) = (node.state(), node.retention_clock.now());
     // Until the site has a retention time, the leader dates kept points by its wall clock.
-    let date = if state.site.retention_time.is_some() { now } else { node.outside.clock.wall() };
-    let change =
-        if state.has_default_retention() && state.makes_own_points(vm) && context.replicas.space.lacks_space(vm) {
-            // The newest point cannot be removed, and as a kept point it would pin space that the guest needs.
-            state.site.kept(vm, newest.sequence).map(|_| RetentionChange { keep: false, drop: vec![newest.sequence] })
-        } else {
-            policy.next_change(&state.site, vm, &newest, date)
-        };
+    let date = if state.cluster.retention_time.is_some() { now } else { node.outside.clock.wall() };
+    let change = if state.site().has_default_retention()
+        && state.vm(vm).makes_own_points()
+        && context.replicas.space.lacks_space(vm)
+    {
+        // The newest point cannot be removed, and as a kept point it would pin space that the guest needs.
+        state.vm(vm).kept_point(newest.sequence).map(|_| RetentionChange { keep: false, drop: vec![newest.sequence] })
+    } else {
+        policy.next_change(state.vm(vm), &newest, date)
+    };
     let Some(mut change) = change else { return Ok(()) };
     if policy.days > 0 && u128::from(date.0.saturating_sub(now.0)) > CLOCK_STEP_MAX.as_millis() {
         change.drop.clear();
     }
     if policy.days == 0 {
         // The mark of an imported point has the VM's specification of that time, so it lasts as long as the point.
-        change.drop.retain(|sequence| imported_until(&state, vm, *sequence, now).is_none());
+        change.drop.retain(|sequence| state.vm(vm).imported_until(*sequence, now).is_none());
         if change.drop.is_empty() {
             return Ok(());
         }

@@ -30,7 +30,7 @@ pub async fn preview(context: &AgentContext, request: RetentionPreview) -> Resul
         let count = async |replica: &Replica| {
             (replica.vm.name.to_string(), loss_by_settings(context, &state, &changed, replica).await)
         };
-        losses = join_bounded(state.replicas.values().map(count).collect::<Vec<_>>()).await;
+        losses = join_bounded(state.vms.replicas.values().map(count).collect::<Vec<_>>()).await;
     }
     if let Some((vm, points)) = request.vm.zip(request.recovery_points) {
         losses.extend(loss_by_count(context, &vm.parse()?, points.get()).await?);
@@ -53,12 +53,13 @@ pub async fn preview(context: &AgentContext, request: RetentionPreview) -> Resul
 async fn loss_by_settings(context: &AgentContext, state: &State, changed: &State, replica: &Replica) -> Loss {
     let (node, vm, now) = (&context.node, replica.vm.id, context.node.retention_clock.now());
     let [before, after] = [state, changed].map(|state| policy(node, state));
-    let released = if after.days < before.days { after.unretained(&state.site, vm, now) } else { Vec::new() };
-    let shortens_journal = changed.rewind_span() < state.rewind_span();
+    let released = if after.days < before.days { after.unretained(state.vm(vm), now) } else { Vec::new() };
+    let shortens_journal = changed.site().rewind_span() < state.site().rewind_span();
     if released.is_empty() && !shortens_journal {
         return Ok((0, 0));
     }
     let to = changed
+        .site()
         .rewind_span()
         .map_or(u64::MAX, |span| node.outside.clock.wall().0.saturating_sub(span.as_millis() as u64));
     let window = Window { from: UnixMillis(0), to: UnixMillis(to), rows: 1 };
@@ -76,8 +77,10 @@ async fn loss_by_settings(context: &AgentContext, state: &State, changed: &State
 /// Returns the name and the loss of a VM that this site replicates, if `points` is less than it keeps now.
 async fn loss_by_count(context: &AgentContext, vm: &VmSelector, points: u8) -> Result<Option<(String, Loss)>, Refusal> {
     let (vm, state) = (resolve_including_former(context, vm).await?, context.node.state());
-    let Some(sending) = state.sending(vm).filter(|sending| points < sending.recovery_points) else { return Ok(None) };
-    let answer = match state.replicas.get(&vm) {
+    let Some(sending) = state.vm(vm).sending().filter(|sending| points < sending.recovery_points) else {
+        return Ok(None);
+    };
+    let answer = match state.vm(vm).replica() {
         Some(replica) => send_to_member(context, replica.holder, vm, RewindRequest::Holds).await,
         None => ask_replica_site(&context.node, &sending, RewindRequest::Holds).await,
     };

@@ -29,9 +29,13 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
     let (node, state) = (&context.node, context.node.state());
     let from = pick_home_site(&state, request.site.as_deref())?;
     let except = resolve_all(node, &request.except).await?;
-    let vms: Vec<VmId> =
-        state.guests().filter(|(vm, home)| **home == from && !except.contains(vm)).map(|(vm, _)| vm).collect();
-    state.refuse_run(&from, landfall_proto::model::Goal::Drill)?;
+    let vms: Vec<VmId> = state
+        .vm_records()
+        .guests()
+        .filter(|(vm, home)| **home == from && !except.contains(vm))
+        .map(|(vm, _)| vm)
+        .collect();
+    state.vm_records().refuse_run(&from, landfall_proto::model::Goal::Drill)?;
     vms.iter().try_for_each(|vm| state.check_history(*vm, &HistoryStep::Adopt))?;
     if let Some(vm) = vms.iter().find(|vm| state.vm(**vm).is_failed_over()) {
         check_home_is_lost(node, &from, *vm, request.name.is_some()).await?;
@@ -51,7 +55,7 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
     }
     let to_adopted = |vm: VmId| {
         let record = state.vm(vm);
-        let replicates_to = record.primary.map(|primary| primary.to.clone());
+        let replicates_to = record.primary().map(|primary| primary.to.clone());
         Some(AdoptedVm { uuid: vm, name: record.spec()?.name.to_string(), replicates_to })
     };
     Ok(SiteAdopted { vms: vms.into_iter().filter_map(to_adopted).collect(), from })
@@ -90,7 +94,7 @@ async fn check_home_is_lost(node: &Node, home: &Fqdn, vm: VmId, is_named: bool) 
 
 /// Returns the home site that matches `named` or, without a name, the only other home site of VMs running here.
 fn pick_home_site(state: &State, named: Option<&str>) -> Result<Fqdn, Refusal> {
-    let homes: BTreeSet<&Fqdn> = state.guests().map(|(_, home)| home).collect();
+    let homes: BTreeSet<&Fqdn> = state.vm_records().guests().map(|(_, home)| home).collect();
     let mut matching = homes.iter().filter(|home| named.is_none_or(|named| names_site(state, named, home)));
     match (matching.next(), matching.next()) {
         (Some(only), None) => Ok((*only).clone()),

@@ -10,7 +10,6 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{HistoryStep, OldCopy};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::{check_extension_step, live_chain};
 
 use crate::codes;
 use crate::decide::vms::claims::check_new_destination;
@@ -45,7 +44,7 @@ pub(in crate::site) async fn probe_site(
     vm: VmId,
     to: &Fqdn,
 ) -> Result<ReplicaSiteCheck, Refusal> {
-    let Some(old) = state.old_copy_at(vm, to) else {
+    let Some(old) = state.vm(vm).old_copy_at(to) else {
         return Ok(ReplicaSiteCheck { has_old_copy: false, blockers: Vec::new() });
     };
     match request_reversal(context, vm, &old, true).await {
@@ -72,9 +71,9 @@ pub(in crate::site) async fn place_replica(
     to: &Fqdn,
 ) -> Result<(), Refusal> {
     let record = state.vm(vm);
-    let from_primary = record.primary.map(|entry| (&entry.vm, entry.frequency, entry.recovery_points, entry.sender));
+    let from_primary = record.primary().map(|entry| (&entry.vm, entry.frequency, entry.recovery_points, entry.sender));
     let from_replica =
-        record.replica.map(|entry| (&entry.vm, entry.frequency, entry.recovery_points, Some(entry.holder)));
+        record.replica().map(|entry| (&entry.vm, entry.frequency, entry.recovery_points, Some(entry.holder)));
     let (spec, frequency, points, host) =
         from_primary.or(from_replica).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let images = match host {
@@ -88,8 +87,8 @@ pub(in crate::site) async fn place_replica(
 /// placement until it has learned that it is the destination.
 fn has_replica_at(state: &State, vm: VmId, to: &Fqdn) -> bool {
     let is_in_chain =
-        live_chain(state, vm).is_some_and(|chain| chain.has_replica_site(to) && state.cap() == Some(&chain.home));
-    state.primaries.get(&vm).is_some_and(|primary| primary.to == *to || is_in_chain)
+        state.vm(vm).live_chain().is_some_and(|chain| chain.has_replica_site(to) && state.cap() == Some(&chain.home));
+    state.vm(vm).primary().is_some_and(|primary| primary.to == *to || is_in_chain)
 }
 
 /// Sets an error on those `vms` whose other sites stand in the way of making `to` their destination.
@@ -122,7 +121,7 @@ pub(super) async fn check_other_sites(
 /// Makes `to` the destination of the primary `vm` in place of a site that is still in service.
 pub(super) async fn move_to(context: &AgentContext, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
     let (node, step) = (&context.node, ExtensionStep::Move(to.clone()));
-    check_extension_step(&node.state(), vm, &step, node.outside.clock.wall())?;
+    node.state().check_extension_step(vm, &step, node.outside.clock.wall())?;
     prepare_destination(context, vm, to, false).await?;
     node.proposer.commit_change(step.change(vm)).await
 }
@@ -167,7 +166,7 @@ pub(in crate::site) async fn reroute(
 async fn prepare_destination(context: &AgentContext, vm: VmId, to: &Fqdn, is_home: bool) -> Result<(), Refusal> {
     let state = context.node.state();
     let mut has_replica = has_replica_at(&state, vm, to);
-    if let Some((old, peer)) = state.old_copy_at(vm, to).zip(state.peers.get(to)) {
+    if let Some((old, peer)) = state.vm(vm).old_copy_at(to).zip(state.peers.get(to)) {
         if is_home && old.back.branch {
             let yield_result =
                 split_brain::ask_peer_to_yield(context, peer, vm, (old.back.id, old.parent, old.back.point)).await;

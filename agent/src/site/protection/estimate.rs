@@ -32,9 +32,9 @@ const HOUR_MILLIS: u64 = 3_600_000;
 pub async fn estimate_site(context: &AgentContext, request: EstimateRequest) -> Result<SiteEstimate, Refusal> {
     let state = context.node.state();
     let except = resolve_all(&context.node, &request.except).await?;
-    let is_included = |vm: VmId| match state.primaries.get(&vm) {
+    let is_included = |vm: VmId| match state.vm(vm).primary() {
         Some(primary) => request.to.as_ref().is_none_or(|to| primary.to == *to),
-        None => !except.contains(&vm) && !state.site.exempt.contains(&vm) && !state.replicas.contains(&vm),
+        None => !except.contains(&vm) && !state.vm(vm).is_exempt() && !state.vm(vm).replica().is_some(),
     };
     Ok(estimate_vms(context, &request, is_included).await)
 }
@@ -43,13 +43,12 @@ pub async fn estimate_site(context: &AgentContext, request: EstimateRequest) -> 
 pub async fn advice(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
     let cutoff = UnixMillis(context.node.outside.clock.wall().0.saturating_sub(OBSERVATION_SECONDS_MIN * 1000));
-    let established = state.primaries.values().filter(|primary| primary.created_at < cutoff);
+    let established = state.vms.primaries.values().filter(|primary| primary.created_at < cutoff);
     let mut advice = Vec::new();
     for site in established.map(|primary| &primary.to).collect::<BTreeSet<_>>() {
         let request = EstimateRequest { to: Some(site.clone()), ..EstimateRequest::default() };
-        let is_included = |vm: VmId| {
-            state.primaries.get(&vm).is_some_and(|primary| primary.to == *site && primary.created_at < cutoff)
-        };
+        let is_included =
+            |vm: VmId| state.vm(vm).primary().is_some_and(|primary| primary.to == *site && primary.created_at < cutoff);
         advice.extend(estimate::advice(site, &estimate_vms(context, &request, is_included).await));
     }
     advice
@@ -68,13 +67,13 @@ async fn estimate_vms(
     local_vms.sort_by(|(_, a), (_, b)| a.vm.name.cmp(&b.vm.name));
     let fetch_usage = async |host: NodeName, local: LocalVm| {
         let id = local.vm.id;
-        let host = state.member_named(&host)?.id;
+        let host = state.cluster.member_named(&host)?.id;
         let MemberAnswer::Usage(usage) =
             ask_node(context, host, MemberRequest::Usage(id), REQUEST_TIMEOUT).await.ok()?
         else {
             return None;
         };
-        let primary = state.primaries.get(&id);
+        let primary = state.vm(id).primary();
         let recovery_points = primary.map_or(default_points, |primary| primary.recovery_points);
         Some(CountedVm {
             id,
@@ -98,7 +97,8 @@ async fn estimate_vms(
         .notes
         .extend((omitted_count > 0).then(|| format!("the estimate omits {omitted_count} of the VMs because {why}")));
     let unreachable = member_view::liveness(node).into_iter().filter(|(_, is_live)| !is_live);
-    let unreachable = unreachable.filter_map(|(member, _)| state.members.get(&member)).filter(|member| !member.witness);
+    let unreachable =
+        unreachable.filter_map(|(member, _)| state.cluster.members.get(&member)).filter(|member| !member.witness);
     result.notes.extend(
         unreachable
             .map(|member| format!("the estimate omits the VMs on {} because that host does not answer", member.node)),
@@ -124,8 +124,8 @@ async fn fetch_peer_space(node: &Node, site: Option<&Fqdn>) -> Result<Option<Sit
 /// Returns the free space on each host for replicas from the site `primary`, capped by that site's quota.
 pub(in crate::site) fn available_space(node: &Node, primary: &Fqdn) -> Result<SiteRoom, Refusal> {
     let state = node.state();
-    let storage = state.permit(primary)?.storage;
-    let quota = state.allowance(primary).quota.0.unwrap_or(u64::MAX);
+    let storage = state.site().permit(primary)?.storage;
+    let quota = state.trust.allowance(primary).quota.0.unwrap_or(u64::MAX);
     let candidates = member_view::placement_candidates(node, VmId(uuid::Uuid::nil()));
     let usable = candidates.into_iter().filter(|candidate| candidate.state == NodeState::Up && !candidate.drained);
     let hosts = usable.filter_map(|candidate| {

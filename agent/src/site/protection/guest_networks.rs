@@ -36,9 +36,9 @@ async fn poll_guests(node: &Node, polls: &mut BTreeMap<(VmId, u64), GuestPoll>) 
         return;
     }
     let should_poll = |report: &&VmReport| {
-        let is_sent = state.primaries.get(&report.vm.id).is_some_and(|primary| primary.sender == Some(node.me));
+        let is_sent = state.vm(report.vm.id).primary().is_some_and(|primary| primary.sender == Some(node.me));
         let is_running = report.state == VmState::Running;
-        is_sent && is_running && state.homes.contains(&report.vm.id) && !report.vm.adapters.is_empty()
+        is_sent && is_running && state.vm(report.vm.id).is_home() && !report.vm.adapters.is_empty()
     };
     let mut previous = std::mem::take(polls);
     for run in reports.iter().filter(should_poll).map(|report| (report.vm.id, report.run)) {
@@ -48,8 +48,8 @@ async fn poll_guests(node: &Node, polls: &mut BTreeMap<(VmId, u64), GuestPoll>) 
             answers: GuestNetworkReports::default(),
         });
         // Query each guest after it starts even if there are no mapping rules, which may be added during a disaster.
-        let has_no_rules = |primary: &Primary| state.site.has_rules.get(&primary.to) == Some(&false);
-        let is_settled = poll.answers.are_complete() && state.primaries.get(&run.0).is_some_and(has_no_rules);
+        let has_no_rules = |primary: &Primary| state.peers.has_rules.get(&primary.to) == Some(&false);
+        let is_settled = poll.answers.are_complete() && state.vm(run.0).primary().is_some_and(has_no_rules);
         if poll.due <= Instant::now() && !is_settled {
             query_guest(node, run.0, &mut poll).await;
             poll.due = Instant::now() + minutes(node, 1 << poll.unchanged_count.min(6));
@@ -62,7 +62,7 @@ async fn poll_guests(node: &Node, polls: &mut BTreeMap<(VmId, u64), GuestPoll>) 
 async fn query_guest(node: &Node, vm: VmId, poll: &mut GuestPoll) -> Option<()> {
     let network = node.vms.service().ok()?.guest_network(vm).await.ok()??;
     let state = node.state();
-    let action = poll.answers.add(network, state.site.guest_networks.get(&vm));
+    let action = poll.answers.add(network, state.vm(vm).guest_network());
     if action != ReportAction::Unchanged {
         poll.unchanged_count = 0;
     }

@@ -47,7 +47,7 @@ pub async fn pause(context: &AgentContext, vm: &VmSelector, request: VmPause) ->
     }
     let mut detail = show(context, &id.into()).await?;
     let state = context.node.state();
-    if request.for_seconds.is_some() && state.paused_since(id).is_some() && state.paused_until(id).is_none() {
+    if request.for_seconds.is_some() && state.vm(id).paused_since().is_some() && state.vm(id).paused_until().is_none() {
         detail
             .notes
             .insert(0, "replication was already paused indefinitely, so --for does not end the pause".to_owned());
@@ -63,10 +63,10 @@ async fn retry_while_paused(
     wait: WaitSeconds,
 ) -> Result<(), Refusal> {
     let mut obstacle = None;
-    let is_paused = || context.node.state().paused_since(vm).is_some();
+    let is_paused = || context.node.state().vm(vm).paused_since().is_some();
     let attempts = async {
         loop {
-            match context.node.state().sending(vm).and_then(|sending| sending.sender) {
+            match context.node.state().vm(vm).sending().and_then(|sending| sending.sender) {
                 Some(host) => match ask_node(context, host, request.clone(), wait.duration()).await {
                     Ok(_) => return true,
                     Err(refusal) if is_paused() || obstacle.is_none() => obstacle = Some(refusal),
@@ -110,7 +110,7 @@ pub async fn disable(
     let node = &context.node;
     let state = node.state();
     let disabled = relationships::disable(context, vm).await?;
-    let sender = state.primaries.get(&disabled.uuid).and_then(|primary| primary.sender);
+    let sender = state.vm(disabled.uuid).primary().and_then(|primary| primary.sender);
     let can_ask = |host: &MemberId| *host == node.me || member_view::liveness(node).get(host) == Some(&true);
     if let Some((host, wait)) = sender.filter(can_ask).zip(wait) {
         let deadline = wait.duration().min(REMOVAL_DEADLINE);
@@ -133,7 +133,7 @@ pub async fn disable(
 pub(in crate::site) async fn ensure_released(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     let node = &context.node;
     let state = node.state();
-    let is_suspended = state.paused_since(vm).is_some() || state.vm(vm).spec().is_none();
+    let is_suspended = state.vm(vm).paused_since().is_some() || state.vm(vm).spec().is_none();
     if is_suspended && context.senders.is_inactive(vm) && !Standstill::is_open(node.vms.service()?, vm) {
         let released = node.vms.service()?.check_released(vm).await;
         return released.map_err(|why| Refusal { message: format!("on {}: {}", node.name, why.message), ..why });
@@ -162,9 +162,9 @@ pub(in crate::site) fn start(context: &AgentContext) {
 async fn end_expired_pauses(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let state = node.state();
-    for vm in Vec::from_iter(state.pauses_over(node.outside.clock.wall())) {
+    for vm in Vec::from_iter(state.vms.pauses_over(node.outside.clock.wall())) {
         node.proposer.commit_change(SiteChange::EndPause(vm)).await?;
-        if state.paused_until(vm).is_some() && node.state().paused_since(vm).is_none() {
+        if state.vm(vm).paused_until().is_some() && node.state().vm(vm).paused_since().is_none() {
             record_event(context, vm, "replication_resumed", "resumed replication because the timed pause expired");
         }
     }

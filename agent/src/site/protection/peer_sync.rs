@@ -8,7 +8,6 @@ use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::Primary;
 use landfall_proto::model::{SiteChange, SiteRun, VmPlan};
 use landfall_store::State;
-use landfall_store::state::extension::live_chain;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -47,8 +46,8 @@ async fn count_unprotected(node: &Node) -> Unprotected {
 
 /// Commits the list of VMs that no longer exist on any host. Does nothing while a host is unreachable.
 async fn record_deleted_vms(node: &Node, state: &State) {
-    let candidates: Vec<VmId> = state.primaries.keys().copied().filter(|vm| state.may_be_gone(*vm)).collect();
-    let is_unrecorded = |vm: &VmId| state.gone_since(*vm).is_none() && !state.vm(*vm).is_in_failover();
+    let candidates: Vec<VmId> = state.vms.primaries.keys().copied().filter(|vm| state.vm(*vm).may_be_gone()).collect();
+    let is_unrecorded = |vm: &VmId| state.vm(*vm).gone_since().is_none() && !state.vm(*vm).is_in_failover();
     if let Some(site) = state.cap().filter(|_| candidates.iter().any(is_unrecorded))
         && let Some(mut gone) = missing_vms(node, &candidates).await.filter(|gone| gone.iter().any(is_unrecorded))
     {
@@ -70,20 +69,19 @@ fn split_requests<T: Serialize>(
 /// Returns true if this site replicates nothing although `peer` may store replicas from it, as after a reinstallation.
 /// Only a peer with such replicas reports whether it has mapping rules.
 fn has_forgotten_replicas(state: &State, peer: &Fqdn) -> bool {
-    state.primaries.is_empty() && state.replicas.is_empty() && state.site.has_rules.contains(peer)
+    state.vms.primaries.is_empty() && state.vms.replicas.is_empty() && state.peers.has_rules.contains(peer)
 }
 
 /// Builds the complete set of updates for `peer`, as requests that each fit into one protocol frame.
 fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
     // A third site needs the same metadata as the destination.
     let has_replica = |primary: &&Primary| {
-        primary.to == *peer || live_chain(state, primary.vm.id).is_some_and(|chain| chain.has_replica_site(peer))
+        primary.to == *peer || state.vm(primary.vm.id).live_chain().is_some_and(|chain| chain.has_replica_site(peer))
     };
-    let sent_vms = || state.primaries.values().filter(has_replica).map(|primary| primary.vm.id);
-    let plans: Vec<(VmId, VmPlan)> =
-        sent_vms().filter_map(|vm| Some((vm, state.site.plans.get(&vm)?.clone()))).collect();
-    let received = state.replicas.values().filter(|replica| replica.primary == *peer).map(|replica| replica.vm.id);
-    let proofs: Vec<_> = received.filter_map(|vm| Some((vm, *state.site.proven.get(&vm)?))).collect();
+    let sent_vms = || state.vms.primaries.values().filter(has_replica).map(|primary| primary.vm.id);
+    let plans: Vec<(VmId, VmPlan)> = sent_vms().filter_map(|vm| Some((vm, state.vm(vm).plan()?.clone()))).collect();
+    let received = state.vms.replicas.values().filter(|replica| replica.primary == *peer).map(|replica| replica.vm.id);
+    let proofs: Vec<_> = received.filter_map(|vm| Some((vm, *state.vm(vm).proven()?))).collect();
     let needs_names = sent_vms().next().is_some() || has_forgotten_replicas(state, peer);
     let mut updates = Vec::from_iter(needs_names.then(|| SiteRequest::Unprotected(unprotected.names.clone())));
     if sent_vms().next().is_some() {
@@ -93,16 +91,16 @@ fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<S
             vms
         };
         updates.push(SiteRequest::Unexempt(unprotected.non_exempt_count));
-        updates.push(SiteRequest::Gone(sent_matching(&|vm| state.gone_since(vm).is_some())));
-        updates.push(SiteRequest::Stuck(sent_matching(&|vm| state.site.stuck.contains(&vm))));
-        let provenances = sent_vms().filter_map(|vm| state.provenance(vm)).collect();
+        updates.push(SiteRequest::Gone(sent_matching(&|vm| state.vm(vm).gone_since().is_some())));
+        updates.push(SiteRequest::Stuck(sent_matching(&|vm| state.vm(vm).is_stuck())));
+        let provenances = sent_vms().filter_map(|vm| state.vm(vm).provenance()).collect();
         updates.extend(split_requests(provenances, SiteRequest::Provenances));
-        let guests = sent_vms().filter_map(|vm| Some((vm, state.site.guest_networks.get(&vm)?.clone()))).collect();
+        let guests = sent_vms().filter_map(|vm| Some((vm, state.vm(vm).guest_network()?.clone()))).collect();
         updates.extend(split_requests(guests, SiteRequest::GuestNetworks));
     }
-    let receives = state.replicas.values().any(|replica| replica.primary == *peer);
+    let receives = state.vms.replicas.values().any(|replica| replica.primary == *peer);
     if receives {
-        updates.push(SiteRequest::HasRules(!state.rules_for(peer).is_empty()));
+        updates.push(SiteRequest::HasRules(!state.peers.rules_for(peer).is_empty()));
     }
     updates.extend(split_requests(plans, SiteRequest::Plans).chain(split_requests(proofs, SiteRequest::Proofs)));
     updates
@@ -144,14 +142,14 @@ async fn sync_peers(context: &AgentContext, sync: &mut SyncState) {
     sent.extend(std::iter::from_fn(|| tasks.try_join_next()?.ok()));
     let state = node.state();
     // The replica site advises failing a deleted VM over until it learns of a namesake.
-    let has_deleted_vm = state.primaries.keys().any(|vm| state.may_be_gone(*vm));
+    let has_deleted_vm = state.vms.primaries.keys().any(|vm| state.vm(*vm).may_be_gone());
     let max_age = if has_deleted_vm { minutes(node, 1) / 12 } else { minutes(node, 1) };
-    let is_fresh = counted.is_some_and(|(at, count)| at.elapsed() < max_age && count == state.primaries.len());
+    let is_fresh = counted.is_some_and(|(at, count)| at.elapsed() < max_age && count == state.vms.primaries.len());
     if !is_fresh {
-        if !state.primaries.is_empty() || state.peers.keys().any(|peer| has_forgotten_replicas(&state, peer)) {
+        if !state.vms.primaries.is_empty() || state.peers.keys().any(|peer| has_forgotten_replicas(&state, peer)) {
             *unprotected = count_unprotected(node).await;
         }
-        *counted = Some((Instant::now(), state.primaries.len()));
+        *counted = Some((Instant::now(), state.vms.primaries.len()));
         sent.values_mut().for_each(|sent| sent.synced_to = None);
     }
     if last_applied.replace(state.applied) != Some(state.applied) || !is_fresh {

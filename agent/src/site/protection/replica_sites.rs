@@ -8,7 +8,6 @@ use landfall_proto::model::SiteChange;
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::{live_chain, rule_extension};
 
 use super::rule::{self, ENABLE_CONCURRENCY};
 use super::third_site;
@@ -22,7 +21,7 @@ pub async fn protect(context: &AgentContext, request: ReplicaSites) -> Result<Si
     let ReplicaSites { protect, extend_to, moves, .. } = request;
     if extend_to.is_none() && !moves {
         let mut result = rule::protect(context, protect, false).await?;
-        result.third_site = rule_extension(&state).filter(|far| **far != result.protection.to).cloned();
+        result.third_site = state.peers.rule_extension().filter(|far| **far != result.protection.to).cloned();
         return Ok(result);
     }
     if moves && protect.to.is_none() {
@@ -39,15 +38,16 @@ pub async fn protect(context: &AgentContext, request: ReplicaSites) -> Result<Si
     let dry_run = protect.dry_run;
     let mut result = rule::protect(context, protect, moves).await?;
     result.warnings.extend(warnings);
-    result.not_moved = result.unprotected.extract_if(.., |vm| state.primaries.contains(&vm.uuid)).collect();
-    result.third_site = far.clone().unwrap_or_else(|| rule_extension(&state).filter(|far| **far != near).cloned());
+    result.not_moved = result.unprotected.extract_if(.., |vm| state.vm(vm.uuid).primary().is_some()).collect();
+    result.third_site =
+        far.clone().unwrap_or_else(|| state.peers.rule_extension().filter(|far| **far != near).cloned());
     let Some(far) = far else { return Ok(result) };
     if !dry_run {
         node.proposer.commit_change(SiteChange::ExtendAll(far.clone())).await?;
     }
     let state = node.state();
     let replicated =
-        state.primaries.values().filter(|primary| primary.to == near).map(|primary| rule::list_entry(&primary.vm));
+        state.vms.primaries.values().filter(|primary| primary.to == near).map(|primary| rule::list_entry(&primary.vm));
     let mut vms: Vec<UnprotectedVm> =
         replicated.chain(result.enabled.clone().into_iter().filter(|_| dry_run)).collect();
     let is_due = |vm: VmId| !except.contains(&vm) && !is_selftest(vm) && !state.vm(vm).is_failed_over();
@@ -78,8 +78,8 @@ async fn change(
 
 /// Fails if moving a VM to `to` would leave open what becomes of its third site.
 fn refuse_unstated_third_site(state: &State, to: &Fqdn, except: &[VmId]) -> Result<(), Refusal> {
-    let moving = state.primaries.values().filter(|primary| primary.to != *to && !except.contains(&primary.vm.id));
-    let mut chains = moving.filter_map(|primary| Some((&primary.vm.name, live_chain(state, primary.vm.id)?)));
+    let moving = state.vms.primaries.values().filter(|primary| primary.to != *to && !except.contains(&primary.vm.id));
+    let mut chains = moving.filter_map(|primary| Some((&primary.vm.name, state.vm(primary.vm.id).live_chain()?)));
     let Some((name, chain)) = chains.find(|(_, chain)| chain.far != *to) else { return Ok(()) };
     let message = format!("{name} has the third site {}, and the command does not say what becomes of it", chain.far);
     Err(Refusal::new(Class::Usage, codes::ALREADY_EXTENDED, message)

@@ -64,7 +64,7 @@ fn filter_unprotected(inventory: &VmInventory, state: &State) -> Vec<Unprotected
             uuid: local.vm.id,
             name: local.vm.name.to_string(),
             bytes: guest_bytes(&local.vm),
-            is_exempt: state.site.exempt.contains(&local.vm.id),
+            is_exempt: state.vm(local.vm.id).is_exempt(),
             fault: local.fault.clone().filter(|fault| Code::of(fault) != Some(Code::NotMeasured)).map(Into::into),
         })
         .collect();
@@ -74,19 +74,19 @@ fn filter_unprotected(inventory: &VmInventory, state: &State) -> Vec<Unprotected
 
 /// Returns the number of recovery points in the current protection rule, or the default.
 pub(in crate::site) fn effective_points(state: &State) -> u8 {
-    state.site.protection.as_ref().map_or(RecoveryPoints::STANDARD.get(), |rule| rule.recovery_points)
+    state.peers.protection.as_ref().map_or(RecoveryPoints::STANDARD.get(), |rule| rule.recovery_points)
 }
 
 /// Returns a protection rule for the site `to`, with the current rule's settings or the defaults.
 pub(in crate::site) fn effective_rule(state: &State, to: &Fqdn) -> Protection {
-    let frequency = state.site.protection.as_ref().map_or(Frequency::FiveMinutes, |rule| rule.frequency);
+    let frequency = state.peers.protection.as_ref().map_or(Frequency::FiveMinutes, |rule| rule.frequency);
     Protection { to: to.clone(), frequency, recovery_points: effective_points(state) }
 }
 
 /// Returns the site to which `request` replicates the VMs.
 pub(super) fn replica_site(state: &State, request: &SiteProtect) -> Result<Fqdn, Refusal> {
-    let named = request.to.as_ref().or(state.site.protection.as_ref().map(|rule| &rule.to));
-    pick_peer(state, named, "to", |cap| state.primaries.values().any(|primary| primary.to == *cap))
+    let named = request.to.as_ref().or(state.peers.protection.as_ref().map(|rule| &rule.to));
+    pick_peer(state, named, "to", |cap| state.vms.primaries.values().any(|primary| primary.to == *cap))
 }
 
 /// Commits the protection rule, and enables replication for the existing VMs. With `moves`, also redirects those that
@@ -117,12 +117,13 @@ pub(super) async fn protect(
         let is_handled = except.contains(&primary.vm.id) || stranded.iter().any(|entry| entry.uuid == primary.vm.id);
         request.to.is_some() && primary.to != to && !is_handled && !is_selftest(primary.vm.id)
     };
-    let elsewhere: Vec<&Primary> = state.primaries.values().filter(stays).collect();
+    let elsewhere: Vec<&Primary> = state.vms.primaries.values().filter(stays).collect();
     let describe = |primary: &&Primary| ElsewhereVm::new(&state, primary, guest_bytes(&primary.vm), &to);
     let described: Vec<ElsewhereVm> = elsewhere.iter().map(describe).collect();
     let mut warnings = replacement::warnings(&described, &to, estimate::average_limit(&state), moves);
     stranded.extend(elsewhere.iter().filter(|_| moves).map(|primary| list_entry(&primary.vm)));
-    let replicated = state.primaries.keys().filter(|vm| stranded.iter().all(|entry| entry.uuid != **vm)).count() as u32;
+    let replicated =
+        state.vms.primaries.keys().filter(|vm| stranded.iter().all(|entry| entry.uuid != **vm)).count() as u32;
     destination::check_other_sites(context, &mut stranded, &to, &mut warnings).await;
     vms.splice(..0, stranded);
     reject_over_limit(&state, &to, &mut vms);
@@ -134,8 +135,11 @@ pub(super) async fn protect(
         enable_with_retries(context, &rule, inventory, &mut vms).await;
     }
     let (enabled, unprotected): (Vec<_>, _) = vms.into_iter().partition(is_eligible);
-    let failback_warning =
-        state.permit(&to).err().map(|why| format!("the VMs would be unable to fail back after a failover: {why}"));
+    let failback_warning = state
+        .site()
+        .permit(&to)
+        .err()
+        .map(|why| format!("the VMs would be unable to fail back after a failover: {why}"));
     let is_failed_over = enabled.iter().any(|vm| state.vm(vm.uuid).is_failed_over());
     let final_warning = is_failed_over.then(|| {
         format!(
@@ -179,10 +183,10 @@ fn is_lost(context: &AgentContext, site: &Fqdn) -> bool {
 
 /// Returns the VMs to redirect to `to`: those that failed over from another site, or replicate to a lost site.
 fn stranded_vms(context: &AgentContext, state: &State, to: &Fqdn) -> Vec<UnprotectedVm> {
-    let failed_over = state.failovers().filter(|vm| vm.promotion.is_some());
-    let local = failed_over.chain(state.primaries.keys().map(|vm| state.vm(*vm)));
+    let failed_over = state.failovers().filter(|vm| vm.failover().is_some());
+    let local = failed_over.chain(state.vms.primaries.keys().map(|vm| state.vm(*vm)));
     let is_stranded = |vm: &VmRecord<'_>| {
-        let peer = state.destination(vm.id).or(vm.peer());
+        let peer = state.vm(vm.id).destination().or(vm.peer());
         peer.is_some_and(|peer| peer != to && (vm.is_failed_over() || is_lost(context, peer)))
     };
     local.filter(|vm| is_stranded(vm) && !is_selftest(vm.id)).filter_map(|vm| vm.spec()).map(list_entry).collect()
@@ -201,7 +205,7 @@ fn guest_bytes(vm: &VmSpec) -> u64 {
 /// Sets an error on the `vms` that would exceed the number of VMs that one site failover can start.
 fn reject_over_limit(state: &State, to: &Fqdn, vms: &mut [UnprotectedVm]) {
     let limit = landfall_proto::model::SiteRun::VMS_MAX;
-    let replicated_count = state.primaries.values().filter(|primary| primary.to == *to).count();
+    let replicated_count = state.vms.primaries.values().filter(|primary| primary.to == *to).count();
     let refusal = Refusal::new(
         Class::Refused,
         codes::RUN_TOO_LARGE,
@@ -240,7 +244,7 @@ async fn enable_with_retries(
         }
         inventory = collect_inventory(node).await;
         // Another command may have enabled replication for the VM in the meantime.
-        pending.extract_if(.., |vm| node.state().primaries.contains(&vm.uuid)).for_each(|vm| vm.fault = None);
+        pending.extract_if(.., |vm| node.state().vm(vm.uuid).primary().is_some()).for_each(|vm| vm.fault = None);
         let mut current = filter_unprotected(&inventory, &node.state());
         current.retain(|vm| pending.iter().any(|entry| entry.uuid == vm.uuid));
         reject_over_limit(&node.state(), &rule.to, &mut current);
@@ -276,12 +280,12 @@ async fn enable_all(
         None => Ok(()),
     };
     let is_moved =
-        |vm: VmId| node.state().primaries.get(&vm).is_some_and(|old| old.to != rule.to && !is_lost(context, &old.to));
+        |vm: VmId| node.state().vm(vm).primary().is_some_and(|old| old.to != rule.to && !is_lost(context, &old.to));
     let enable_vm = async |vm: VmId| {
         ports.clone().or_else(|closed| if is_local(vm) { Err(closed) } else { Ok(()) })?;
         let fault = inventory.vms.get(&vm).and_then(|(_, local)| local.fault.clone());
         fault.filter(|fault| Code::of(fault) == Some(Code::NotMeasured)).map_or(Ok(()), Err)?;
-        match node.state().has_vm_itself(vm) {
+        match node.state().vm(vm).has_vm_itself() {
             true if is_moved(vm) => destination::move_to(context, vm, &rule.to).await,
             true => destination::reroute(context, vm, &rule.to, false).await,
             false => enable(context, rule, vm, inventory.vms.get(&vm)).await,
@@ -294,7 +298,7 @@ async fn enable_all(
     }
     // Wait for hosts to register as senders. Until then, a VM's status would show it as not found on any host.
     let are_claimed = |state: &Arc<State>| {
-        eligible.iter().all(|vm| state.primaries.get(&vm.uuid).is_none_or(|primary| primary.sender.is_some()))
+        eligible.iter().all(|vm| state.vm(vm.uuid).primary().is_none_or(|primary| primary.sender.is_some()))
     };
     drop(timeout(CLAIM_WAIT, node.consensus.watch_state().wait_for(are_claimed)).await);
 }
@@ -312,7 +316,7 @@ async fn enable(
     vm: VmId,
     known_vm: Option<&(NodeName, LocalVm)>,
 ) -> Result<(), Refusal> {
-    let former = context.node.state().former_options(vm).cloned();
+    let former = context.node.state().vm(vm).former_options().cloned();
     let points = initial_placement::existing_retention(context, vm, &rule.to, RecoveryPoints::default())
         .await?
         .get()
@@ -329,7 +333,7 @@ async fn enable(
 
 /// Starts the worker on the leader that protects new VMs. A failed VM is retried after the same delay as a new VM.
 pub(in crate::site) fn start(context: &AgentContext) {
-    let wake = Wake::after(minutes(&context.node, 1)).while_owner().only_if(|state| state.site.protection.is_some());
+    let wake = Wake::after(minutes(&context.node, 1)).while_owner().only_if(|state| state.peers.protection.is_some());
     context
         .node
         .start_worker("new-vms", wake, context, |context, first_seen| Box::pin(protect_new_vms(context, first_seen)));
@@ -339,11 +343,11 @@ async fn protect_new_vms(context: &AgentContext, first_seen: &mut BTreeMap<VmId,
     let node = &context.node;
     let mut vms = list_unprotected(node).await;
     let state = node.state();
-    state.site.protection.iter().for_each(|rule| reject_over_limit(&state, &rule.to, &mut vms));
+    state.peers.protection.iter().for_each(|rule| reject_over_limit(&state, &rule.to, &mut vms));
     first_seen.retain(|vm, _| vms.iter().any(|listed_vm| listed_vm.uuid == *vm));
     for vm in vms.iter().filter(|vm| vm.fault.is_none()) {
         let (state, since) = (node.state(), first_seen.entry(vm.uuid).or_insert_with(Instant::now));
-        let rule = state.site.protection.as_ref().filter(|_| state.site.protects(vm.uuid));
+        let rule = state.peers.protection.as_ref().filter(|_| state.vm(vm.uuid).is_under_rule());
         let Some(rule) = rule.filter(|_| since.elapsed() >= minutes(node, NEW_VM_DELAY_MINUTES)) else { continue };
         *since = Instant::now();
         if let Err(refusal) = enable_one(context, rule, vm.uuid).await {

@@ -9,8 +9,6 @@ use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest, ExtensionStep
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::home::check_chain_levels;
-use landfall_store::state::extension::{check_extension_step, extension, live_chain, rule_extension};
 
 use super::destination;
 use crate::codes;
@@ -46,8 +44,8 @@ pub(super) async fn check_sites(context: &AgentContext, near: &Fqdn, far: &Fqdn)
         let remedy = format!("name a site other than {near}, which is the replica site");
         return Err(Refusal::invalid("extend_to", far.as_str(), &remedy));
     }
-    check_chain_levels(&state, near, far)?;
-    state.permit(far).map_err(|why| Refusal {
+    state.site().check_chain_levels(near, far)?;
+    state.site().permit(far).map_err(|why| Refusal {
         message: format!("the VMs could not fail back from {far}: {}", why.message),
         ..why
     })?;
@@ -64,7 +62,7 @@ pub(super) async fn check_sites(context: &AgentContext, near: &Fqdn, far: &Fqdn)
 
 /// Returns true if making `far` the third site of `vm`, whose replica site is `near`, would change anything.
 pub(super) fn would_change(state: &State, vm: VmId, near: &Fqdn, far: Option<&Fqdn>) -> bool {
-    live_chain(state, vm).map(|chain| (&chain.near, &chain.far)) != far.map(|far| (near, far))
+    state.vm(vm).live_chain().map(|chain| (&chain.near, &chain.far)) != far.map(|far| (near, far))
 }
 
 /// Fails while an earlier third site of `vm` may still have its replica. The sites would no longer ask it for its claims.
@@ -75,7 +73,7 @@ pub(super) async fn refuse_earlier_site(
     far: &Fqdn,
 ) -> Result<(), Refusal> {
     let state = context.node.state();
-    let earlier = extension(&state, vm).map(|row| &row.chain.far);
+    let earlier = state.vm(vm).extension().map(|row| &row.chain.far);
     let Some(earlier) = earlier.filter(|site| ![near, far].contains(site) && state.peers.contains(*site)) else {
         return Ok(());
     };
@@ -96,10 +94,10 @@ pub(super) async fn refuse_earlier_site(
 pub(super) async fn set(context: &AgentContext, vm: VmId, far: Option<&Fqdn>) -> Result<(), Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let step = far.map_or(ExtensionStep::Off, |far| ExtensionStep::Extend(far.clone()));
-    check_extension_step(&state, vm, &step, node.outside.clock.wall())?;
+    state.check_extension_step(vm, &step, node.outside.clock.wall())?;
     if let Some((far, near)) = far.zip(state.vm(vm).peer()) {
         refuse_earlier_site(context, vm, near, far).await?;
-        if live_chain(&state, vm).is_none_or(|chain| !chain.has_replica_site(far)) {
+        if state.vm(vm).live_chain().is_none_or(|chain| !chain.has_replica_site(far)) {
             destination::place_replica(context, &state, vm, far).await?;
         }
     }
@@ -114,7 +112,7 @@ pub(super) async fn set(context: &AgentContext, vm: VmId, far: Option<&Fqdn>) ->
 /// Implements `vm set --extend-to`.
 pub async fn set_for_vm(context: &AgentContext, selector: &VmSelector, extend_to: &str) -> Result<VmExtended, Refusal> {
     let (vm, state) = (resolve(&context.node, selector).await?, context.node.state());
-    let primary = state.primaries.get(&vm).ok_or_else(|| {
+    let primary = state.vm(vm).primary().ok_or_else(|| {
         let remedy = match state.vm(vm).peer() {
             Some(home) => format!("run the command at the VM's primary site, {home}"),
             None => "run `landfall vm enable VM --to SITE` first".to_owned(),
@@ -134,9 +132,9 @@ pub async fn set_for_vm(context: &AgentContext, selector: &VmSelector, extend_to
 /// Extends the VMs that the protection rule covers and that have never had a third site, such as new ones.
 pub(super) async fn extend_new_vms(context: &AgentContext) {
     let state = context.node.state();
-    let Some((far, rule)) = rule_extension(&state).zip(state.site.protection.as_ref()) else { return };
+    let Some((far, rule)) = state.peers.rule_extension().zip(state.peers.protection.as_ref()) else { return };
     let is_due = |vm: VmId| state.vm(vm).peer() == Some(&rule.to) && awaits_extension(&state, vm);
-    for vm in state.primaries.keys().copied().filter(|vm| is_due(*vm) && !context.monitor.is_cut_off(far)) {
+    for vm in state.vms.primaries.keys().copied().filter(|vm| is_due(*vm) && !context.monitor.is_cut_off(far)) {
         if let Err(refusal) = Box::pin(set(context, vm, Some(far))).await {
             tracing::info!(%vm, %far, %refusal, "could not extend a VM to the third site yet");
         }

@@ -36,7 +36,7 @@ pub async fn set_boot(context: &AgentContext, vm: &VmSelector, request: BootSet)
     let (node, state) = (&context.node, context.node.state());
     let record = state.vm(resolve(node, vm).await?);
     let (spec, peer) = record.spec().zip(record.peer()).ok_or_else(|| not_replicated_error(vm))?;
-    let before = state.site.boot(spec.id);
+    let before = state.vm(spec.id).boot();
     let port = request.port.map_or(before.port, |port| Some(port).filter(|port| *port > 0));
     let boot = Boot { order: request.order.unwrap_or(before.order), port };
     boot.check()?;
@@ -78,7 +78,7 @@ async fn update_profiles(context: &AgentContext, worker: &mut WorkerState) {
     let node = &context.node;
     let Ok(service) = node.vms.service() else { return };
     let (state, Some(reports)) = (node.state(), node.vms.vms()) else { return };
-    let is_sent = |vm: VmId| state.primaries.get(&vm).is_some_and(|primary| primary.sender == Some(node.me));
+    let is_sent = |vm: VmId| state.vm(vm).primary().is_some_and(|primary| primary.sender == Some(node.me));
     let local_vms = || reports.iter().filter(|report| matches!(report.role, VmRole::Primary | VmRole::FailedOver));
     let is_stuck = |vm| {
         context.senders.peer_sender_status(vm).and_then(|sender| sender.fault).as_ref().is_some_and(needs_operator)
@@ -102,7 +102,7 @@ async fn update_profiles(context: &AgentContext, worker: &mut WorkerState) {
         (resources.memory > 0).then(|| NodeCapacity::new(resources.memory, used_memory, resources.threads));
     address_polls.retain(|vm, _| running.contains(vm));
     for report in local_vms().filter(|report| is_sent(report.vm.id)) {
-        let (vm, old_profile) = (report.vm.id, state.site.plans.get(&report.vm.id).map(|plan| &plan.profile));
+        let (vm, old_profile) = (report.vm.id, state.vm(report.vm.id).plan().map(|plan| &plan.profile));
         let has_run = previous.iter().any(|observed| observed.vm == vm && observed.state == VmState::Running);
         let needs = resources.vms.iter().find(|needs| needs.vm == vm);
         let mut profile = build_profile(node, report, needs, old_profile, has_run).await;
@@ -127,10 +127,9 @@ async fn update_profiles(context: &AgentContext, worker: &mut WorkerState) {
 /// Commits changes to two flags that only the VM's sender knows: whether replication is stuck until an operator acts,
 /// and whether the VM is transient (`None` if unknown). A failed commit is retried within a minute.
 async fn record_flags(node: &Node, state: &State, vm: VmId, is_stuck: bool, is_transient: Option<bool>) {
-    let stuck = (is_stuck != state.site.stuck.contains(&vm)).then_some(SiteChange::Stuck(vm, is_stuck));
-    let transient = is_transient
-        .filter(|flag| *flag != state.site.transient.contains(&vm))
-        .map(|flag| SiteChange::Transient(vm, flag));
+    let stuck = (is_stuck != state.vm(vm).is_stuck()).then_some(SiteChange::Stuck(vm, is_stuck));
+    let transient =
+        is_transient.filter(|flag| *flag != state.vm(vm).is_transient()).map(|flag| SiteChange::Transient(vm, flag));
     for change in stuck.into_iter().chain(transient) {
         drop(node.proposer.commit_change(change).await);
     }

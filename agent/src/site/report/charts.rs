@@ -42,12 +42,13 @@ async fn record_samples(context: &AgentContext, sample_ms: u64, byte_totals: &mu
     let node = &context.node;
     let state = node.state();
     let sent_vms =
-        state.primaries.values().filter(|primary| primary.sender == Some(node.me)).map(|primary| primary.vm.id);
-    let hosted_vms = state.replicas.values().filter(|replica| replica.holder == node.me).map(|replica| replica.vm.id);
+        state.vms.primaries.values().filter(|primary| primary.sender == Some(node.me)).map(|primary| primary.vm.id);
+    let hosted_vms =
+        state.vms.replicas.values().filter(|replica| replica.holder == node.me).map(|replica| replica.vm.id);
     let (vms, previous): (Vec<VmId>, BTreeMap<VmId, u64>) =
         (sent_vms.chain(hosted_vms).collect(), std::mem::take(byte_totals));
     context.monitor.lock().history.retain(|vm, _| state.vm(*vm).peer().is_some());
-    for vm in vms.into_iter().filter(|vm| !state.vm(*vm).is_pinned() || state.makes_own_points(*vm)) {
+    for vm in vms.into_iter().filter(|vm| !state.vm(*vm).is_pinned() || state.vm(*vm).makes_own_points()) {
         let Some((taken_at, total)) = read_statistics(context, vm).await else { continue };
         let now = node.outside.clock.wall().0;
         let (at, lag_seconds) = (UnixMillis(now - now % sample_ms), now.saturating_sub(taken_at.0) / 1000);

@@ -21,14 +21,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns a finding for each storage location whose free space is below its reserve.
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
-    let locations = measure(context, |member| state.replicas.values().any(|replica| replica.is_kept_at(member))).await;
+    let locations =
+        measure(context, |member| state.vms.replicas.values().any(|replica| replica.is_kept_at(member))).await;
     locations.iter().filter_map(|(member, location)| reserve::low_space_finding(&state, *member, location)).collect()
 }
 
 /// Returns the free space and the reserve at the storage locations of all hosts that answer.
 pub async fn list(context: &AgentContext) -> Vec<StorageSpace> {
     let state = context.node.state();
-    let locations = measure(context, |member| state.members.get(&member).is_some_and(|member| !member.witness)).await;
+    let locations =
+        measure(context, |member| state.cluster.members.get(&member).is_some_and(|member| !member.witness)).await;
     let describe = |(member, location): (MemberId, StorageRoom)| {
         StorageSpace::new(member_name(&state, member), location.storage, location.free, location.reserve)
     };

@@ -10,8 +10,6 @@ use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Peer, Replica};
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::state::imports::{known_sites, site_name};
-use landfall_store::state::selftest::{active_real_runs, real_runs_with};
 use tokio::time::timeout;
 
 use super::free_space;
@@ -33,10 +31,11 @@ pub async fn status(context: &AgentContext) -> SiteStatus {
     let unprotected = rule::list_unprotected(&context.node).await;
     let state = context.node.state();
     // The unpaired home of imported replicas has a name too. It is listed, because it can be failed over.
-    let sites = known_sites(&state).into_iter().filter_map(|cap| Some((cap, site_name(&state, cap)?)));
+    let sites =
+        state.vm_records().known_sites().into_iter().filter_map(|cap| Some((cap, state.vm_records().peer_name(cap)?)));
     let peers: Vec<SitePeer> = sites.map(|(cap, name)| peer_status(context, &state, cap, name)).collect();
     let (next, protection) =
-        (site::next_site_step(&state, &peers, &unprotected), state.site.protection.as_ref().map(rule::rule_status));
+        (site::next_site_step(&state, &peers, &unprotected), state.peers.protection.as_ref().map(rule::rule_status));
     SiteStatus { protection, unprotected, peers, next, readiness: Vec::new(), host_loss: None }
 }
 
@@ -55,7 +54,7 @@ pub(in crate::site) async fn takeover_obstacles(context: &AgentContext, primary:
 /// Asks each reachable replica site why it could not take over from this site.
 pub async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     let state = context.node.state();
-    let reports_readiness = |peer: &&Peer| state.primaries.values().any(|primary| primary.to == peer.list.cap);
+    let reports_readiness = |peer: &&Peer| state.vms.primaries.values().any(|primary| primary.to == peer.list.cap);
     let question = rpc::site(SiteRequest::Readiness);
     let ask = async |site: Fqdn| {
         if context.monitor.is_cut_off(&site) {
@@ -126,7 +125,7 @@ fn peer_status(context: &AgentContext, state: &State, cap: &Fqdn, name: &Cluster
         (context.monitor.unreachable_since(cap), capacity::replicas_in_boot_order(state, cap));
     let failed_over = replicas.iter().filter(|replica| state.vm(replica.vm.id).is_failed_over()).count() as u32;
     let received = replicas.len() as u32 - failed_over;
-    let off_since = |replica: &Replica| state.site.plans.get(&replica.vm.id)?.profile.off_since;
+    let off_since = |replica: &Replica| state.vm(replica.vm.id).plan()?.profile.off_since;
     replicas.retain(|replica| {
         off_since(replica).is_none_or(|since| now.0.saturating_sub(since.0) < context.node.config.testing.day_ms())
     });
@@ -136,16 +135,18 @@ fn peer_status(context: &AgentContext, state: &State, cap: &Fqdn, name: &Cluster
         cluster: name.clone(),
         cap: cap.clone(),
         silent_since: silent_since.map(Into::into),
-        sent: state.primaries.values().filter(|primary| primary.to == *cap && !is_selftest(primary.vm.id)).count()
+        sent: state.vms.primaries.values().filter(|primary| primary.to == *cap && !is_selftest(primary.vm.id)).count()
             as u32,
         received,
         failed_over,
-        unprotected: state.site.unprotected.get(cap).into_iter().flatten().map(ToString::to_string).collect(),
+        unprotected: state.peers.unprotected.get(cap).into_iter().flatten().map(ToString::to_string).collect(),
         memory,
         without_memory,
-        run: active_real_runs(state)
+        run: state
+            .vm_records()
+            .active_real_runs()
             .find(|(_, run)| run.peer == *cap)
-            .or_else(|| real_runs_with(state, cap).next())
+            .or_else(|| state.vm_records().real_runs_with(cap).next())
             .map(run_status),
         drill: site::last_drill(state, cap).map(run_status),
         drill_overdue_since: site::drill_overdue_since(state, cap, now).map(Into::into),

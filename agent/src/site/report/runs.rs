@@ -2,8 +2,6 @@
 
 use landfall_api::shapes::run::RunSummary;
 use landfall_proto::model::SiteRun;
-use landfall_store::state::downtime::downtime_seconds;
-use landfall_store::state::selftest::is_selftest_run;
 
 use crate::decide::site::run::repeated_commands::can_cancel;
 use crate::decide::site::run_view::run_status;
@@ -15,12 +13,12 @@ pub fn list(context: &AgentContext) -> Vec<RunSummary> {
     let summarize = |(id, run): (&u64, &SiteRun)| {
         let status = run_status(&state, Some(*id), run, context.monitor.unreachable_since(&run.peer));
         let mut summary = RunSummary::new(*id, status);
-        summary.downtime_seconds = downtime_seconds(&state, *id);
+        summary.downtime_seconds = state.runs.downtime_seconds(*id);
         summary.cancellable = can_cancel(&state, run);
         summary
     };
     let mut runs: Vec<RunSummary> =
-        state.site.runs.iter().filter(|(_, run)| !is_selftest_run(&state, run)).map(summarize).collect();
+        state.runs.iter().filter(|(_, run)| !state.vm_records().is_selftest_run(run)).map(summarize).collect();
     runs.reverse();
     runs
 }

@@ -17,9 +17,7 @@ use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::home::{bar_of, is_other_replica_site, other_bars};
-use landfall_store::state::extension::{ChainRole, chain_role, check_extension_step, extension, extensions};
-use landfall_store::state::takeover::awaits_choice;
+use landfall_store::state::ChainRole;
 use tokio::time::{Instant, sleep};
 
 use super::old_copy_error;
@@ -110,19 +108,21 @@ pub(super) async fn plan(
     is_named: bool,
 ) -> Result<Plan, Refusal> {
     let (node, before) = (&context.node, context.node.state());
-    let is_site = |vm: VmId| extension(&before, vm).is_some_and(|row| row.chain.sites().contains(&keep));
-    let vms: Vec<VmId> = extensions(&before).map(|(vm, _)| vm).filter(|vm| is_selected(*vm) && is_site(*vm)).collect();
+    let is_site = |vm: VmId| before.vm(vm).extension().is_some_and(|row| row.chain.sites().contains(&keep));
+    let vms: Vec<VmId> =
+        before.vm_records().extensions().map(|(vm, _)| vm).filter(|vm| is_selected(*vm) && is_site(*vm)).collect();
     let views = ask_afresh(node, &vms, |_, _| true).await;
     update_bars(node, &before, &views).await;
     let (state, mut plan) = (node.state(), Plan::default());
     for vm in vms {
         let subject = Subject { state: &state, views: &views, vm, keep, is_named };
-        let choice = match chain_role(&state, vm) {
+        let choice = match state.vm(vm).chain_role() {
             Some(ChainRole::Home) => Box::pin(plan.choose_at_home(context, subject)).await?,
             _ => plan.choose_at_replica_site(context, subject).await?,
         };
         let Some(choice) = choice else { continue };
-        check_extension_step(&state, vm, &choice.step, node.outside.clock.wall())
+        state
+            .check_extension_step(vm, &choice.step, node.outside.clock.wall())
             .map_err(|why| Refusal { message: format!("{}: {}", subject.name(), why.message), ..why })?;
         plan.choices.push(choice);
     }
@@ -153,11 +153,11 @@ impl Plan {
     ) -> Result<Option<Choice>, Refusal> {
         let Subject { state, vm, keep, is_named, .. } = subject;
         let record = state.vm(vm);
-        let Some((primary, row)) = record.primary.zip(extension(state, vm)) else { return Ok(None) };
+        let Some((primary, row)) = record.primary().zip(state.vm(vm).extension()) else { return Ok(None) };
         let is_own = state.cap() == Some(keep);
-        let is_third_claimed =
-            is_other_replica_site(state, vm, keep) && subject.report(keep).is_some_and(|report| report.claim.is_some());
-        let undoes_failover = is_own && (record.rival.is_some() || (record.is_released() && is_named));
+        let is_third_claimed = state.vm(vm).is_other_replica_site(keep)
+            && subject.report(keep).is_some_and(|report| report.claim.is_some());
+        let undoes_failover = is_own && (record.rival().is_some() || (record.is_released() && is_named));
         if row.bars.is_empty() && !is_third_claimed && !undoes_failover {
             return Ok(None);
         }
@@ -167,12 +167,12 @@ impl Plan {
             return Err(subject.no_version_error());
         }
         let sites: BTreeSet<&Fqdn> = [&primary.to, &row.chain.near, &row.chain.far].into();
-        let bars = sites.iter().filter_map(|site| Some(((*site).clone(), bar_of(state, vm, site)?)));
+        let bars = sites.iter().filter_map(|site| Some(((*site).clone(), state.vm(vm).bar_at(site)?)));
         let losers: Vec<(Fqdn, PromotionId)> = bars.filter(|(site, _)| site != keep).collect();
         if is_own && !is_named {
             let survey = vm_locations::recent_survey(&context.node, POLL_INTERVAL).await;
             let is_in_use =
-                !survey.locate(vm).runs_on.is_empty() || comparison.second.is_some() || awaits_choice(state, vm);
+                !survey.locate(vm).runs_on.is_empty() || comparison.second.is_some() || state.vm(vm).awaits_choice();
             // A site that has been unpaired can never bring its version back.
             if !is_in_use && losers.iter().any(|(site, _)| state.peers.contains(site)) {
                 self.home = Some(keep.clone());
@@ -205,11 +205,11 @@ impl Plan {
         subject: Subject<'_>,
     ) -> Result<Option<Choice>, Refusal> {
         let Subject { state, vm, keep, is_named, .. } = subject;
-        let Some((row, replica)) = extension(state, vm).zip(state.replicas.get(&vm)) else { return Ok(None) };
+        let Some((row, replica)) = state.vm(vm).extension().zip(state.vm(vm).replica()) else { return Ok(None) };
         let home = &row.chain.home;
         let other = if state.cap() == Some(&row.chain.near) { &row.chain.far } else { &row.chain.near };
         let is_claimed = subject.report(other).map(|report| report.claim.is_some());
-        let Some(failover) = state.vm(vm).promotion else {
+        let Some(failover) = state.vm(vm).failover() else {
             // While Near still runs that failover, it would mark this site again.
             if row.mark.is_none() || keep != home || (is_claimed == Some(true) && !is_named) {
                 return Ok(None);
@@ -311,12 +311,12 @@ impl Choice {
         let record = state.vm(vm);
         match self.step {
             ExtensionStep::Overrule(ref winner) => {
-                let is_barred = other_bars(&state, vm).iter().any(|bar| ending.contains(&bar.from));
+                let is_barred = state.vm(vm).other_bars().iter().any(|bar| ending.contains(&bar.from));
                 let is_pending = |rival: &landfall_proto::model::Rival| match winner {
                     Some(_) => !rival.yielded,
                     None => ending.contains(&rival.from),
                 };
-                have_ended && !is_barred && !record.rival.is_some_and(is_pending)
+                have_ended && !is_barred && !record.rival().is_some_and(is_pending)
             }
             _ => !record.is_failed_over(),
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmName;
 use landfall_proto::model::{Progress, RunChoices, RunVm, SiteChange, SiteRun};
-use landfall_store::state::run_options::with_force;
+use landfall_store::state::with_force;
 
 use crate::node::Node;
 use crate::node::network::answers::count_fitting;

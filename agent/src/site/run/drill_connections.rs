@@ -22,13 +22,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the drill that runs a test copy of `vm`, and the host of that copy.
 fn find_test_copy(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> {
-    let test_copy = state.vm(vm).test.and_then(|test| {
-        let mut drills = state.site.active().filter(|(_, run)| run.goal == Goal::Drill);
+    let test_copy = state.vm(vm).test().and_then(|test| {
+        let mut drills = state.runs.active().filter(|(_, run)| run.goal == Goal::Drill);
         let (_, run) = drills.find(|(_, run)| run.row(vm).is_some_and(|row| row.progress.failover == Some(test.id)))?;
         Some((run.token, test.node))
     });
     test_copy.ok_or_else(|| {
-        let name = state.replicated(vm).map_or(vm.to_string(), |spec| spec.name.to_string());
+        let name = state.vm(vm).spec().map_or(vm.to_string(), |spec| spec.name.to_string());
         Refusal::new(
             Class::NotFound,
             codes::NO_DRILL,

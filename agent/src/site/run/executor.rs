@@ -17,7 +17,6 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::run_options::choices_of;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
@@ -64,7 +63,7 @@ pub(in crate::site) async fn execute_runs(context: &AgentContext) {
         let new_run = async {
             let mut states = context.node.consensus.watch_state();
             let is_new = |(number, _): (u64, &SiteRun)| !executing.contains(&number);
-            if states.wait_for(|state| state.site.active().any(is_new)).await.is_err() {
+            if states.wait_for(|state| state.runs.active().any(is_new)).await.is_err() {
                 // The consensus log has stopped, as after a failed sync. Park here, because retrying would busy-loop.
                 std::future::pending::<()>().await;
             }
@@ -73,7 +72,7 @@ pub(in crate::site) async fn execute_runs(context: &AgentContext) {
         tokio::select! {
             Some(number) = executors.next() => drop(executing.remove(&number)),
             () = new_run => {
-                for (number, _) in context.node.state().site.active().filter(|(number, _)| executing.insert(*number)) {
+                for (number, _) in context.node.state().runs.active().filter(|(number, _)| executing.insert(*number)) {
                     executors.push(Box::pin(async move {
                         RunExecutor::new(context, number).execute().await;
                         number
@@ -102,7 +101,6 @@ impl<'p> RunExecutor<'p> {
 
     fn active_run<'a>(&self, state: &'a State) -> Option<&'a SiteRun> {
         state
-            .site
             .runs
             .get(&self.number)
             .filter(|run| run.ended_at.is_none() && self.context.node.owner.active_term().is_some())
@@ -122,8 +120,8 @@ impl<'p> RunExecutor<'p> {
         }
         // A cancelled run ends immediately, so its `end` hook scripts run afterwards.
         let node = &self.context.node;
-        let has_ended = node.state().site.runs.get(&self.number).is_some_and(|run| run.ended_at.is_some());
-        if has_ended && node.state().site.awaits_steps(self.number) && node.owner.active_term().is_some() {
+        let has_ended = node.state().runs.get(&self.number).is_some_and(|run| run.ended_at.is_some());
+        if has_ended && node.state().runs.awaits_steps(self.number) && node.owner.active_term().is_some() {
             drop(Box::pin(hook_scripts::run_all(node, self.number, Moment::End)).await);
         }
     }
@@ -132,7 +130,7 @@ impl<'p> RunExecutor<'p> {
     /// lease may be renewed before `dispatch_orders` notices that it lapsed.
     async fn poll_peer(&self) {
         let (node, mut last_reply) = (&self.context.node, Instant::now());
-        while let Some(run) = node.state().site.runs.get(&self.number).filter(|run| run.goal.has_two_halves()) {
+        while let Some(run) = node.state().runs.get(&self.number).filter(|run| run.goal.has_two_halves()) {
             let answer = ask_peer(node, &run.peer, &rpc::site(SiteRequest::Half(run.token)), REQUEST_TIMEOUT).await;
             *self.peer_half.lock() = match answer {
                 Ok(SiteAnswer::Half(half)) => {
@@ -161,7 +159,7 @@ impl<'p> RunExecutor<'p> {
                 let signs = self.observe_vms(&state, run).await;
                 let orders = self.decide(&state, run, &signs, |run_context| run_context.due_actions());
                 let has_hooks =
-                    run.arrives && !run.goal.is_restore() && (has_hooks || state.site.awaits_steps(self.number));
+                    run.arrives && !run.goal.is_restore() && (has_hooks || state.runs.awaits_steps(self.number));
                 Some((
                     if has_hooks { schedule_hooks(&state, self.number, run, orders) } else { orders },
                     self.poll_interval(run),
@@ -191,7 +189,7 @@ impl<'p> RunExecutor<'p> {
 
     fn record_end_event(&self) {
         let (node, state) = (&self.context.node, self.context.node.state());
-        if let Some(run) = state.site.runs.get(&self.number).filter(|run| run.ended_at.is_some()) {
+        if let Some(run) = state.runs.get(&self.number).filter(|run| run.ended_at.is_some()) {
             let status = run_view::run_status(&state, Some(self.number), run, None);
             let happening = if status.state == RunState::Failed { Happening::warning } else { Happening::info };
             node.events.record(happening("run_ended", status.summary).with("run", &self.number));
@@ -269,7 +267,7 @@ impl<'p> RunExecutor<'p> {
             (RunAction::Cancel(why), _) => return node.proposer.commit_change(SiteChange::Cancel(number, why)).await,
             (RunAction::End, _) | (_, None) => return node.proposer.commit_change(SiteChange::End(number)).await,
             (RunAction::HandOver(vm, to), _) => {
-                let epoch = state.replicas.get(&vm).map(|replica| replica.epoch).unwrap_or_default();
+                let epoch = state.vm(vm).replica().map(|replica| replica.epoch).unwrap_or_default();
                 return node.proposer.commit(Command::Handover { vm, epoch, to: Some(to) }).await.map(drop);
             }
             (RunAction::Restart(vm, to), _) => {
@@ -285,7 +283,7 @@ impl<'p> RunExecutor<'p> {
                 return Box::pin(destination::reroute(self.context, vm, &run.peer, true)).await;
             }
             (RunAction::Reverse(vm), Some(row)) => {
-                let promotion = state.vm(vm).promotion;
+                let promotion = state.vm(vm).failover();
                 if promotion.is_some_and(|promotion| promotion.order.is_none()) {
                     // Ignore `NotFound`: a home site that was rebuilt has no old copy.
                     let yield_result = split_brain::ask_primary_to_yield(self.context, state, vm).await;
@@ -312,7 +310,7 @@ impl<'p> RunExecutor<'p> {
             self.context,
             vm,
             action,
-            choices_of(&self.context.node.state(), run).may_run_twice,
+            self.context.node.state().runs.choices_of(run).may_run_twice,
         )
         .await;
         let point = failover::find_point(self.context, state, &replica, run.options.before, held_sequence).await?;
@@ -329,7 +327,7 @@ impl<'p> RunExecutor<'p> {
         if run.goal == Goal::Failover && run.options.before.is_none() {
             start_from_newer_images(&node.state(), vm, &mut step);
         }
-        let holder = Some(member_name(state, node.state().replicas.get(&vm).unwrap_or(&replica).holder));
+        let holder = Some(member_name(state, node.state().vm(vm).replica().unwrap_or(&replica).holder));
         let (taken_at, starting) = (
             Some(arrival_times::capture_time(state, vm, &point)),
             row.progress.at(RunStep::Starting, node.outside.clock.wall()),
@@ -365,7 +363,7 @@ impl<'p> RunExecutor<'p> {
     }
 
     async fn verify_point(&self, state: &State, row: &RunVm) -> Result<Progress, Refusal> {
-        let test = state.vm(row.vm).test.ok_or_else(|| crate::decide::vms::verb::no_failover_error(row.vm))?;
+        let test = state.vm(row.vm).test().ok_or_else(|| crate::decide::vms::verb::no_failover_error(row.vm))?;
         let (started, wait) = (Instant::now(), WaitSeconds::try_from(WaitSeconds::MAX).ok());
         let result = verification::verify_on_member(self.context, row.vm, test.node, test.point.sequence, wait).await?;
         let (now, mut progress) = (self.context.node.outside.clock.wall(), row.progress.clone());

@@ -37,7 +37,7 @@ pub(in crate::site) async fn list(node: &Node) -> Vec<StepFile> {
 /// leader runs them again.
 pub(in crate::site) async fn run_all(node: &Node, number: u64, moment: Moment) -> Result<(), Refusal> {
     let state = node.state();
-    let Some(run) = state.site.runs.get(&number).filter(|_| !state.site.has_stepped(number, moment)) else {
+    let Some(run) = state.runs.get(&number).filter(|_| !state.runs.has_stepped(number, moment)) else {
         return Ok(());
     };
     let arguments = [moment.word(), run_view::goal_noun(run.goal)].map(str::to_owned);
@@ -80,7 +80,7 @@ async fn run_script(node: &Node, call: StepCall) -> StepOutcome {
 /// Returns `doctor` findings about the hook scripts of the hosts that could become the leader.
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {
     let state = context.node.state();
-    let should_query = |member: MemberId| state.members.get(&member).is_some_and(|member| !member.witness);
+    let should_query = |member: MemberId| state.cluster.members.get(&member).is_some_and(|member| !member.witness);
     let query_host = async |member: MemberId| match ask_node(context, member, MemberRequest::Steps, LIST_TIMEOUT).await
     {
         Ok(MemberAnswer::Steps(steps)) => Some((member_name(&state, member), steps)),

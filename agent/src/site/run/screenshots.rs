@@ -82,7 +82,7 @@ pub(in crate::site) async fn read_chunk(
 
 /// Fetches a VM's screenshot from its host. Returns `None` if it is missing or too large, or the host is unreachable.
 pub async fn fetch(context: &AgentContext, run: &SiteRun, row: &RunVm) -> Option<Vec<u8>> {
-    let member = context.node.state().member_named(row.progress.node.as_ref().filter(|_| run.arrives)?)?.id;
+    let member = context.node.state().cluster.member_named(row.progress.node.as_ref().filter(|_| run.arrives)?)?.id;
     let mut png = Vec::new();
     while png.len() < SCREENSHOT_BYTES_MAX {
         let request = MemberRequest::Screenshot { run: run.token, vm: row.vm, offset: png.len() as u64 };

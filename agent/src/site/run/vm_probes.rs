@@ -44,9 +44,9 @@ fn running_vm(run: &SiteRun, row: &RunVm) -> VmId {
 /// Returns the power state, replication progress and errors of `vm` on this host, for the VM's active run.
 pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
     let state = context.node.state();
-    let Some((run, row)) = state.site.run_of(vm) else { return Signs::default() };
+    let Some((run, row)) = state.runs.run_of(vm) else { return Signs::default() };
     let task = context.node.failover_progress.lock().get(&vm).cloned().unwrap_or_default();
-    let is_outbound = state.outbound(vm).is_some();
+    let is_outbound = state.vm(vm).outbound().is_some();
     let sender = if is_outbound { context.senders.sender_status(vm) } else { context.senders.peer_sender_status(vm) };
     let is_running = |report: &landfall_vm::service::VmReport| {
         report.vm.id == running_vm(run, row)
@@ -58,10 +58,10 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
     let is_about_to_stop = !run.arrives && row.progress.step == RunStep::Prepared;
     let may_start_again = is_about_to_stop && !context.failover.local.has_unlocked(vm);
     // A VM that Landfall shut down and has yet to restart counts as running, so that this run starts it.
-    let has_pending_start = row.progress.step == RunStep::Prepared && state.site.debts.contains(&vm);
+    let has_pending_start = row.progress.step == RunStep::Prepared && state.vm(vm).pending_start().is_some();
     let running = context.node.vms.vms().map(|reports| has_pending_start || reports.iter().any(is_running));
     let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
-    let sending = state.sending(vm).filter(|_| is_outbound || state.primaries.contains(&vm));
+    let sending = state.vm(vm).sending().filter(|_| is_outbound || state.vm(vm).primary().is_some());
     let departing_primary = sending.as_ref().filter(|_| !run.arrives);
     let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
     let left_out =
@@ -74,7 +74,7 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
     Signs {
         step: task.step,
         running: running.filter(|running| *running || !may_start_again),
-        is_sent: landfall_store::state::last_images::serves_disks(&state, vm)
+        is_sent: state.vm(vm).serves_disks()
             || (has_point && send_error.is_none() && context.senders.backlog_error(vm).is_none()),
         // Ignore sender errors in a restore, which waits for the sender and reports delays itself.
         fault: address_error
@@ -83,7 +83,7 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
             .or(send_error.filter(|_| run.goal != Goal::Restore))
             .or_else(|| {
                 service_down_error(&context.node)
-                    .filter(|_| state.inbound_step(vm).is_some_and(|step| step < RunStep::Stopping))
+                    .filter(|_| state.vm(vm).inbound_step().is_some_and(|step| step < RunStep::Stopping))
             }),
         guest,
         note: adapter_warning.or(write_status.note),
@@ -138,7 +138,7 @@ pub(in crate::site) async fn probe_test_vm(context: &AgentContext, vm: VmId) -> 
         .node
         .state()
         .vm(vm)
-        .test
+        .test()
         .map(|test| test.id)
         .ok_or_else(|| crate::decide::vms::verb::no_failover_error(vm))?;
     Ok(guest_agent_status(&context.node.vms.service()?.guest(test_vm_id(id), &GuestQuestion::default()).await?))
@@ -147,7 +147,7 @@ pub(in crate::site) async fn probe_test_vm(context: &AgentContext, vm: VmId) -> 
 /// Returns the failover ID and VM ID of each VM that is booting on this host as part of a run.
 fn booting_vms(state: &State, context: &AgentContext) -> Vec<(PromotionId, VmId)> {
     let rows = state
-        .site
+        .runs
         .active()
         .filter(|(_, run)| run.arrives)
         .flat_map(|(_, run)| run.vms.iter().map(move |row| (run, row)));
@@ -192,7 +192,7 @@ async fn monitor_boot(context: &AgentContext, id: PromotionId, vm: VmId) {
         let state = node.state();
         let is_booting =
             |(_, row): &(&SiteRun, &RunVm)| row.progress.step == RunStep::Booting && row.progress.failover == Some(id);
-        let Some((run, row)) = state.site.run_of(vm).filter(is_booting) else { return };
+        let Some((run, row)) = state.runs.run_of(vm).filter(is_booting) else { return };
         if let Some(signs) = probe_guest(context, &state, (run, row), &mut open_since, has_answered).await {
             let (mut signs, address_error) =
                 assign_addresses(context, running_vm(run, row), signs, &mut open_since).await;
@@ -277,9 +277,9 @@ async fn probe_guest(
 /// Returns the IPv4 addresses that the VM may have here: its failover addresses and those last seen at the primary
 /// site.
 fn expected_addresses(state: &State, vm: VmId) -> Vec<std::net::Ipv4Addr> {
-    let plans = state.replicas.get(&vm).map(|replica| plan_for_replica(state, replica)).unwrap_or_default();
+    let plans = state.vm(vm).replica().map(|replica| plan_for_replica(state, replica)).unwrap_or_default();
     let assigned = plans.iter().flat_map(|plan| plan.planned_adapter().network.addresses);
     let assigned = assigned.filter_map(|host| if let IpAddr::V4(address) = host.ip() { Some(address) } else { None });
-    let seen_adapters = state.site.plans.get(&vm).into_iter().flat_map(|plan| &plan.profile.adapters);
+    let seen_adapters = state.vm(vm).plan().into_iter().flat_map(|plan| &plan.profile.adapters);
     assigned.chain(seen_adapters.flat_map(|adapter| adapter.addresses.clone())).collect()
 }

@@ -6,7 +6,6 @@ use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
 use landfall_proto::model::SiteChange;
 use landfall_proto::unusual_change::ChangeStep;
-use landfall_store::state::unusual_change::change_holds;
 
 use crate::decide::replica_host::unusual_change::finding;
 use crate::vms::context::AgentContext;
@@ -25,5 +24,5 @@ pub async fn acknowledge(context: &AgentContext, selector: &VmSelector) -> Resul
     node.proposer.commit_change(SiteChange::Changes(vm, ChangeStep::Acknowledge)).await?;
     let message = format!("an operator acknowledged this warning: {}", warning.message);
     node.events.record(Happening::info("change_acknowledged", message).vm(vm));
-    Ok(VmAcknowledged::new(vm, change_holds(&state, vm, now).iter().map(|hold| hold.point.sequence).collect()))
+    Ok(VmAcknowledged::new(vm, state.vm(vm).change_holds(now).iter().map(|hold| hold.point.sequence).collect()))
 }

@@ -7,7 +7,6 @@ use landfall_api::shapes::failover::FailoverPlan;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{PromotionId, RecoveryStep};
 use landfall_proto::{Class, Refusal};
-use landfall_store::state::last_images::last_images;
 
 use crate::codes;
 use crate::node::network::rpc;
@@ -43,7 +42,7 @@ pub(crate) async fn prepare(
 pub(crate) async fn discard(context: &AgentContext, vm: VmId, branch: Option<&str>) -> Result<(), Refusal> {
     let id = parse_branch_id(branch)?;
     let hosts = hosts_with_branch(context, vm, id).await?;
-    if last_images(&context.node.state(), vm).is_some_and(|images| images.branch == id) {
+    if context.node.state().vm(vm).last_images().is_some_and(|images| images.branch == id) {
         context.node.proposer.commit(RecoveryStep::ForgetImages(id).command(vm)).await?;
     }
     let mut was_removed = false;
@@ -78,7 +77,7 @@ async fn hosts_with_branch(context: &AgentContext, vm: VmId, id: PromotionId) ->
     let probe_host =
         async |host: MemberId| drop_branch_on(context, host, vm, id, true).await.unwrap_or(false).then_some(host);
     let probes: Vec<_> =
-        state.members.values().filter(|member| !member.witness).map(|member| probe_host(member.id)).collect();
+        state.cluster.members.values().filter(|member| !member.witness).map(|member| probe_host(member.id)).collect();
     let hosts: Vec<MemberId> = join_all(probes).await.into_iter().flatten().collect();
     if hosts.is_empty() { Err(branch_not_found_error(id)) } else { Ok(hosts) }
 }

@@ -34,12 +34,12 @@ pub(super) struct StoredBranch {
 async fn find_branch(context: &AgentContext, vm: VmId, branch: &str) -> Result<StoredBranch, Refusal> {
     let id = parse_branch_id(Some(branch))?;
     let state = context.node.state();
-    let holder = state.replicas.get(&vm).and_then(|replica| Some(&state.members.get(&replica.holder)?.node));
+    let holder = state.vm(vm).replica().and_then(|replica| Some(&state.cluster.members.get(&replica.holder)?.node));
     let copies = history::list_branches(context, vm).await.into_iter().filter(|stored| stored.branch == id.to_string());
     // Prefer a copy with files (an incomplete upload has none), then the copy on the replica host.
     let status = copies.max_by_key(|stored| (!stored.files.is_empty(), Some(&stored.node) == holder));
     let status = status.ok_or_else(|| branch_not_found_error(id))?;
-    let member = context.node.state().member_named(&status.node).ok_or_else(|| branch_not_found_error(id))?.id;
+    let member = context.node.state().cluster.member_named(&status.node).ok_or_else(|| branch_not_found_error(id))?.id;
     Ok(StoredBranch { id, member, status })
 }
 
@@ -78,7 +78,7 @@ pub(super) async fn select_for_request(
     // Self-contained images need a recovery point only for the disk names, so the newest will do.
     let newest = async { Ok::<_, Refusal>(points::list(context, &vm.into()).await?.pop().map(|point| point.point)) };
     request.point = match stored.status.point {
-        None if context.node.state().has_vm_itself(vm) => newest.await?,
+        None if context.node.state().vm(vm).has_vm_itself() => newest.await?,
         base => base,
     };
     Ok(Some(stored))

@@ -23,7 +23,7 @@ pub(crate) async fn prepare(
     plan: &mut FailoverPlan,
 ) -> Result<(), Refusal> {
     let force_error = |code: &str, message: String| Refusal::new(Class::Refused, code, message).field("force");
-    if state.vm(vm).departure.is_some() {
+    if state.vm(vm).departure().is_some() {
         if force {
             let message = format!(
                 "--force does not apply here, because {} was failed over from this site and is not running on \
@@ -40,7 +40,7 @@ pub(crate) async fn prepare(
         );
         return Ok(());
     }
-    let promotion = state.vm(vm).promotion.ok_or_else(|| no_failover_error(vm))?;
+    let promotion = state.vm(vm).failover().ok_or_else(|| no_failover_error(vm))?;
     let node = member_name(state, promotion.holder);
     let is_reachable = is_host_reachable(context, promotion.holder, vm).await;
     plan.node = Some(node.clone());
@@ -62,7 +62,9 @@ pub(crate) async fn prepare(
             .remedy("repeat the command without --force, so that the host stops the VM"));
     }
     plan.steps.push(format!("discard everything that the VM wrote on {node} since the failover"));
-    if state.first_own_point(vm).is_some() && state.replicas.get(&vm).is_some_and(|replica| replica.in_sync.len() > 1) {
+    if state.vm(vm).first_own_point().is_some()
+        && state.vm(vm).replica().is_some_and(|replica| replica.in_sync.len() > 1)
+    {
         plan.warnings.push(format!(
             "to restart the VM on another host and keep what it wrote, run `landfall site failover \
                  --lost-host {node}` instead"

@@ -11,8 +11,6 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, Sit
 use landfall_proto::model::{Goal, Primary, SiteRun};
 use landfall_replica::image::indirect::{network_name, stored_in};
 use landfall_store::State;
-use landfall_store::state::extension::live_chain;
-use landfall_store::state::run_options::choices_of;
 
 use super::storage_checks::local_disk_damage;
 use crate::decide::failover::admission;
@@ -66,8 +64,9 @@ pub(crate) async fn check_destination(context: &AgentContext, state: &State, to:
             .blockers
             .extend(check.blocker.map(|why| Refusal { message: format!("{name}: {}", why.message), ..why }));
     }
-    let is_forwarded =
-        |vm: &VmId| live_chain(state, *vm).is_some_and(|chain| chain.near == *to && state.cap() == Some(&chain.home));
+    let is_forwarded = |vm: &VmId| {
+        state.vm(*vm).live_chain().is_some_and(|chain| chain.near == *to && state.cap() == Some(&chain.home))
+    };
     if matches!(moving, Move::Site(run) if run.goal == Goal::Move) && vms.iter().any(is_forwarded) {
         findings.skips_replicas = true;
         findings.warnings.push(format!(
@@ -112,10 +111,10 @@ async fn check_space(
 ) {
     let local = collect_inventory(&context.node).await.vms;
     let measure = async |vm: VmId| {
-        let host = local.get(&vm).and_then(|(name, _)| Some(state.member_named(name)?.id));
+        let host = local.get(&vm).and_then(|(name, _)| Some(state.cluster.member_named(name)?.id));
         // A VM that has just failed over may not be reported as running yet, so use the host in its failover record.
         let is_running = local.get(&vm).is_some_and(|(_, local_vm)| local_vm.running);
-        let host = state.vm(vm).promotion.filter(|_| !is_running).map(|promotion| promotion.holder).or(host)?;
+        let host = state.vm(vm).failover().filter(|_| !is_running).map(|promotion| promotion.holder).or(host)?;
         measure_departure(context, host, vm, to, MEASURE_TIMEOUT).await
     };
     let (mut loads, mut needs) = (Vec::new(), Vec::new());
@@ -128,7 +127,7 @@ async fn check_space(
                 needs.extend(host_needs.into_iter().filter(|_| !load.in_rounds));
             }
             // A planned failover creates no reverse replica, so it needs no space here.
-            Move::Vm { .. } if state.vm(load.vm).is_home => {}
+            Move::Vm { .. } if state.vm(load.vm).is_home() => {}
             // Nor does it write the VM's images at its home site, which that site would count.
             Move::Vm { .. } => load.disks.iter_mut().for_each(|disk| (disk.data_bytes, disk.written_bytes) = (0, 0)),
         }
@@ -154,7 +153,7 @@ async fn check_space(
     }
     let Some(refusal) = space_check::no_space_error(&shortages) else { return };
     match moving {
-        Move::Site(run) if !choices_of(state, run).overcommit => findings.blockers.push(refusal),
+        Move::Site(run) if !state.runs.choices_of(run).overcommit => findings.blockers.push(refusal),
         Move::Vm { overcommit: false, .. } => findings.blockers.push(refusal.remedy(
             "free or add disk space. To move the VM anyway, add --overcommit; replication then waits for free space",
         )),
@@ -187,7 +186,7 @@ pub(crate) async fn measure_departure(
 /// Returns a note on how much will be written to the VM's volumes, because Landfall cannot see a thin pool's free
 /// space.
 fn volume_write_note(state: &State, load: &VmLoad) -> Option<String> {
-    let images = &state.replicas.get(&load.vm)?.vm.launch.images;
+    let images = &state.vm(load.vm).replica()?.vm.launch.images;
     let is_volume = |path: &Path| network_name(path).is_some() || stored_in(path).starts_with("/dev");
     let on_volumes = load.disks.iter().filter(|usage| {
         images.iter().any(|image| image.target == usage.disk.target && is_volume(Path::new(&image.path)))

@@ -68,10 +68,10 @@ pub async fn list(context: &AgentContext, vm: &VmSelector, stop: bool) -> Result
         }
     };
     let state = node.state();
-    let members: Vec<MemberId> = state.members.keys().copied().collect();
+    let members: Vec<MemberId> = state.cluster.members.keys().copied().collect();
     let answers = join_all(members.into_iter().map(query_member)).await;
     let mut listing = VmExports { uuid: vm, exports: Vec::new(), silent: Vec::new() };
-    for (member, answer) in state.members.values().zip(answers) {
+    for (member, answer) in state.cluster.members.values().zip(answers) {
         listing.silent.extend(answer.is_none().then(|| member.node.clone()));
         for ExportFigures { command, folder, started_at, done_bytes, total_bytes } in answer.into_iter().flatten() {
             let node = member.node.clone();

@@ -11,7 +11,6 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::FILLED_BY;
-use landfall_store::state::imports::awaits_start;
 use landfall_vm::launching::Starter;
 use landfall_vm::naming;
 use std::collections::BTreeMap;
@@ -58,7 +57,7 @@ struct PreparedAction {
 impl PreparedAction {
     /// Returns the node that would start `vm`.
     fn start_node(&self, state: &State, vm: VmId) -> Option<MemberId> {
-        self.former_replica.as_ref().or(state.replicas.get(&vm)).map(|replica| replica.holder)
+        self.former_replica.as_ref().or(state.vm(vm).replica()).map(|replica| replica.holder)
     }
 }
 
@@ -149,7 +148,7 @@ async fn commit_action(
     let message = format!("{}: {}", prepared.plan.name, event_text(request.action));
     context.node.events.record(Happening::info("failover", message).vm(id).node(&context.node.name));
     if let Some(wait) = request.wait_seconds {
-        wait::wait_for_step(context, id, &step, state.vm(id).test.map(|test| test.node), wait).await?;
+        wait::wait_for_step(context, id, &step, state.vm(id).test().map(|test| test.node), wait).await?;
     }
     Ok(())
 }
@@ -238,7 +237,7 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
             prepare_replica(context, &state, vm, request, &mut prepared).await;
             let queries_primary =
                 request.action == FailoverAction::Unplanned && !history::targets_older_point(&state, vm, request);
-            if let Some(replica) = state.replicas.get(&vm).filter(|_| queries_primary) {
+            if let Some(replica) = state.vm(vm).replica().filter(|_| queries_primary) {
                 let captured = BTreeMap::from([(vm, prepared.chosen_point.as_ref().map(|point| point.taken_at))]);
                 let (mut third_site, ()) = tokio::join!(
                     Box::pin(plan_checks::check_failovers(&context.node, &captured, request.force)),
@@ -304,7 +303,7 @@ async fn prepare_replica(
         let result = history::prepare(context, state, vm, request, prepared).await;
         return prepared.blockers.extend(result.err());
     }
-    let Some(replica) = state.replicas.get(&vm) else { return prepared.blockers.push(no_replica_error(vm)) };
+    let Some(replica) = state.vm(vm).replica() else { return prepared.blockers.push(no_replica_error(vm)) };
     prepared.plan.node = Some(member_name(state, replica.holder));
     prepared.plan.command = Starter::of(&replica.vm.launch.command).shown();
     describe_start(replica, request.action, &mut prepared.plan);
@@ -313,7 +312,7 @@ async fn prepare_replica(
     prepared.plan.warnings.extend(warnings);
     prepared.blockers.extend(state_blocker(state, replica, request.action));
     if request.action == FailoverAction::Unplanned {
-        prepared.blockers.extend(state.refuse_unknown(vm).err());
+        prepared.blockers.extend(state.vm(vm).refuse_unknown().err());
     }
     match readable_report(context, state, replica).await {
         Ok(holder) => {
@@ -400,7 +399,7 @@ fn state_blocker(state: &State, replica: &Replica, action: FailoverAction) -> Op
     let (vm, name) = (replica.vm.id, &replica.vm.name);
     let refuse =
         |code, why: String, remedy: &str| Some(Refusal::new(Class::Refused, code, why).field("vm").remedy(remedy));
-    if awaits_start(state, vm).is_some() {
+    if state.vm(vm).awaits_start().is_some() {
         let remedy = format!("run `landfall vm start {vm}` to continue that failover with the VM's newest data");
         return refuse(codes::FAILED_OVER, format!("{name} was already failed over when it was imported"), &remedy);
     }
@@ -412,7 +411,7 @@ fn state_blocker(state: &State, replica: &Replica, action: FailoverAction) -> Op
              failover cancel VM` first",
         );
     }
-    if action == FailoverAction::Test && state.vm(vm).test.is_some() {
+    if action == FailoverAction::Test && state.vm(vm).test().is_some() {
         let remedy = "run `landfall failover test VM --stop` to stop that test first";
         return refuse(codes::TEST_RUNNING, format!("a test failover of {name} is already running"), remedy);
     }

@@ -38,7 +38,7 @@ struct VmRestart {
 fn find_member(state: &State, host: &NodeName, field: &str) -> Result<MemberId, Refusal> {
     let not_found_error =
         || Refusal::not_found("node", host.as_str()).field(field).remedy("run `landfall node list` to see the hosts");
-    state.member_named(host).map(|member| member.id).ok_or_else(not_found_error)
+    state.cluster.member_named(host).map(|member| member.id).ok_or_else(not_found_error)
 }
 
 /// Returns the replicas of the failed-over VMs that `request` selects.
@@ -47,7 +47,7 @@ async fn selected_replicas<'a>(
     state: &'a State,
     request: &Restart,
 ) -> Result<Vec<&'a Replica>, Refusal> {
-    let failed_over = || state.replicas.values().filter(|replica| state.vm(replica.vm.id).is_failed_over());
+    let failed_over = || state.vms.replicas.values().filter(|replica| state.vm(replica.vm.id).is_failed_over());
     match (&request.vm, &request.from) {
         (Some(vm), None) => {
             let id = resolve(&context.node, &vm.parse()?).await?;
@@ -84,10 +84,10 @@ async fn plan_move(
         )
         .remedy(lost_host_remedy(state, vm)));
     }
-    state.sending(vm).as_ref().and_then(paused_error).map_or(Ok(()), Err)?;
+    state.vm(vm).sending().as_ref().and_then(paused_error).map_or(Ok(()), Err)?;
     ensure_run_intact(context, state, vm).await?;
     let hosts = restart_candidates(state, replica, &live);
-    let came_from = state.running(vm).and_then(|run| run.handed_over_by).filter(|_| !state.has_forked(vm));
+    let came_from = state.vm(vm).running().and_then(|run| run.handed_over_by).filter(|_| !state.vm(vm).has_forked());
     let Some(&to) = hosts.iter().find(|host| to.or(came_from).is_none_or(|to| to == **host)) else {
         let message = match to {
             Some(to) => format!("{} has no copy of {vm_name}, or does not answer", member_name(state, to)),
@@ -105,7 +105,7 @@ async fn plan_move(
         return Err(Refusal::new(Class::Refused, codes::NO_COPY, message).field("to").remedy(remedy));
     };
     let host = member_name(state, to);
-    if state.drained.contains(&to) {
+    if state.cluster.drained.contains(&to) {
         return Err(Refusal::new(
             Class::Refused,
             codes::DRAINED,
@@ -129,8 +129,10 @@ async fn check_target_hosts(
 ) -> Result<(), Refusal> {
     let survey = vm_locations::recent_survey(&context.node, Duration::ZERO).await;
     let is_off = |vm: VmId| {
-        let host = state.vm(vm).promotion.map(|promotion| promotion.holder);
-        state.has_forked(vm) && !state.site.debts.contains(&vm) && survey.locate(vm).is_running(host) == Some(false)
+        let host = state.vm(vm).failover().map(|promotion| promotion.holder);
+        state.vm(vm).has_forked()
+            && !state.vm(vm).pending_start().is_some()
+            && survey.locate(vm).is_running(host) == Some(false)
     };
     let starts: Vec<Start> = moves
         .iter()
@@ -186,9 +188,9 @@ pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<Res
 /// Cancels a planned move of the VM of `replica`. If the guest has already shut down, its host starts it again.
 async fn cancel_move(context: &AgentContext, state: &State, replica: &Replica) -> Result<(), Refusal> {
     let vm = replica.vm.id;
-    let Some(planned) = state.planned_restart(vm) else { return Ok(()) };
+    let Some(planned) = state.vm(vm).planned_restart() else { return Ok(()) };
     context.node.proposer.commit(stay_command(vm, StayStep::RecallRestart(planned.id))).await?;
-    if context.node.state().running(vm).is_none_or(|running| running.id != planned.id) {
+    if context.node.state().vm(vm).running().is_none_or(|running| running.id != planned.id) {
         return Ok(());
     }
     let message = format!(
@@ -218,11 +220,11 @@ async fn wait_for_moves(context: &AgentContext, moves: &[VmRestart], wait: WaitS
 async fn wait_reason(context: &AgentContext, &VmRestart { vm, to, .. }: &VmRestart) -> Result<Option<String>, Refusal> {
     let state = context.node.state();
     let vm_name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
-    if state.planned_restart(vm).is_some() {
+    if state.vm(vm).planned_restart().is_some() {
         return Ok(Some(format!("{vm_name} is still shutting down, or its last writes are being sent")));
     }
-    if state.vm(vm).promotion.is_none_or(|promotion| promotion.holder != to) {
-        if let Some(why) = state.given_back(vm) {
+    if state.vm(vm).failover().is_none_or(|promotion| promotion.holder != to) {
+        if let Some(why) = state.vm(vm).given_back() {
             return Err(Refusal { message: format!("{vm_name}: {}", why.message), ..why.clone() });
         }
         return Err(Refusal::new(Class::Failed, codes::HANDOVER_ENDED, format!("the move of {vm_name} was aborted"))
@@ -232,7 +234,7 @@ async fn wait_reason(context: &AgentContext, &VmRestart { vm, to, .. }: &VmResta
             ));
     }
     let run = failover_progress(context, &state, to, vm).await.ok().flatten().unwrap_or_default();
-    let is_up = state.has_forked(vm) && matches!(Step::of(&run.step), Some(Step::Running | Step::Stopped));
+    let is_up = state.vm(vm).has_forked() && matches!(Step::of(&run.step), Some(Step::Running | Step::Stopped));
     let why = run.fault.map(|error| format!(": {}", error.message)).unwrap_or_default();
     Ok((!is_up).then(|| format!("{vm_name} has not started on {}{why}", member_name(&state, to))))
 }

@@ -15,7 +15,6 @@ use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{HeldPoint, HoldReason, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::manifest::RECOVERY_POINTS_MAX;
-use landfall_store::state::extension::extension;
 use tokio::time::Instant;
 
 use crate::codes;
@@ -57,8 +56,8 @@ pub(crate) async fn existing_retention(
     least: RecoveryPoints,
 ) -> Result<RecoveryPoints, Refusal> {
     let state = context.node.state();
-    let current = state.primaries.get(&vm).map(|primary| primary.recovery_points);
-    match current.or_else(|| Some(state.former_options(vm)?.recovery_points)) {
+    let current = state.vm(vm).primary().map(|primary| primary.recovery_points);
+    match current.or_else(|| Some(state.vm(vm).former_options()?.recovery_points)) {
         Some(points) => RecoveryPoints::try_from(u64::from(points)),
         None => Ok(count_existing_points(context, vm, to).await?.max(least)),
     }
@@ -145,7 +144,7 @@ async fn request_placement(
     let state = context.node.state();
     // The replica at the other replica site of a failed-over or adopted VM still belongs to the VM's former home.
     let is_in_chain = |chain: &Chain| chain.has_replica_site(to) && state.cap() != Some(&chain.home);
-    if *take_over || extension(&state, vm.id).is_some_and(|row| is_in_chain(&row.chain)) {
+    if *take_over || state.vm(vm.id).extension().is_some_and(|row| is_in_chain(&row.chain)) {
         return context.senders.take_over(to, vm, *frequency, recovery_points).await;
     }
     let peer = state.peers.get(to);
@@ -153,7 +152,7 @@ async fn request_placement(
         return context.senders.place(to, vm, *frequency, recovery_points).await;
     };
     let broker = BrokerClient::new(context.node.calls.clone(), to.clone(), peer.list.dialled().collect());
-    let (frequency, lineage) = (*frequency, state.lineage_for(vm.id, to));
+    let (frequency, lineage) = (*frequency, state.vm(vm.id).lineage_for(to));
     let replica = ReplicaRequest { vm: vm.clone(), frequency, recovery_points, instead_of: None, lineage };
     let (location, passed_over) = broker.place_thin(replica, allocated, PLACE_DEADLINE).await?;
     let reasons = passed_over.into_iter().map(|node| PassedOver { node: node.node, reason: node.reason }).collect();

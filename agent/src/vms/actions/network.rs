@@ -52,8 +52,8 @@ pub async fn clear(node: &Node, vm: &VmSelector, request: NetworkClear) -> Resul
 
 /// Resolves `input`, an adapter name or a MAC address in any notation, to a name. Returns `input` if nothing matches.
 fn resolve_adapter(state: &State, vm: VmId, input: String) -> String {
-    let replica = state.replicas.get(&vm).map(|replica| &replica.vm);
-    let Some(spec) = replica.or_else(|| state.primaries.get(&vm).map(|primary| &primary.vm)) else { return input };
+    let replica = state.vm(vm).replica().map(|replica| &replica.vm);
+    let Some(spec) = replica.or_else(|| state.vm(vm).primary().map(|primary| &primary.vm)) else { return input };
     if spec.adapters.iter().any(|adapter| adapter.name == input) {
         return input;
     }
@@ -83,7 +83,7 @@ async fn commit_change(
 }
 
 fn network_status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
-    let (spec, role, peer) = match (state.replicas.get(&vm), state.primaries.get(&vm)) {
+    let (spec, role, peer) = match (state.vm(vm).replica(), state.vm(vm).primary()) {
         (Some(replica), _) => (&replica.vm, VmRole::Replica, replica.primary.clone()),
         (None, Some(primary)) => (&primary.vm, VmRole::Primary, primary.to.clone()),
         (None, None) => {
@@ -94,19 +94,21 @@ fn network_status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
         }
     };
     let mut adapters = spec.adapters.clone();
-    let mut home_adapters = state.homes.get(&vm).map_or(&[][..], Vec::as_slice);
+    let mut home_adapters = state.vm(vm).home_adapters().map_or(&[][..], Vec::as_slice);
     if role == VmRole::Primary {
         // The VM's addresses at the other site are unknown, so use only this site's settings and the home addresses.
         adapters.iter_mut().for_each(|adapter| adapter.network = Addresses::default());
-        home_adapters = if state.homes.contains(&vm) { &spec.adapters } else { &[] };
+        home_adapters = if state.vm(vm).is_home() { &spec.adapters } else { &[] };
     }
-    let plans = match state.replicas.get(&vm) {
+    let plans = match state.vm(vm).replica() {
         Some(replica) => plan_for_replica(state, replica),
-        None => plan_adapters(&adapters, &state.addresses_of(vm).collect(), &state.rules_for(&peer), home_adapters),
+        None => {
+            plan_adapters(&adapters, &state.vm(vm).addresses().collect(), &state.peers.rules_for(&peer), home_adapters)
+        }
     };
-    let reported = state.site.guest_networks.get(&vm);
+    let reported = state.vm(vm).guest_network();
     let rows = plans.iter().zip(&spec.adapters).map(|(plan, current)| {
-        let configured = state.failover_addresses.get(&(vm, current.name.clone())).cloned().unwrap_or_default();
+        let configured = state.vms.failover_addresses.get(&(vm, current.name.clone())).cloned().unwrap_or_default();
         let [ipv4, ipv6] = plan.families.each_ref().map(|(_, planned)| preview(planned, role, &peer));
         let (adapter, mac) = (current.name.clone(), current.mac.clone());
         let reported = reported.and_then(|reported| reported.adapter(&mac)).filter(|_| current.network.is_empty());
@@ -114,7 +116,7 @@ fn network_status(state: &State, vm: VmId) -> Result<NetworkStatus, Refusal> {
         AdapterNetwork { adapter, kind: current.kind, mac, now: current_addresses, set: configured, ipv4, ipv6 }
     });
     let orphaned =
-        state.addresses_of(vm).filter(|(name, _)| !spec.adapters.iter().any(|adapter| adapter.name == *name));
+        state.vm(vm).addresses().filter(|(name, _)| !spec.adapters.iter().any(|adapter| adapter.name == *name));
     let orphaned = orphaned.map(|(name, _)| {
         format!("adapter {} has failover addresses here, but the VM no longer has this adapter", quoted(name))
     });
@@ -195,9 +197,9 @@ pub fn steps_and_warnings(state: &State, replica: &Replica) -> (Vec<String>, Vec
 
 /// Returns the failback warning about adapters that were given addresses at this site, if there are any.
 pub fn failback_warning(state: &State, vm: VmId) -> Option<String> {
-    let primary = state.primaries.get(&vm).filter(|_| !state.homes.contains(&vm))?;
+    let primary = state.vm(vm).primary().filter(|_| !state.vm(vm).is_home())?;
     let readdressed =
-        primary.vm.adapters.iter().filter(|adapter| state.addresses_of(vm).any(|(name, _)| name == adapter.name));
+        primary.vm.adapters.iter().filter(|adapter| state.vm(vm).addresses().any(|(name, _)| name == adapter.name));
     let readdressed: Vec<String> = readdressed.map(|adapter| quoted(&adapter.name)).collect();
     (!readdressed.is_empty()).then(|| {
         format!(
@@ -213,7 +215,7 @@ pub fn failback_warning(state: &State, vm: VmId) -> Option<String> {
 /// Returns all subnet mapping rules, ordered by paired site.
 pub fn map_list(node: &Node) -> Vec<NetworkMapRule> {
     let state = node.state();
-    let rules = state.network_rules.iter();
+    let rules = state.peers.network_rules.iter();
     rules.map(|((peer, from), to)| NetworkRule { peer: peer.clone(), from: *from, to: *to }).collect()
 }
 
@@ -221,7 +223,7 @@ pub fn map_list(node: &Node) -> Vec<NetworkMapRule> {
 pub fn map_status(node: &Node) -> Vec<NetworkMapStatus> {
     let state = node.state();
     let with_servers = |rule: NetworkRule| {
-        let servers = state.site.rule_servers.get(&(rule.peer.clone(), rule.from));
+        let servers = state.peers.rule_servers.get(&(rule.peer.clone(), rule.from));
         let RuleServers { gateways, dns } = servers.cloned().unwrap_or_default();
         NetworkMapStatus { rule, gateways, dns }
     };

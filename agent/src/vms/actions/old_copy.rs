@@ -42,7 +42,7 @@ pub(super) async fn convert_to_replica(
     to: &Fqdn,
 ) -> Result<Option<Location>, Refusal> {
     let state = context.node.state();
-    let Some(old_copy) = state.old_copy_at(vm, to).filter(|_| state.is_detached(vm)) else { return Ok(None) };
+    let Some(old_copy) = state.vm(vm).old_copy_at(to).filter(|_| state.vm(vm).is_detached()) else { return Ok(None) };
     let ReplicaSiteCheck { has_old_copy, blockers } =
         retry_until_yielded(|| request_conversion(&context.node, vm, &old_copy)).await?;
     match blockers.into_iter().next() {

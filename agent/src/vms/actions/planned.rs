@@ -28,7 +28,7 @@ const NOTES_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Adds the steps of a planned failover to `plan`, and the blockers that follow from the committed state.
 pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers: &mut Vec<Refusal>) {
-    let Some(primary) = state.primaries.get(&vm) else {
+    let Some(primary) = state.vm(vm).primary() else {
         let refusal =
             Refusal::new(Class::NotFound, codes::NO_PRIMARY, format!("this site is not the primary site of VM {vm}"));
         let remedy = "run the command at the primary site";
@@ -44,7 +44,7 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
         "record that this site hands the VM over".to_owned(),
         format!("{} takes the VM over, and starts it", primary.to),
     ];
-    if state.vm(vm).departure.is_some() {
+    if state.vm(vm).departure().is_some() {
         let message = format!("a planned failover of {} was already started", primary.vm.name);
         let refusal = Refusal::new(Class::Refused, codes::FAILING_OVER, message).field("vm");
         blockers.push(refusal.remedy("run `landfall failover status VM` to see the progress"));
@@ -55,7 +55,7 @@ pub(crate) fn prepare(state: &State, vm: VmId, plan: &mut FailoverPlan, blockers
         blockers.push(refusal.remedy("run `landfall vm show VM` to see the reason"));
     }
     blockers.extend(paused_error(primary));
-    if let Some(rival) = state.vm(vm).rival {
+    if let Some(rival) = state.vm(vm).rival() {
         let message = format!("{} is running its own version of {} (split brain)", rival.from, primary.vm.name);
         let refusal = Refusal::new(Class::Refused, codes::BRANCHED, message).field("vm");
         blockers
@@ -74,7 +74,7 @@ pub(crate) async fn check_source_host(
     blockers: &mut Vec<Refusal>,
 ) {
     let node = &context.node;
-    let Some(primary) = state.primaries.get(&vm).filter(|_| state.vm(vm).departure.is_none()) else { return };
+    let Some(primary) = state.vm(vm).primary().filter(|_| state.vm(vm).departure().is_none()) else { return };
     if let Some(sender) = primary.sender.filter(|sender| liveness(node).get(sender) != Some(&true)) {
         let remedy = remedy_if_down(context, vm).await.unwrap_or_default();
         plan.warnings.push(format!(
@@ -119,12 +119,12 @@ pub(super) async fn check_target_host(
     let state = context.node.state();
     let vm = state.vm(plan.uuid);
     let only_warns = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
-    if let Some(replica) = vm.replica.filter(|_| only_warns && request.dry_run) {
+    if let Some(replica) = vm.replica().filter(|_| only_warns && request.dry_run) {
         let warnings = context.failover.admissions.cached_warnings(&[Start::on(replica.holder, vm.id)], false).await;
         plan.warnings.extend(warnings.into_iter().map(|(_, text)| text));
     }
-    let is_planned = request.action == FailoverAction::Planned && vm.departure.is_none();
-    let Some(primary) = vm.primary.filter(|_| is_planned) else { return Vec::new() };
+    let is_planned = request.action == FailoverAction::Planned && vm.departure().is_none();
+    let Some(primary) = vm.primary().filter(|_| is_planned) else { return Vec::new() };
     let moving = Move::Vm { primary, overcommit: request.force };
     let findings = Box::pin(check_destination(context, &state, &primary.to, moving)).await;
     plan.warnings.extend(findings.warnings.into_iter().chain(findings.notes.into_iter().map(|(_, text)| text)));

@@ -28,7 +28,7 @@ pub(super) const POINT_DEADLINE: Duration = Duration::from_secs(3 * 3600);
 /// Returns the recovery points of a VM, oldest first.
 pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointStatus>, Refusal> {
     let id = resolve_including_former(context, vm).await?;
-    if !context.node.state().replicas.contains(&id) {
+    if !context.node.state().vm(id).replica().is_some() {
         return list_former_points(context, id).await;
     }
     let (id, member, report) = fetch_points(context, &id.into(), None).await?;
@@ -45,7 +45,7 @@ pub async fn list(context: &AgentContext, vm: &VmSelector) -> Result<Vec<PointSt
 /// Annotates each point with the nodes that have an intact copy and the nodes that have a damaged copy.
 async fn annotate_copies(context: &AgentContext, receiver: MemberId, id: VmId, points: Vec<Point>) -> Vec<PointStatus> {
     let state = context.node.state();
-    let Some(replica) = state.replicas.get(&id) else { return points.into_iter().map(Into::into).collect() };
+    let Some(replica) = state.vm(id).replica() else { return points.into_iter().map(Into::into).collect() };
     let mut reported: BTreeMap<MemberId, Vec<Point>> = BTreeMap::new();
     if replica.in_sync.contains(&receiver) {
         reported
@@ -111,7 +111,7 @@ async fn fetch_points(
 ) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
     let (id, state) = (resolve_including_former(context, vm).await?, context.node.state());
     Box::pin(super::rewind_points::materialize_tick(context, id, requested)).await?;
-    let Some(replica) = state.replicas.get(&id) else {
+    let Some(replica) = state.vm(id).replica() else {
         let (former, points) = history::former_replica_with(context, id, requested).await?;
         let (received, branches) = (Default::default(), Vec::new());
         let report = HolderFigures { epoch: former.epoch, points, received, fault: None, damage: None, branches };

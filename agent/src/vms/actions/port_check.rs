@@ -26,7 +26,8 @@ const CONCURRENT_PROBES: usize = 16;
 /// another node is not checked, because that node has its own routes.
 pub(crate) async fn check_data_ports(node: &Node, id: VmId, to: &Fqdn) -> Result<(), Refusal> {
     let state = node.state();
-    let Some(peer) = state.peers.get(to).filter(|_| !state.primaries.contains(&id) && node.vms.vm(id).is_some()) else {
+    let Some(peer) = state.peers.get(to).filter(|_| !state.vm(id).primary().is_some() && node.vms.vm(id).is_some())
+    else {
         return Ok(());
     };
     let hosts: Vec<Member> = peer.list.members.iter().filter(|member| !member.witness).cloned().collect();

@@ -33,7 +33,7 @@ pub(crate) async fn set_power(
 ) -> Result<Vec<VmPower>, Refusal> {
     let (node, on) = (&context.node, start.is_some());
     let (id, state) = (resolve(node, vm).await?, node.state());
-    let queries = state.members.values().filter(|member| !member.witness).map(|member| async move {
+    let queries = state.cluster.members.values().filter(|member| !member.witness).map(|member| async move {
         Some((
             member,
             list_member_vms(node, member).await?.into_iter().find(|local| local.vm.id == id && !local.replica)?,
@@ -43,9 +43,9 @@ pub(crate) async fn set_power(
     // libvirt may define the VM on several nodes. A second node must never start it on the same disks.
     if hosts.iter().any(|(_, local)| local.running) {
         hosts.retain(|(_, local)| local.running);
-    } else if on && state.vm(id).returning.is_some() {
+    } else if on && state.vm(id).returning().is_some() {
         hosts.clear();
-    } else if let Some(sender) = state.sending(id).and_then(|sending| sending.sender) {
+    } else if let Some(sender) = state.vm(id).sending().and_then(|sending| sending.sender) {
         hosts.retain(|(member, _)| member.id == sender);
     }
     let refused = |code, why: &str, remedy: String| {
@@ -59,12 +59,12 @@ pub(crate) async fn set_power(
                 Box::pin(refuse_second_instance(context, vm, local)).await?;
             }
             let result = set_power_on_member(node, member, local, on).await?;
-            if state.vm(id).promotion.is_some_and(|promotion| promotion.holder == member.id) {
+            if state.vm(id).failover().is_some_and(|promotion| promotion.holder == member.id) {
                 record_desired_state(node, &result).await;
             }
             Ok(vec![result])
         }
-        [] if state.replicas.contains(&id) && !state.vm(id).is_failed_over() => {
+        [] if state.vm(id).replica().is_some() && !state.vm(id).is_failed_over() => {
             let site = state.vm(id).peer().map(ToString::to_string).unwrap_or_default();
             let hint =
                 remedy_if_down(context, id).await.filter(|_| on).map(|step| format!("; {step}")).unwrap_or_default();
@@ -131,7 +131,7 @@ async fn record_desired_state(node: &Node, result: &VmPower) {
 pub(crate) async fn stop_all(node: &Node) -> Result<Vec<VmPower>, Refusal> {
     // Query the service directly and fail if it is down. An empty cached list would suggest that nothing is running.
     let (reports, state) = (node.vms.service()?.list().await?, node.state());
-    let me = state.members.get(&node.me).ok_or_else(|| Refusal::not_found("node", node.name.as_str()))?;
+    let me = state.cluster.members.get(&node.me).ok_or_else(|| Refusal::not_found("node", node.name.as_str()))?;
     let running = reports.into_iter().filter(|report| report.state == VmState::Running);
     let running: Vec<_> =
         running.map(|report| LocalVm { vm: report.vm, replica: false, running: true, fault: None }).collect();

@@ -48,7 +48,7 @@ pub async fn locate(context: &AgentContext, vm: &VmSelector) -> Result<VmLocatio
     let node = &context.node;
     let id = resolve(node, vm).await?;
     let state = node.state();
-    let location = match (state.replicas.get(&id), state.primaries.get(&id)) {
+    let location = match (state.vm(id).replica(), state.vm(id).primary()) {
         (Some(replica), _) => assignment::receiver_location(&state, replica)?,
         (None, Some(primary)) => context.senders.locate(&primary.to, primary.vm.id).await?,
         (None, None) => return Err(not_replicated_error(vm)),
@@ -64,7 +64,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     let id = resolve_unprotected(node, vm).await?;
     super::port_check::check_data_ports(node, id, &request.to).await?;
     let state = node.state();
-    if let Some(primary) = state.primaries.get(&id) {
+    if let Some(primary) = state.vm(id).primary() {
         return Err(Refusal::new(
             Class::Refused,
             codes::ALREADY_ENABLED,
@@ -76,7 +76,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
              disable`, after which the VM can no longer fail over to the current replica site",
         ));
     }
-    if let Some(replica) = state.replicas.get(&id).filter(|replica| replica.primary == request.to) {
+    if let Some(replica) = state.vm(id).replica().filter(|replica| replica.primary == request.to) {
         let remedy = match state.vm(id).is_failed_over() {
             true => format!("run `landfall failover status {vm}` to see how to protect the VM again"),
             false => "no action is needed; this site stores the VM's replica".to_owned(),
@@ -115,7 +115,7 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     let mut detail = show(context, &VmSelector::from(id)).await?;
     detail.status.replica_host.get_or_insert_with(|| location.node.to_string());
     detail.status.epoch.get_or_insert(location.epoch);
-    detail.notes.extend(state.former_options(id).and_then(|former| omitted_options_note(former, &request)));
+    detail.notes.extend(state.vm(id).former_options().and_then(|former| omitted_options_note(former, &request)));
     Ok(detail)
 }
 
@@ -222,7 +222,7 @@ fn exclude_disks(vm: &VmSpec, excluded: &[DiskTarget]) -> Result<VmSpec, Refusal
 async fn wait_for_sender(context: &AgentContext, vm: VmId) {
     loop {
         let state = context.node.state();
-        let Some(primary) = state.primaries.get(&vm) else { return };
+        let Some(primary) = state.vm(vm).primary() else { return };
         if primary_status(context, &state, primary, false).await.1.is_some() {
             return;
         }
@@ -239,7 +239,7 @@ async fn wait_for_first_point(
     let deadline = started_at + wait.duration();
     loop {
         let state = context.node.state();
-        let Some(primary) = state.primaries.get(&vm) else { return Err(Refusal::not_found("vm", &vm.to_string())) };
+        let Some(primary) = state.vm(vm).primary() else { return Err(Refusal::not_found("vm", &vm.to_string())) };
         let (status, sender) = primary_status(context, &state, primary, false).await;
         if sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some()) {
             return Ok(());
@@ -274,12 +274,12 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     }
     let mut vm_name = committed_names(&state).get(&id).cloned().unwrap_or_default();
     let (mut replica_left, mut ends_by_itself) = (None, false);
-    if let Some(primary) = state.primaries.get(&id) {
+    if let Some(primary) = state.vm(id).primary() {
         let (_, position) = node.proposer.commit(Command::Disable(id)).await?;
         let answer = context.senders.remove_replica(primary).await;
         let notice = disable_notices::record_answer(node, id, &primary.to, position, &answer).await;
         if let (PeerNotice::Again | PeerNotice::Kept, Err(refusal)) = (notice, answer) {
-            let is_queued = node.state().farewells.contains(&(id, primary.to.clone()));
+            let is_queued = node.state().vms.disable_notices.contains(&(id, primary.to.clone()));
             ends_by_itself = notice == PeerNotice::Again && is_queued;
             let suffix = if ends_by_itself { "; that site will be notified as soon as it is reachable" } else { "" };
             let message = format!(
@@ -291,7 +291,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
         }
     } else if let Some(detach) = super::split_brain::detach_step(context, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
-    } else if state.replicas.contains(&id) {
+    } else if state.vm(id).replica().is_some() {
         refuse_removal(&state, id, node.retention_clock.now(), node.config.testing.day_ms())?;
         node.proposer.commit(Command::RemoveReplica { vm: id, primary: None }).await?;
     } else if is_replica_expected(&state) {
@@ -306,13 +306,13 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
 
 /// Returns true if this site protects or reports a VM without a replica, unless that VM is exempt.
 fn is_replica_expected(state: &State) -> bool {
-    let has_verdict = !state.primaries.is_empty();
-    has_verdict || state.site.protection.is_some() || state.guests().next().is_some()
+    let has_verdict = !state.vms.primaries.is_empty();
+    has_verdict || state.peers.protection.is_some() || state.vm_records().guests().next().is_some()
 }
 
 /// Returns the replica of the VM `id`, which the operator called `vm`. Fails if this cluster has none.
 pub(super) fn replica_to_move<'a>(state: &'a State, id: VmId, vm: &VmSelector) -> Result<&'a Replica, Refusal> {
-    state.replicas.get(&id).ok_or_else(|| {
+    state.vm(id).replica().ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm}"))
             .field("vm")
             .remedy(match state.vm(id).peer() {
@@ -328,13 +328,13 @@ pub async fn move_replica(context: &AgentContext, vm: &VmSelector, request: VmMo
     let id = resolve(node, vm).await?;
     let state = node.state();
     let replica = replica_to_move(&state, id, vm)?;
-    let target = state.members.values().find(|member| member.node == request.to).ok_or_else(|| {
-        let names: BTreeSet<&str> = state.members.values().map(|member| member.node.as_str()).collect();
+    let target = state.cluster.members.values().find(|member| member.node == request.to).ok_or_else(|| {
+        let names: BTreeSet<&str> = state.cluster.members.values().map(|member| member.node.as_str()).collect();
         Refusal::not_found("node", request.to.as_str())
             .field("to")
             .remedy(format!("choose one of this site's hosts: {}", names.into_iter().collect::<Vec<_>>().join(", ")))
     })?;
-    if replica.receiver() != target.id && state.makes_own_points(id) {
+    if replica.receiver() != target.id && state.vm(id).makes_own_points() {
         let message = format!(
             "{} is failed over and is running from its replica, so moving it requires a restart",
             replica.vm.name
@@ -372,7 +372,7 @@ pub async fn move_replica(context: &AgentContext, vm: &VmSelector, request: VmMo
         }
     }
     let state = node.state();
-    let replica = state.replicas.get(&id).ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
+    let replica = state.vm(id).replica().ok_or_else(|| Refusal::not_found("vm", &id.to_string()))?;
     let location = assignment::receiver_location(&state, replica)?;
     Ok(VmLocation { uuid: id, node: location.node, address: location.data, epoch: location.epoch })
 }
@@ -395,7 +395,7 @@ async fn wait_for_initial_replication(
     };
     let vm = replica.vm.id;
     let mut state = node.consensus.watch_state();
-    let copied = state.wait_for(|state| state.replicas.get(&vm).is_none_or(|replica| replica.acknowledged));
+    let copied = state.wait_for(|state| state.vm(vm).replica().is_none_or(|replica| replica.acknowledged));
     match timeout(wait.duration(), copied).await {
         Ok(_) => Ok(()),
         Err(_) => Err(timed_out("nothing was moved", "the initial replication is not complete", wait).remedy(
@@ -408,10 +408,10 @@ async fn wait_for_initial_replication(
 async fn wait_for_handover(node: &Node, vm: VmId, to: MemberId, wait: WaitSeconds) -> Result<(), Refusal> {
     let mut state = node.consensus.watch_state();
     let ended = state.wait_for(|state| {
-        state.replicas.get(&vm).is_none_or(|replica| replica.receiver() == to || replica.handover.is_none())
+        state.vm(vm).replica().is_none_or(|replica| replica.receiver() == to || replica.handover.is_none())
     });
     match timeout(wait.duration(), ended).await {
-        Ok(Ok(state)) if state.replicas.get(&vm).is_some_and(|replica| replica.receiver() == to) => Ok(()),
+        Ok(Ok(state)) if state.vm(vm).replica().is_some_and(|replica| replica.receiver() == to) => Ok(()),
         Ok(_) => Err(Refusal::new(
             Class::Failed,
             codes::HANDOVER_ENDED,

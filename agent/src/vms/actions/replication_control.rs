@@ -10,7 +10,6 @@ use landfall_proto::model::Command;
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::forwarding::forwarding_target;
 
 use super::rewind_points::send_to_member;
 use crate::codes;
@@ -42,9 +41,9 @@ pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
 /// forwarder whose points may be older than the third site's.
 pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let (id, state) = (resolve_replicated(context, vm).await?, context.node.state());
-    if let Some(far) = forwarding_target(&state, id).filter(|_| state.sending(id).is_none())
-        && let Some(replica) = state.replicas.get(&id)
-        && (replica.holder == context.node.me || state.level >= feature::DESCENT)
+    if let Some(far) = state.vm(id).forwarding_target().filter(|_| state.vm(id).sending().is_none())
+        && let Some(replica) = state.vm(id).replica()
+        && (replica.holder == context.node.me || state.cluster.level >= feature::DESCENT)
     {
         send_to_member(context, replica.holder, id, RewindRequest::ForwardOlder(Form)).await?;
         record_event(context, id, "resync_asked", &format!("will be forwarded, although {far} may have newer data"));
@@ -90,7 +89,7 @@ pub(crate) fn record_event(context: &AgentContext, vm: VmId, kind: &'static str,
 pub(crate) async fn resolve_replicated(context: &AgentContext, vm: &VmSelector) -> Result<VmId, Refusal> {
     let id = resolve(&context.node, vm).await?;
     let state = context.node.state();
-    if state.primaries.contains(&id) || state.replicas.contains(&id) {
+    if state.vm(id).primary().is_some() || state.vm(id).replica().is_some() {
         return Ok(id);
     }
     Err(not_replicated_error(vm))
@@ -101,7 +100,7 @@ pub(crate) async fn resolve_replicated(context: &AgentContext, vm: &VmSelector) 
 pub(crate) async fn sending_record(context: &AgentContext, vm: &VmSelector) -> Result<Primary, Refusal> {
     let id = resolve_replicated(context, vm).await?;
     let state = context.node.state();
-    state.sending(id).ok_or_else(|| replica_only_error(&state, id))
+    state.vm(id).sending().ok_or_else(|| replica_only_error(&state, id))
 }
 
 fn replica_only_error(state: &State, vm: VmId) -> Refusal {
@@ -116,7 +115,7 @@ fn replica_only_error(state: &State, vm: VmId) -> Refusal {
 /// Lets the points of this host's replica of `vm` replace the third site's. Fails if its forwarder is not waiting.
 pub(super) async fn forward_older_points(context: &AgentContext, vm: VmId) -> Result<(), Refusal> {
     let state = context.node.state();
-    let forwarded = forwarding_target(&state, vm).zip(state.replicas.get(&vm));
+    let forwarded = state.vm(vm).forwarding_target().zip(state.vm(vm).replica());
     let (far, replica) = forwarded.ok_or_else(|| replica_only_error(&state, vm))?;
     let store = context.replicas.lock_with_fork(replica).await?;
     if !blocking(move || store.allow_forwarding()).await? {
@@ -141,7 +140,7 @@ async fn active_sending_record(context: &AgentContext, vm: &VmSelector) -> Resul
         .field("vm")
         .remedy(format!("run `landfall failover status {vm}` to see the next step")));
     }
-    if record.is_released() || record.rival.is_some() {
+    if record.is_released() || record.rival().is_some() {
         return Err(Refusal::new(
             Class::Refused,
             codes::NO_SENDER,

@@ -13,9 +13,7 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{HoldReason, Label, Primary, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::behind::behind_report;
 use landfall_store::state::check_room_for_label;
-use landfall_store::state::imports::may_have_journal;
 use landfall_vm::launching::is_disk_of_guest;
 
 use super::points::{POINT_DEADLINE, resolve_including_former};
@@ -80,7 +78,7 @@ pub(crate) async fn handle_member_request(
         RewindRequest::Create(text, seconds) => {
             let (state, capture) = (context.node.state(), context.senders.create_point(vm, true).await?);
             let millis = seconds.saturating_mul(1000);
-            if state.makes_own_points(vm) {
+            if state.vm(vm).makes_own_points() {
                 let label = Label { point: point_name(&capture.point), text, until: UnixMillis(millis), undoes: false };
                 label_newest_point(context, vm, label).await?;
             } else {
@@ -127,13 +125,13 @@ pub(crate) async fn handle_primary_request(
             Ok(answer)
         }
         RewindRequest::Disks(point, disks) => {
-            if state.are_new_disks(vm, point, &disks) {
+            if state.vm(vm).are_new_disks(point, &disks) {
                 context.node.proposer.commit_change(SiteChange::Disks { vm, since: point, disks }).await?;
             }
             Ok(RewindAnswer::Done)
         }
         RewindRequest::Behind(report) => {
-            if behind_report(&state, vm) != report {
+            if state.vm(vm).behind_report() != report {
                 context.node.proposer.commit_change(SiteChange::Behind(vm, report)).await?;
             }
             Ok(RewindAnswer::Done)
@@ -193,7 +191,7 @@ async fn label_newest_point(context: &AgentContext, vm: VmId, label: Label) -> R
 /// Returns the primary record of `vm`. Fails with advice for `command` if this is not the VM's primary site.
 pub(crate) fn require_primary<'a>(state: &'a State, vm: VmId, command: &str) -> Result<&'a Primary, Refusal> {
     let record = state.vm(vm);
-    record.primary.ok_or_else(|| match record.replica {
+    record.primary().ok_or_else(|| match record.replica() {
         Some(replica) if record.is_failed_over() => {
             let message = format!("{} is failed over to this site and has no new recovery points yet", replica.vm.name);
             Refusal::new(Class::Refused, codes::FAILED_OVER, message)
@@ -232,7 +230,7 @@ pub(crate) async fn check_label_capacity(
 /// Returns the node of this site that stores the recovery points of `vm`, and those points.
 async fn find_points_host(context: &AgentContext, vm: VmId) -> Result<(MemberId, Vec<Point>), Refusal> {
     let state = context.node.state();
-    if let Some(replica) = state.replicas.get(&vm) {
+    if let Some(replica) = state.vm(vm).replica() {
         return Ok((replica.holder, release::holder_report(context, &state, replica).await?.points));
     }
     let former = history::former_replicas(context, vm).await.into_iter().next();
@@ -243,7 +241,7 @@ async fn find_points_host(context: &AgentContext, vm: VmId) -> Result<(MemberId,
 pub async fn trail(context: &AgentContext, vm: &VmSelector, query: TrailQuery) -> Result<TrailStatus, Refusal> {
     let (vm, state, request) =
         (resolve_including_former(context, vm).await?, context.node.state(), RewindRequest::List(query.window()?));
-    let (site, answer) = match state.primaries.get(&vm) {
+    let (site, answer) = match state.vm(vm).primary() {
         Some(primary) => (Some(primary.to.clone()), rewind::ask_replica_site(&context.node, primary, request).await?),
         None => (None, send_to_member(context, find_points_host(context, vm).await?.0, vm, request).await?),
     };
@@ -274,7 +272,7 @@ pub(crate) async fn dropped_data_warnings(
     // Prefer the host's report, which also includes disks that are not replicated.
     let reported = collect_inventory(&context.node).await.vms.remove(&vm).map(|(_, local)| local.vm);
     let current_disks =
-        reported.or_else(|| Some(context.node.state().sending(vm)?.vm)).map(|spec| spec.disks).unwrap_or_default();
+        reported.or_else(|| Some(context.node.state().vm(vm).sending()?.vm)).map(|spec| spec.disks).unwrap_or_default();
     let snapshots = notes::snapshot_loss_warning(&context.node, vm).await;
     let state = context.node.state();
     let warning = |disk: DiskTarget| {
@@ -296,7 +294,7 @@ pub(crate) async fn dropped_data_warnings(
 
 /// Returns true if `target` is known to have named a different disk of `vm` at point `number` than it does now.
 fn was_another_disk(state: &State, vm: VmId, target: &DiskTarget, number: u64) -> bool {
-    let [then, now] = [state.site.disks_at(vm, number), state.site.disk_rows(vm).next_back()]
+    let [then, now] = [state.vm(vm).disks_at(number), state.vm(vm).disk_rows().next_back()]
         .map(|row| Some(row?.disks.iter().find(|disk| disk.target == *target)?.id));
     then.zip(now).is_some_and(|(then, now)| then != now)
 }
@@ -314,10 +312,10 @@ pub async fn list_holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<P
         Ok((member, _)) => {
             rows.extend(to_holds(None, send_to_member(context, member, vm, RewindRequest::Holds).await?)?)
         }
-        Err(_) if state.primaries.contains(&vm) => {}
+        Err(_) if state.vm(vm).primary().is_some() => {}
         Err(why) => return Err(why),
     }
-    if let Some(primary) = state.primaries.get(&vm) {
+    if let Some(primary) = state.vm(vm).primary() {
         rows.extend(to_holds(
             Some(primary.to.clone()),
             rewind::ask_replica_site(&context.node, primary, RewindRequest::Holds).await?,
@@ -328,7 +326,7 @@ pub async fn list_holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<P
 
 /// Builds a recovery point if `requested` names a tick (rewind journal entry). The caller reports an unknown number.
 pub(crate) async fn materialize_tick(context: &AgentContext, vm: VmId, requested: Option<u64>) -> Result<(), Refusal> {
-    let Some(number) = requested.filter(|_| may_have_journal(&context.node.state(), vm)) else { return Ok(()) };
+    let Some(number) = requested.filter(|_| context.node.state().vm(vm).may_have_journal()) else { return Ok(()) };
     let is_unlisted = |(_, points): &(MemberId, Vec<Point>)| points.iter().all(|point| point.sequence != number);
     let Some((member, _)) = find_points_host(context, vm).await.ok().filter(is_unlisted) else { return Ok(()) };
     match rewind::build_point(Which::Number(number), |requested| send_to_member(context, member, vm, requested)).await {
@@ -349,7 +347,7 @@ pub async fn create_point(
     if seconds == 0 {
         return Err(Refusal::invalid("keep", "0s", "specify a duration such as 2h or 30d"));
     }
-    let sender = match state.vm(vm).promotion.filter(|_| state.makes_own_points(vm)) {
+    let sender = match state.vm(vm).failover().filter(|_| state.vm(vm).makes_own_points()) {
         Some(promotion) => promotion.holder,
         None => {
             let primary = require_primary(&state, vm, "point create")?;

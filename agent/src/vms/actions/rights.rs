@@ -29,7 +29,7 @@ pub(crate) async fn prepare(
     };
     (choice.right, choice.point) = (right, select_start_point(context, state, vm, plan).await);
     plan.steps = plan_steps(state, vm, keep, &right).into_iter().map(str::to_owned).collect();
-    if state.vm(vm).unknown_right.is_some_and(|mark| mark.lost_run) && keep == Side::Here {
+    if state.vm(vm).unknown_right().is_some_and(|mark| mark.lost_run) && keep == Side::Here {
         plan.warnings.push(
             "make sure that the VM's previous host is powered off, because the VM may still be running on it"
                 .to_owned(),
@@ -44,7 +44,7 @@ async fn select_start_point(
     vm: VmId,
     plan: &mut FailoverPlan,
 ) -> Option<PointName> {
-    let replica = state.replicas.get(&vm)?;
+    let replica = state.vm(vm).replica()?;
     plan.node = Some(member_name(state, replica.holder));
     let report = release::holder_report(context, state, replica).await.ok()?;
     let point = newest_reachable(&report.points)?;
@@ -54,7 +54,7 @@ async fn select_start_point(
 }
 
 fn plan_steps(state: &State, vm: VmId, keep: Side, right: &Right) -> Vec<&'static str> {
-    let (is_primary, is_failed_over) = (state.primaries.contains(&vm), state.vm(vm).is_failed_over());
+    let (is_primary, is_failed_over) = (state.vm(vm).primary().is_some(), state.vm(vm).is_failed_over());
     match (keep, is_primary, is_failed_over) {
         (Side::Here, true, _) => vec![
             "the VM may be started here again",

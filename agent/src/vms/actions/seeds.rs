@@ -43,7 +43,7 @@ pub async fn seed(context: &AgentContext, vm: &VmSelector, request: SeedRequest)
 /// Returns the node that receives the VM's replica.
 fn replica_host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Result<MemberId, Refusal> {
     let state = context.node.state();
-    state.replicas.get(&id).map(|replica| replica.receiver()).ok_or_else(|| {
+    state.vm(id).replica().map(|replica| replica.receiver()).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm}"))
             .field("vm")
             .remedy(match state.vm(id).peer() {
@@ -68,9 +68,9 @@ async fn source_host(context: &AgentContext, id: VmId, vm: &VmSelector) -> Resul
         .remedy(format!("run `landfall point export {vm} DIR` to write the VM's disks to a directory")));
     }
     let inventory = collect_inventory(&context.node).await;
-    let host = inventory.vms.get(&id).and_then(|(node, _)| state.member_named(node));
+    let host = inventory.vms.get(&id).and_then(|(node, _)| state.cluster.member_named(node));
     // If the VM has moved to another site, only an outdated copy remains here.
-    let has_left = state.vm(id).is_released() || state.vm(id).returning.is_some();
+    let has_left = state.vm(id).is_released() || state.vm(id).returning().is_some();
     host.filter(|_| !has_left)
         .map(|member| member.id)
         .ok_or_else(|| not_on_any_host_error(vm).remedy("run the command at the primary site"))

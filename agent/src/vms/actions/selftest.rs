@@ -10,7 +10,6 @@ use landfall_api::shapes::disabled::VmDisabled;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};
-use landfall_store::state::selftest::selftests;
 
 use crate::cluster::owner::disable_notices;
 use crate::codes;
@@ -43,7 +42,8 @@ pub(super) async fn disable(node: &Node, vm: VmId) -> Result<VmDisabled, Refusal
 
 /// Starts the leader's worker that ends expired self-tests, whose command or home site may be gone.
 pub(crate) fn start_expiry_worker(node: &Node) {
-    let wake = Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| selftests(state).next().is_some());
+    let wake =
+        Wake::every(CHECK_INTERVAL).while_owner().only_if(|state| state.vm_records().selftests().next().is_some());
     node.start_worker("selftest-expiry", wake, node, |node, ()| Box::pin(end_expired(node)));
 }
 

@@ -7,8 +7,6 @@ use landfall_proto::model::{FailoverStep, Peer, PointName, PromotionId, Promotio
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::ONLY_FROM_AWAY;
-use landfall_store::state::extension::live_chain;
-use landfall_store::state::takeover::takeover_at_home;
 
 use crate::codes;
 use crate::decide::vms::verb::missing_keep_error;
@@ -48,7 +46,7 @@ pub(crate) async fn prepare_reverse(
     plan: &mut FailoverPlan,
     blockers: &mut Vec<Refusal>,
 ) {
-    let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else {
+    let (Some(promotion), Some(replica)) = (state.vm(vm).failover(), state.vm(vm).replica()) else {
         return blockers.push(not_failed_over_error(vm));
     };
     plan.node = Some(member_name(state, promotion.holder));
@@ -67,17 +65,19 @@ pub(crate) async fn prepare_reverse(
         plan.warnings.push(message);
     }
     plan.warnings.extend(
-        live_chain(state, vm)
+        state
+            .vm(vm)
+            .live_chain()
             .map(|chain| {
                 format!("{} gets no new recovery points until {} is the VM's primary site again", chain.far, chain.home)
             })
-            .filter(|_| !state.vm(vm).is_home),
+            .filter(|_| !state.vm(vm).is_home()),
     );
     for (_, check) in Box::pin(plan_checks::check_transfers(&context.node, &[vm], &replica.primary)).await {
         plan.warnings.extend(check.warnings);
         blockers.extend(check.blocker);
     }
-    if let Some(blocker) = State::not_final(promotion) {
+    if let Some(blocker) = landfall_store::state::not_final(promotion) {
         blockers.push(blocker);
     }
     if promotion.state == PromotionState::Reversing {
@@ -109,58 +109,61 @@ pub(crate) async fn prepare_resolve(
     plan: &mut FailoverPlan,
 ) -> Result<(), Refusal> {
     let keep = request.keep.ok_or_else(missing_keep_error)?;
-    let steps: &[&str] = match (state.vm(vm).rival, state.vm(vm).promotion.filter(|failover| failover.order.is_none()))
-    {
-        (Some(rival), _) => {
-            plan.point = Some(rival.point.sequence);
-            if keep == Side::Here && !state.is_recovered(vm) {
-                refuse_if_suspected(context, state, vm, &rival.from).await?;
-            }
-            match keep {
-                Side::Here => &[
-                    "the other site stops its copy of the VM, and saves what it wrote as a branch",
-                    "the disks are resynced, and replication continues from this site",
-                ],
-                Side::There => &["stop the VM at this site and block it from starting; its disks are kept"],
-            }
-        }
-        (None, Some(promotion)) => {
-            plan.point = Some(promotion.point.sequence);
-            plan.node = Some(member_name(state, promotion.holder));
-            if request.dry_run && keep == Side::Here && takeover_at_home(state, vm).is_none() {
-                // The other site must answer, and must not have chosen to keep its own version.
-                let blockers = request_reverse_replica(&context.node, state, vm, promotion, true).await?;
-                let is_fatal = |blocker: &Refusal| {
-                    matches!(
-                        blocker.code.as_str(),
-                        codes::KEPT_HERE | codes::OTHER_PROMOTION | codes::NO_PRIMARY | ONLY_FROM_AWAY
-                    )
-                };
-                blockers.into_iter().find(is_fatal).map_or(Ok(()), |why| Err(with_way_to_follow(state, vm, why)))?;
-            }
-            match keep {
-                Side::Here => {
-                    &["the other site stops its copy of the VM and blocks it from starting; its disks are kept"]
+    let steps: &[&str] =
+        match (state.vm(vm).rival(), state.vm(vm).failover().filter(|failover| failover.order.is_none())) {
+            (Some(rival), _) => {
+                plan.point = Some(rival.point.sequence);
+                if keep == Side::Here && !state.vm(vm).is_recovered() {
+                    refuse_if_suspected(context, state, vm, &rival.from).await?;
                 }
-                Side::There => &[
-                    "stop the VM at this site, and save what it wrote as a branch",
-                    "replication continues from the other site",
-                ],
+                match keep {
+                    Side::Here => &[
+                        "the other site stops its copy of the VM, and saves what it wrote as a branch",
+                        "the disks are resynced, and replication continues from this site",
+                    ],
+                    Side::There => &["stop the VM at this site and block it from starting; its disks are kept"],
+                }
             }
-        }
-        (None, None) => {
-            let message = format!("this site knows of no split brain for VM {vm}, so there is nothing to resolve");
-            let refusal = Refusal::new(Class::NotFound, codes::NO_BRANCH, message).field("vm");
-            return Err(refusal.remedy("run `landfall failover status VM` at each site to check the VM's state"));
-        }
-    };
+            (None, Some(promotion)) => {
+                plan.point = Some(promotion.point.sequence);
+                plan.node = Some(member_name(state, promotion.holder));
+                if request.dry_run && keep == Side::Here && state.vm(vm).takeover_at_home().is_none() {
+                    // The other site must answer, and must not have chosen to keep its own version.
+                    let blockers = request_reverse_replica(&context.node, state, vm, promotion, true).await?;
+                    let is_fatal = |blocker: &Refusal| {
+                        matches!(
+                            blocker.code.as_str(),
+                            codes::KEPT_HERE | codes::OTHER_PROMOTION | codes::NO_PRIMARY | ONLY_FROM_AWAY
+                        )
+                    };
+                    blockers
+                        .into_iter()
+                        .find(is_fatal)
+                        .map_or(Ok(()), |why| Err(with_way_to_follow(state, vm, why)))?;
+                }
+                match keep {
+                    Side::Here => {
+                        &["the other site stops its copy of the VM and blocks it from starting; its disks are kept"]
+                    }
+                    Side::There => &[
+                        "stop the VM at this site, and save what it wrote as a branch",
+                        "replication continues from the other site",
+                    ],
+                }
+            }
+            (None, None) => {
+                let message = format!("this site knows of no split brain for VM {vm}, so there is nothing to resolve");
+                let refusal = Refusal::new(Class::NotFound, codes::NO_BRANCH, message).field("vm");
+                return Err(refusal.remedy("run `landfall failover status VM` at each site to check the VM's state"));
+            }
+        };
     plan.steps = steps.iter().map(|step| (*step).to_owned()).collect();
     Ok(())
 }
 
 /// If the other site has chosen its own version, says how to follow that choice. A suspect site cannot enforce it.
 fn with_way_to_follow(state: &State, vm: VmId, why: Refusal) -> Refusal {
-    match state.vm(vm).peer().filter(|_| why.code == codes::KEPT_HERE && state.is_recovered(vm)) {
+    match state.vm(vm).peer().filter(|_| why.code == codes::KEPT_HERE && state.vm(vm).is_recovered()) {
         Some(peer) => why.remedy(format!("to follow that choice, run `landfall site resolve --keep {peer} {vm}` here")),
         None => why,
     }
@@ -183,7 +186,7 @@ pub(crate) async fn detach_step(
     state: &State,
     vm: VmId,
 ) -> Result<Option<FailoverStep>, Refusal> {
-    let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else {
+    let (Some(promotion), Some(replica)) = (state.vm(vm).failover(), state.vm(vm).replica()) else {
         return Ok(None);
     };
     if promotion.state != PromotionState::Completed {
@@ -204,7 +207,7 @@ pub(crate) async fn detach_step(
 
 /// If the failed-over version at this site is the one to keep, asks the primary site to commit that decision.
 pub(crate) async fn ask_primary_to_yield(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
-    let (Some(promotion), Some(replica)) = (state.vm(vm).promotion, state.replicas.get(&vm)) else { return Ok(()) };
+    let (Some(promotion), Some(replica)) = (state.vm(vm).failover(), state.vm(vm).replica()) else { return Ok(()) };
     let to = &replica.primary;
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
 
@@ -212,7 +215,7 @@ pub(crate) async fn ask_primary_to_yield(context: &AgentContext, state: &State, 
     match ask_peer_to_yield(context, peer, vm, (id, parent, point)).await {
         // The VM must be able to start here even if its home site has failed again. When that site returns, the
         // operator must choose again.
-        Err(why) if why.class == Class::Unreachable && takeover_at_home(state, vm).is_some() => {
+        Err(why) if why.class == Class::Unreachable && state.vm(vm).takeover_at_home().is_some() => {
             takeover::commit_takeover(&context.node, state, vm, None).await
         }
         result => result,

@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::{MemberRequest, SiteRequest};
 use landfall_store::State;
-use landfall_store::state::last_images::LastImages;
+use landfall_store::state::LastImages;
 
 use crate::codes;
 use crate::decide::failover::last_images::unused_images;
@@ -21,7 +21,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Runs a storage check on the host of `vm`, and returns its error if that has the given `code`.
 pub(crate) async fn host_storage_error(context: &AgentContext, vm: VmId, code: &str) -> Option<Refusal> {
     let node = &context.node;
-    let host = node.state().sending(vm)?.sender.filter(|host| member_view::liveness(node).get(host) == Some(&true))?;
+    let host =
+        node.state().vm(vm).sending()?.sender.filter(|host| member_view::liveness(node).get(host) == Some(&true))?;
     let error = if host == node.me {
         Box::pin(context.failover.disks.check_storage(vm)).await.err()
     } else {
@@ -56,7 +57,7 @@ pub(crate) fn last_images_note(state: &State, vm: VmId) -> Option<String> {
     let later_writes = if resumed_by.is_some() { ", with any writes of the cancelled failover" } else { "" };
     let images =
         format!("its images from {} (saved as branch {branch} on {}{later_writes})", Utc(at), member_name(state, host));
-    Some(match state.replicas.get(&vm)?.holder == host {
+    Some(match state.vm(vm).replica()?.holder == host {
         true => {
             format!("the VM will start from {images}, unless you choose a recovery point or a newer one has arrived")
         }

@@ -10,7 +10,6 @@ use landfall_proto::id::{StorageName, VmId};
 use landfall_proto::model::{Replica, StorageStep};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::storage_moves::storage_move;
 use tokio::time::{Instant, timeout};
 
 use super::relationships::replica_to_move;
@@ -36,7 +35,7 @@ pub async fn move_storage(node: &Node, vm: &VmSelector, request: VmStorageMove) 
             "run `landfall vm move {id} --storage {to} --wait`, then `landfall vm move {id} --to {other}`"
         )));
     }
-    if replica.storage == *to && storage_move(&state, id).is_none() {
+    if replica.storage == *to && state.vm(id).storage_move().is_none() {
         let summary = format!("The replica of {name} is already in the storage location '{to}'. Nothing was moved.");
         return Ok(VmStorageMoved::new(id, true, summary));
     }
@@ -46,14 +45,14 @@ pub async fn move_storage(node: &Node, vm: &VmSelector, request: VmStorageMove) 
     if let Some(wait) = request.wait_seconds {
         applied = wait_for_end(node, id, to, wait).await?;
     }
-    let finished = storage_move(&applied, id).is_none();
+    let finished = applied.vm(id).storage_move().is_none();
     let summary = match finished {
         true => format!("The replica of {name} is in the storage location '{to}'."),
         false => format!("The replica of {name} is moving to '{to}'. To wait for it, repeat the command with --wait."),
     };
     let mut moved = VmStorageMoved::new(id, finished, summary);
     moved.warnings = warnings;
-    if let Some(permit) = state.permit(&replica.primary).ok().filter(|permit| permit.storage != *to) {
+    if let Some(permit) = state.site().permit(&replica.primary).ok().filter(|permit| permit.storage != *to) {
         moved.warnings.push(format!(
             "New replicas from {0} still go to '{1}'. To change that, run `landfall authorization add {0} \
              --storage {to}`.",
@@ -71,7 +70,7 @@ fn check_hosts(node: &Node, replica: &Replica, to: &StorageName) -> Result<Vec<S
         let target = host.locations.iter().find(|location| location.name == *to);
         if let Some(target) = target.filter(|_| replica.is_kept_at(host.member) && *to != replica.storage) {
             target.limits.check_usable()?;
-            node.state().rewind_span().map_or(Ok(()), |_| target.limits.check_rewind(&host.node, to))?;
+            node.state().site().rewind_span().map_or(Ok(()), |_| target.limits.check_rewind(&host.node, to))?;
         }
         if host.locations.is_empty() || target.is_some() {
             continue;
@@ -93,12 +92,12 @@ fn check_hosts(node: &Node, replica: &Replica, to: &StorageName) -> Result<Vec<S
 /// Waits until the replica of `vm` is in `to`, and returns that state. Fails as soon as a host gives up.
 async fn wait_for_end(node: &Node, vm: VmId, to: &StorageName, wait: WaitSeconds) -> Result<Arc<State>, Refusal> {
     let mut states = node.consensus.watch_state();
-    let ended =
-        states.wait_for(|state| storage_move(state, vm).is_none_or(|row| row.to != *to || !row.failures.is_empty()));
+    let ended = states
+        .wait_for(|state| state.vm(vm).storage_move().is_none_or(|row| row.to != *to || !row.failures.is_empty()));
     let is_late = timeout(wait.duration(), ended).await.is_err();
     let state = node.state();
-    let Some(replica) = state.replicas.get(&vm) else { return Err(Refusal::not_found("vm", &vm.to_string())) };
-    let row = storage_move(&state, vm);
+    let Some(replica) = state.vm(vm).replica() else { return Err(Refusal::not_found("vm", &vm.to_string())) };
+    let row = state.vm(vm).storage_move();
     if row.is_none() && replica.storage == *to {
         return Ok(Arc::clone(&state));
     }

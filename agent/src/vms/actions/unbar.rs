@@ -20,19 +20,19 @@ pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnb
         Err(_) => resolve(node, selector).await?,
     };
     let state = node.state();
-    let outcome =
-        if state.site.half_restored.contains(&vm) || state.refuse_torn(vm).is_err() || is_half_written(node, vm) {
-            "can be started and replicated even though its images are only partly written. Run `landfall vm restore` \
+    let outcome = if state.vm(vm).is_half_restored() || state.vm(vm).refuse_torn().is_err() || is_half_written(node, vm)
+    {
+        "can be started and replicated even though its images are only partly written. Run `landfall vm restore` \
          again before you start it"
-        } else if state.awaits_unreplicated(vm) || (state.replicas.contains(&vm) && state.vm(vm).is_home) {
-            "is no longer expected to fail back. Incomplete image files get the suffix .half-written; do not start a \
+    } else if state.vm(vm).awaits_unreplicated() || (state.vm(vm).replica().is_some() && state.vm(vm).is_home()) {
+        "is no longer expected to fail back. Incomplete image files get the suffix .half-written; do not start a \
          VM from a half written volume"
-        } else {
-            let message = format!("VM {vm} is not blocked by a half written disk image on this host");
-            return Err(Refusal::new(Class::NotFound, codes::NOT_FOUND, message)
-                .field("vm")
-                .remedy("run the command on the host that `landfall doctor` reports"));
-        };
+    } else {
+        let message = format!("VM {vm} is not blocked by a half written disk image on this host");
+        return Err(Refusal::new(Class::NotFound, codes::NOT_FOUND, message)
+            .field("vm")
+            .remedy("run the command on the host that `landfall doctor` reports"));
+    };
     if !request.yes {
         let message = format!("this command needs confirmation. Afterwards, VM {vm} {outcome}");
         return Err(Refusal::new(Class::Refused, codes::NOT_CONFIRMED, message).remedy("confirm with --yes"));

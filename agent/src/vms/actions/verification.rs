@@ -49,7 +49,7 @@ async fn verify_copies(
         .remedy("run `landfall point list VM` to see which host stores the point, and bring that host back online"));
     }
     let state = context.node.state();
-    let members = state.replicas.get(&id).map(|replica| replica.in_sync.clone()).unwrap_or_default();
+    let members = state.vm(id).replica().map(|replica| replica.in_sync.clone()).unwrap_or_default();
     let others: Vec<MemberId> = members.into_iter().filter(|other| *other != member).collect();
     let other_results =
         join_all(others.iter().map(|other| verify_on_member(context, id, *other, point.sequence, wait)));
@@ -162,9 +162,9 @@ pub(crate) const START_FIRST_SECONDS: u64 = 3;
 
 /// Returns the percentage verified of the point that a failed-over VM runs from, while verification is in progress.
 pub(crate) async fn background_percent(context: &AgentContext, vm: &VmRecord<'_>) -> Option<u8> {
-    let promotion = vm.promotion?;
+    let promotion = vm.failover()?;
     let query =
-        request_progress(context, vm.id, promotion.holder, context.node.state().runs_from(vm.id)?.sequence, false);
+        request_progress(context, vm.id, promotion.holder, context.node.state().vm(vm.id).runs_from()?.sequence, false);
     let progress = timeout(LIST_PROGRESS_TIMEOUT, query).await.ok()?.ok().filter(|progress| !is_finished(progress))?;
     u8::try_from(progress.read_bytes.saturating_mul(100) / progress.bytes.max(1)).ok().map(|percent| percent.min(99))
 }

@@ -14,9 +14,6 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{Promotion, PromotionId, Replica, SeenDisk, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::choices::{committed_claim, is_chosen, reported_failover};
-use landfall_store::state::extension::forwarding::{check_forwarder, forwarding_target, marked_failovers};
-use landfall_store::state::extension::{check_extension_step, extension, superseded_failovers};
 use tokio::time::timeout;
 
 use super::claims::{BATCH_VMS, own_claims};
@@ -46,7 +43,7 @@ pub(crate) async fn handle_request(
 ) -> Result<ExtensionAnswer, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let chain_of = |vm: VmId, site: fn(&Chain) -> &Fqdn| {
-        let chain = extension(&state, vm).map(|row| &row.chain).filter(|chain| site(chain) == from);
+        let chain = state.vm(vm).extension().map(|row| &row.chain).filter(|chain| site(chain) == from);
         chain.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
     };
     match request {
@@ -70,13 +67,13 @@ pub(crate) async fn handle_request(
             // The state must be current, because a mark that seems unchanged is not committed.
             confirm::catch_up(node).await?;
             let (state, step) = (node.state(), ExtensionStep::Mark { site: from.clone(), mark, ended });
-            check_extension_step(&state, vm, &step, node.outside.clock.wall())?;
-            if extension(&state, vm).is_some_and(|row| row.mark != mark) {
+            state.check_extension_step(vm, &step, node.outside.clock.wall())?;
+            if state.vm(vm).extension().is_some_and(|row| row.mark != mark) {
                 node.proposer.commit_change(step.change(vm)).await?;
             }
         }
         ExtensionRequest::Describe { vm, failover, point, disks, replaces } => {
-            check_forwarder(&state, vm, from, failover)?;
+            state.vm(vm).check_forwarder(from, failover)?;
             prepare_for_point(context, from, vm, (point, disks), replaces).await?;
         }
     }
@@ -84,7 +81,7 @@ pub(crate) async fn handle_request(
 }
 
 fn check_pairing(state: &State, home: &Fqdn, other: &Fqdn) -> Result<ExtensionAnswer, Refusal> {
-    state.permit(home)?;
+    state.site().permit(home)?;
     if !state.peers.contains(other) {
         let here = state.cap().unwrap_or(home);
         let message = format!("a third site needs all three sites to be paired, but {here} is not paired with {other}");
@@ -113,8 +110,9 @@ async fn prepare_for_point(
     let node = &context.node;
     let (state, now) = (node.state(), node.retention_clock.now());
     let is_recent = |since: &UnixMillis| now.0.saturating_sub(since.0) < HOLD_RENEWAL_MS;
-    let is_held = |point: &u64| state.replaced_holds(vm, now).iter().any(|(held, at)| held == point && is_recent(at));
-    if let Some((replaced, replica)) = replaces.filter(|point| !is_held(point)).zip(state.replicas.get(&vm)) {
+    let is_held =
+        |point: &u64| state.vm(vm).replaced_holds(now).iter().any(|(held, at)| held == point && is_recent(at));
+    if let Some((replaced, replica)) = replaces.filter(|point| !is_held(point)).zip(state.vm(vm).replica()) {
         // Only the removal of its point frees a hold, so one on a point that does not exist would block a slot.
         if newest_point(context, &state, replica).await?.is_none_or(|newest| newest.sequence != replaced) {
             return Err(Refusal::invalid(
@@ -124,7 +122,7 @@ async fn prepare_for_point(
             ));
         }
         let step = ExtensionStep::Hold(replaced);
-        check_extension_step(&state, vm, &step, now)?;
+        state.check_extension_step(vm, &step, now)?;
         node.proposer.commit_change(step.change(vm)).await?;
         let message = format!(
             "{from} is sending data of VM {vm} that may not continue recovery point {replaced}, so that point is held \
@@ -132,7 +130,7 @@ async fn prepare_for_point(
         );
         node.events.record(Happening::warning("point_held", message).vm(vm).node(&node.name));
     }
-    if state.are_new_disks(vm, point, &disks) {
+    if state.vm(vm).are_new_disks(point, &disks) {
         node.proposer.commit_change(SiteChange::Disks { vm, since: point, disks }).await?;
     }
     Ok(())
@@ -152,7 +150,7 @@ async fn answer_claims(
     let following = vms.iter().map(|(vm, chain)| follow(node, from, *vm, chain.as_ref().filter(|_| is_current)));
     let refusals = join_bounded(following.collect()).await;
     let state = node.state();
-    let is_involved = |vm: &VmId| extension(&state, *vm).is_some_and(|row| row.chain.sites().contains(&from));
+    let is_involved = |vm: &VmId| state.vm(*vm).extension().is_some_and(|row| row.chain.sites().contains(&from));
     let involved: Vec<VmId> = vms.iter().map(|(vm, _)| *vm).filter(is_involved).collect();
     let mut reports = own_reports(context, &involved).await;
     let uninvolved = vms.iter().map(|(vm, _)| *vm).filter(|vm| !is_involved(vm));
@@ -176,14 +174,15 @@ fn is_sure(state: &State, report: &ClaimReport) -> bool {
 /// replicated to it.
 async fn unextended_report(node: &Node, state: &State, from: &Fqdn, vm: VmId) -> ClaimReport {
     let record = state.vm(vm);
-    let has_replica = record.replica.is_some_and(|replica| replica.primary == *from);
-    let failover = record.promotion.filter(|_| has_replica);
-    let is_related = state.old_copy_at(vm, from).is_some() || record.primary.is_some_and(|primary| primary.to == *from);
+    let has_replica = record.replica().is_some_and(|replica| replica.primary == *from);
+    let failover = record.failover().filter(|_| has_replica);
+    let is_related =
+        state.vm(vm).old_copy_at(from).is_some() || record.primary().is_some_and(|primary| primary.to == *from);
     // The record of an adopted VM outlasts the VM, so only a running one is claimed.
     let is_running = failover.is_none()
         && is_related
         && !vm_locations::recent_survey(node, SURVEY_MAX_AGE).await.locate(vm).runs_on.is_empty();
-    let running = committed_claim(state, vm).filter(|_| is_running);
+    let running = state.vm(vm).committed_claim().filter(|_| is_running);
     ClaimReport {
         claim: failover.filter(|failover| !failover.state.is_over()).map(|failover| failover.id).or(running),
         failover: failover.map(|&Promotion { id, parent, point, .. }| FailoverReport { id, parent, point }),
@@ -196,14 +195,14 @@ async fn unextended_report(node: &Node, state: &State, from: &Fqdn, vm: VmId) ->
 /// Commits the `chain` that the site `from` has sent, if it is that site's to send and it is news.
 async fn follow(node: &Node, from: &Fqdn, vm: VmId, chain: Option<&Chain>) -> Result<(), Refusal> {
     let state = node.state();
-    let known = extension(&state, vm).map(|row| &row.chain);
+    let known = state.vm(vm).extension().map(|row| &row.chain);
     let Some(chain) = chain.filter(|chain| chain.home == *from && known != Some(chain)) else { return Ok(()) };
-    if known.is_none() && chain.state == ChainState::Off && !state.replicas.contains(&vm) {
+    if known.is_none() && chain.state == ChainState::Off && !state.vm(vm).replica().is_some() {
         return Ok(());
     }
     let step = ExtensionStep::Follow(chain.clone());
     // The chain is repeated often, and a refused one must not add to the log each time.
-    check_extension_step(&state, vm, &step, node.outside.clock.wall())?;
+    state.check_extension_step(vm, &step, node.outside.clock.wall())?;
     node.proposer.commit_change(step.change(vm)).await
 }
 
@@ -223,13 +222,13 @@ pub(crate) async fn own_reports(context: &AgentContext, vms: &[VmId]) -> Vec<Cla
     let state = &context.node.state();
     let report = |(vm, (captured_at, forwarder)): (&VmId, (_, Option<SenderFigures>))| ClaimReport {
         claim: claims.get(vm).copied(),
-        failover: reported_failover(state, *vm),
-        is_ending: state.vm(*vm).promotion.is_some_and(|failover| failover.state.is_over()),
-        has_replica: state.replicas.contains(vm) && !state.site.ended.contains(vm),
+        failover: state.vm(*vm).reported_failover(),
+        is_ending: state.vm(*vm).failover().is_some_and(|failover| failover.state.is_over()),
+        has_replica: state.vms.replicas.contains(vm) && !state.vms.ended.contains(vm),
         captured_at,
-        mark: extension(state, *vm).and_then(|row| row.mark).map(|mark| mark.failover),
-        is_chosen: is_chosen(state, *vm),
-        superseded: [superseded_failovers(state, *vm), ended_marks(state, *vm)].concat(),
+        mark: state.vm(*vm).extension().and_then(|row| row.mark).map(|mark| mark.failover),
+        is_chosen: state.vm(*vm).is_chosen(),
+        superseded: [state.vm(*vm).superseded_failovers(), ended_marks(state, *vm)].concat(),
         fault: forwarder.and_then(|forwarder| forwarder.fault),
         ..ClaimReport::empty(*vm)
     };
@@ -238,13 +237,14 @@ pub(crate) async fn own_reports(context: &AgentContext, vms: &[VmId]) -> Vec<Cla
 
 /// At Near: returns the failovers of `vm` with which Far may be marked, once this site is a mere replica site again.
 fn ended_marks(state: &State, vm: VmId) -> Vec<PromotionId> {
-    let has_ended = state.replicas.contains(&vm) && !state.has_vm_itself(vm) && reported_failover(state, vm).is_none();
-    if has_ended { marked_failovers(state, vm).to_vec() } else { Vec::new() }
+    let has_ended =
+        state.vm(vm).replica().is_some() && !state.vm(vm).has_vm_itself() && state.vm(vm).reported_failover().is_none();
+    if has_ended { state.vm(vm).marked_failovers().to_vec() } else { Vec::new() }
 }
 
 /// Returns when the newest point of this site's replica of `vm` was captured.
 async fn capture_time(context: &AgentContext, state: &State, vm: VmId) -> Option<UnixMillis> {
-    let newest = timeout(FIGURES_TIMEOUT, newest_point(context, state, state.replicas.get(&vm)?)).await.ok()?.ok()?;
+    let newest = timeout(FIGURES_TIMEOUT, newest_point(context, state, state.vm(vm).replica()?)).await.ok()?.ok()?;
     newest.map(|point| point.taken_at)
 }
 
@@ -260,7 +260,7 @@ pub(crate) async fn newest_point(
 
 /// Returns the status of the forwarder of `vm`, if this site has one and its host answers.
 pub(crate) async fn forwarder_status(context: &AgentContext, state: &State, vm: VmId) -> Option<SenderFigures> {
-    let holder = forwarding_target(state, vm).and(state.replicas.get(&vm))?.holder;
+    let holder = state.vm(vm).forwarding_target().and(state.vm(vm).replica())?.holder;
     if holder == context.node.me {
         return context.senders.forwarder_status(vm);
     }

@@ -16,10 +16,7 @@ use landfall_proto::model::{PromotionId, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::state::Phase;
-use landfall_store::state::extension::choices::committed_claim;
-use landfall_store::state::extension::home::{bar_of, other_bars};
-use landfall_store::state::extension::{ChainRole, chain_role, extension, extensions};
+use landfall_store::state::{ChainRole, Phase};
 use tokio::time::Instant;
 
 use super::ask_site;
@@ -52,14 +49,16 @@ fn round_interval(node: &Node) -> Duration {
 /// Returns the claims of this site on `vms`. Home claims a VM only while it runs there, as seen at most `max_age` ago.
 pub(super) async fn own_claims(node: &Node, vms: &[VmId], max_age: Duration) -> BTreeMap<VmId, PromotionId> {
     let state = node.state();
-    let must_run = |vm: VmId| chain_role(&state, vm) == Some(ChainRole::Home) && state.primaries.contains(&vm);
+    let must_run = |vm: VmId| state.vm(vm).chain_role() == Some(ChainRole::Home) && state.vm(vm).primary().is_some();
     let survey = match vms.iter().any(|vm| must_run(*vm)) {
         true => Some(vm_locations::recent_survey(node, max_age).await),
         false => None,
     };
     let claim = |vm: VmId| match survey.as_ref().filter(|_| must_run(vm)) {
-        Some(survey) => (!survey.locate(vm).runs_on.is_empty()).then(|| state.lineage(vm).unwrap_or(PromotionId(0))),
-        None => committed_claim(&state, vm),
+        Some(survey) => {
+            (!survey.locate(vm).runs_on.is_empty()).then(|| state.vm(vm).lineage().unwrap_or(PromotionId(0)))
+        }
+        None => state.vm(vm).committed_claim(),
     };
     vms.iter().filter_map(|vm| Some((*vm, claim(*vm)?))).collect()
 }
@@ -87,7 +86,7 @@ async fn ask_batch(
 async fn ask_sites(node: &Node, vms: &[VmId], is_asked: impl Fn(VmId, &Fqdn) -> bool, sends_chains: bool) -> SiteViews {
     let state = node.state();
     let mut questions: BTreeMap<&Fqdn, Vec<(VmId, Option<Chain>)>> = BTreeMap::new();
-    for (vm, chain) in vms.iter().filter_map(|vm| Some((*vm, &extension(&state, *vm)?.chain))) {
+    for (vm, chain) in vms.iter().filter_map(|vm| Some((*vm, &state.vm(*vm).extension()?.chain))) {
         let sent = (sends_chains && state.cap() == Some(&chain.home)).then(|| chain.clone());
         for site in chain.sites().into_iter().filter(|site| state.cap() != Some(site) && is_asked(vm, site)) {
             questions.entry(site).or_default().push((vm, sent.clone()));
@@ -119,7 +118,7 @@ pub(crate) async fn unrecorded_claims(context: &AgentContext, vms: &[VmId]) -> B
     let state = context.node.state();
     // A failback defines its VM here before the other site lets go of it.
     let is_unrecorded = |vm: &&VmId| {
-        state.vm(**vm).phase() == Phase::Unprotected && state.site.run_of(**vm).is_none() && !is_selftest(**vm)
+        state.vm(**vm).phase() == Phase::Unprotected && state.runs.run_of(**vm).is_none() && !is_selftest(**vm)
     };
     let asked: Vec<_> = vms.iter().filter(is_unrecorded).map(|vm| (*vm, None)).collect();
     let sites = state.peers.keys().filter(|site| !context.monitor.is_cut_off(site));
@@ -150,7 +149,7 @@ pub(crate) async fn unrecorded_findings(context: &AgentContext) -> Vec<Finding> 
 /// Asks about all VMs, compares the claims with this site's, and saves the result for [`recent_views`].
 async fn ask_all(context: &AgentContext, sends_chains: bool) -> Arc<SiteViews> {
     let (node, asked_at) = (&context.node, Instant::now());
-    let vms: Vec<VmId> = extensions(&node.state()).map(|(vm, _)| vm).collect();
+    let vms: Vec<VmId> = node.state().vm_records().extensions().map(|(vm, _)| vm).collect();
     let before = own_claims(node, &vms, CHECK_INTERVAL).await;
     let mut views = ask_sites(node, &vms, |_, _| true, sends_chains).await;
     let is_claimed = |view: &SiteView| view.report.as_ref().is_ok_and(|report| report.claim.is_some());
@@ -170,7 +169,7 @@ async fn ask_all(context: &AgentContext, sends_chains: bool) -> Arc<SiteViews> {
 /// recently. Empty, and free, if no VM has one.
 pub(crate) async fn recent_views(context: &AgentContext) -> Arc<SiteViews> {
     let state = context.node.state();
-    let vms: BTreeSet<VmId> = extensions(&state).map(|(vm, _)| vm).collect();
+    let vms: BTreeSet<VmId> = state.vm_records().extensions().map(|(vm, _)| vm).collect();
     if vms.is_empty() {
         return Arc::default();
     }
@@ -226,19 +225,26 @@ type Subject = (VmId, Chain, Option<PromotionId>, [Option<PromotionId>; 2]);
 
 /// Starts the worker that asks at each interval and after each change, while this host is the leader.
 pub(crate) fn start(context: &AgentContext) {
-    let wake =
-        Wake::after(CHECK_INTERVAL).while_owner().per_tenure().only_if(|state| extensions(state).next().is_some());
+    let wake = Wake::after(CHECK_INTERVAL)
+        .while_owner()
+        .per_tenure()
+        .only_if(|state| state.vm_records().extensions().next().is_some());
     context.node.start_worker("claims", wake, context, |context, last| Box::pin(run_round(context, last)));
 }
 
 async fn run_round(context: &AgentContext, last: &mut LastRound) {
     let (node, state) = (&context.node, context.node.state());
     let describe = |(vm, chain): (VmId, &Chain)| {
-        (vm, chain.clone(), committed_claim(&state, vm), [&chain.near, &chain.far].map(|site| bar_of(&state, vm, site)))
+        (
+            vm,
+            chain.clone(),
+            state.vm(vm).committed_claim(),
+            [&chain.near, &chain.far].map(|site| state.vm(vm).bar_at(site)),
+        )
     };
-    let subject: Vec<Subject> = extensions(&state).map(|(vm, row)| describe((vm, &row.chain))).collect();
+    let subject: Vec<Subject> = state.vm_records().extensions().map(|(vm, row)| describe((vm, &row.chain))).collect();
     // Only an answer lifts the bar of a site that is not the destination, and the VM may be waiting for that.
-    let has_bars = subject.iter().any(|(vm, ..)| !other_bars(&state, *vm).is_empty());
+    let has_bars = subject.iter().any(|(vm, ..)| !state.vm(*vm).other_bars().is_empty());
     let interval = round_interval(node) / if has_bars { 5 } else { 1 };
     if subject == last.subject && last.ended_at.is_some_and(|at| at.elapsed() < interval) {
         return;

@@ -1,4 +1,4 @@
-//! The exchange between the three sites of a VM that has a third site. `store/src/state/extension` has the rules.
+//! The exchange between the three sites of a VM that has a third site. `store/src/state/vms/third_site` has the rules.
 //!
 //! - `claims`: asks the other two sites, and repeats Home's chain to them.
 //! - `answers`: answers those sites.

@@ -53,15 +53,15 @@ async fn try_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest
     let RightRequest { vm, id, order, point, action } = request;
     let node = &context.node;
     let state = node.state();
-    let replica = state.replicas.get(&vm).filter(|replica| replica.primary == *from).ok_or_else(|| {
+    let replica = state.vm(vm).replica().filter(|replica| replica.primary == *from).ok_or_else(|| {
         Refusal::new(Class::NotFound, codes::NO_REPLICA, format!("this site has no replica of {vm} for {from}"))
             .remedy("run `landfall vm list` at both sites to check that the VM is replicated")
             .field("vm")
     })?;
     // After `cluster recover`, do not even report the handoff's outcome, because this site may have lost that decision.
-    state.refuse_unknown(vm)?;
+    state.vm(vm).refuse_unknown()?;
     let is_taking = action == HandOffRequest::Take;
-    let status = state.hand_off(vm, from, id, order);
+    let status = state.vm(vm).hand_off(from, id, order);
     // If the VM cannot start here, decline, so that its primary site starts it again.
     let obstacle = match is_taking && status == HandOff::Open {
         true => start_obstacle(context, &state, replica).await,
@@ -148,7 +148,7 @@ pub async fn failover_progress(
     if member == context.node.me {
         return Ok(context.failover.admissions.fresh_run_status(vm).await);
     }
-    let name = || state.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
+    let name = || state.cluster.members.get(&member).map_or_else(String::new, |member| member.node.to_string());
     let unreachable_error = || {
         Refusal::new(Class::Unreachable, codes::NODE_SILENT, format!("{} does not answer", name()))
             .remedy("start that host, or check its network connection")
@@ -161,14 +161,14 @@ pub async fn failover_progress(
 pub async fn start_obstacle(context: &AgentContext, state: &State, replica: &Replica) -> Option<Refusal> {
     let vm = replica.vm.id;
     let RunFigures { step, fault: error, .. } = failover_progress(context, state, replica.holder, vm).await.ok()??;
-    let has_started = state.vm(vm).test.is_some() && Step::of(&step).is_some_and(|step| !step.is_starting());
+    let has_started = state.vm(vm).test().is_some() && Step::of(&step).is_some_and(|step| !step.is_starting());
     error.filter(|error| !has_started || error.code == MISSING_AT_REPLICA)
 }
 
 /// Answers whether the VM is running from `replica`, or returns the error that prevents or would prevent that.
 async fn answer_replica_running(context: &AgentContext, state: &State, replica: &Replica) -> ControlAnswer {
     let vm = replica.vm.id;
-    let Some(promotion) = state.vm(vm).promotion else {
+    let Some(promotion) = state.vm(vm).failover() else {
         let blocker = start_obstacle(context, state, replica).await.or_else(|| rejections::paused_error(replica));
         return blocker.map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
     };
@@ -186,12 +186,12 @@ async fn answer_replica_running(context: &AgentContext, state: &State, replica: 
 pub async fn answer_is_running(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let node = &context.node;
     let state = node.state();
-    let involves_caller = |replica: &&Replica| replica.primary == *from || state.destination(vm) == Some(from);
-    if let Some(replica) = state.replicas.get(&vm).filter(involves_caller) {
+    let involves_caller = |replica: &&Replica| replica.primary == *from || state.vm(vm).destination() == Some(from);
+    if let Some(replica) = state.vm(vm).replica().filter(involves_caller) {
         return answer_replica_running(context, &state, replica).await;
     }
-    let may_ask = |primary: &&Primary| primary.to == *from || state.has_idle_replica(vm, from);
-    let Some(primary) = state.primaries.get(&vm).filter(may_ask) else {
+    let may_ask = |primary: &&Primary| primary.to == *from || state.vm(vm).has_idle_replica(from);
+    let Some(primary) = state.vm(vm).primary().filter(may_ask) else {
         return ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string()));
     };
     if planted::is(Bug::OffAssumed) {

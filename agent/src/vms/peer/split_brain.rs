@@ -10,11 +10,6 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_store::state::extension::choices::reported_failover;
-use landfall_store::state::extension::home::{is_new_bar, is_other_replica_site};
-use landfall_store::state::second_version::second_version;
-use landfall_store::state::storage_moves::permit_for;
-use landfall_store::state::takeover::refuse_takeover;
 use landfall_store::state::{departure_in, keep_what_runs_at};
 
 use super::release;
@@ -60,24 +55,24 @@ async fn try_reverse(context: &AgentContext, from: &Fqdn, request: ReversalReque
     let ReversalRequest { vm, back, parent, dry_run } = request;
     update_branch_site(context, from, request).await?;
     let state = context.node.state();
-    let has_replica = state.replicas.get(&vm).is_some_and(|replica| replica.primary == *from);
-    if has_replica && state.lineage(vm) == Some(back.id) {
+    let has_replica = state.vm(vm).replica().is_some_and(|replica| replica.primary == *from);
+    if has_replica && state.vm(vm).lineage() == Some(back.id) {
         return Ok(Vec::new());
     }
-    if state.may_be_gone(vm) && missing_vms(&context.node, &[vm]).await == Some(vec![vm]) {
+    if state.vm(vm).may_be_gone() && missing_vms(&context.node, &[vm]).await == Some(vec![vm]) {
         return reverse_into_empty_replica(context, from, request).await;
     }
-    if let Err(split_brain) = refuse_takeover(&state, vm) {
+    if let Err(split_brain) = state.vm(vm).refuse_takeover() {
         return Ok(vec![split_brain]);
     }
-    let mut blockers = state.return_blockers(vm, back.id, parent, from);
+    let mut blockers = state.vm(vm).return_blockers(back.id, parent, from);
     let not_yielded = |blocker: &Refusal| Code::of(blocker) == Some(Code::NotYielded);
     if back.branch && blockers.iter().any(not_yielded) {
-        if let Err(suspect) = state.check_obeyed(vm, &FailoverStep::Resolve { id: back.id, keep: Side::There }) {
+        if let Err(suspect) = state.vm(vm).check_obeyed(&FailoverStep::Resolve { id: back.id, keep: Side::There }) {
             return Ok(vec![suspect]);
         }
         // `status` repeats the dry run for every VM, so that only reads the committed verdict.
-        blockers.extend(match second_version(&state, vm) {
+        blockers.extend(match state.vm(vm).second_version() {
             Some(second) => Some(second_version_error(&state, vm, second)),
             None if dry_run => None,
             None => Box::pin(versions::refuse_second_version(context, vm)).await.err(),
@@ -116,7 +111,7 @@ async fn try_reverse(context: &AgentContext, from: &Fqdn, request: ReversalReque
 /// safe to conclude because only the site that runs a VM asks for a reversal.
 async fn update_branch_site(context: &AgentContext, from: &Fqdn, request: ReversalRequest) -> Result<(), Refusal> {
     let (vm, state) = (request.vm, context.node.state());
-    let rival = state.vm(vm).rival.filter(|rival| rival.id == request.back.id && state.may_claim_branch(vm, from));
+    let rival = state.vm(vm).rival().filter(|rival| rival.id == request.back.id && state.vm(vm).may_claim_branch(from));
     let Some(rival) = rival else { return Ok(()) };
     commit_step(context, vm, FailoverStep::Branch(Box::new(Rival { from: from.clone(), ..rival.clone() }))).await
 }
@@ -129,13 +124,13 @@ async fn reverse_into_empty_replica(
 ) -> Result<Vec<Refusal>, Refusal> {
     let ReversalRequest { vm, back, parent, dry_run } = reversal;
     let (node, state) = (&context.node, context.node.state());
-    let blockers = state.empty_return_blockers(vm, back.id, parent, from);
+    let blockers = state.vm(vm).empty_return_blockers(back.id, parent, from);
     if dry_run || !blockers.is_empty() {
         return Ok(blockers);
     }
     let disks = state.vm(vm).spec().into_iter().flat_map(|spec| &spec.disks);
     let request = PlacementRequest {
-        storage: permit_for(&state, from, vm)?.storage,
+        storage: state.vm(vm).permit_for(from)?.storage,
         largest_disk: placement::largest_disk(disks.clone()),
         bytes: disks.fold(0, |sum, disk| sum.saturating_add(disk.bytes)),
         // Only the site that runs the VM knows the allocated size of its thin disks.
@@ -167,7 +162,7 @@ fn old_copy_may_run_error(state: &State, vm: VmId, is_running: bool, from: &Fqdn
         .field("vm")
         .remedy(keep_what_runs_at(from));
     }
-    let host = state.primaries.get(&vm).and_then(|primary| state.members.get(&primary.sender?));
+    let host = state.vm(vm).primary().and_then(|primary| state.cluster.members.get(&primary.sender?));
     let cap = state.cap().map_or_else(|| "the VM's original site".to_owned(), ToString::to_string);
     let Some(node) = host.map(|member| &member.node) else {
         return Refusal::new(
@@ -204,11 +199,11 @@ pub async fn handle_branch_notice(
     point: PointName,
 ) -> ControlAnswer {
     let state = context.node.state();
-    let is_known_bar = is_other_replica_site(&state, vm, from) && !is_new_bar(&state, vm, from, id);
-    if state.vm(vm).rival.is_some_and(|rival| rival.id == id) || is_known_bar {
+    let is_known_bar = state.vm(vm).is_other_replica_site(from) && !state.vm(vm).is_new_bar(from, id);
+    if state.vm(vm).rival().is_some_and(|rival| rival.id == id) || is_known_bar {
         return ControlAnswer::Done;
     }
-    let Some(primary) = state.primaries.get(&vm) else {
+    let Some(primary) = state.vm(vm).primary() else {
         return ControlAnswer::Refused(Refusal::not_found("vm", &vm.to_string()));
     };
     let name = primary.vm.name.clone();
@@ -231,14 +226,18 @@ pub async fn handle_branch_notice(
 pub fn handle_branch_query(context: &AgentContext, from: &Fqdn, vm: VmId) -> ControlAnswer {
     let state = context.node.state();
     let record = state.vm(vm);
-    let is_here = (state.has_vm_itself(vm) || state.is_detached(vm))
-        && record.promotion.is_none_or(|promotion| !promotion.state.is_over());
-    let is_replicated_back = record.primary.is_some_and(|primary| primary.to == *from);
+    let is_here = (state.vm(vm).has_vm_itself() || state.vm(vm).is_detached())
+        && record.failover().is_none_or(|promotion| !promotion.state.is_over());
+    let is_replicated_back = record.primary().is_some_and(|primary| primary.to == *from);
     // The VM may have moved on to a site that `from` does not know of.
     let has_moved_on = !is_here && record.peer() != Some(from);
     let old_copy = match has_moved_on {
-        true => state.old_copies().find(|(other, old)| *other == vm && old.site == *from).map(|(_, old)| old.clone()),
-        false => state.old_copy_at(vm, from).filter(|_| is_here && !is_replicated_back),
+        true => state
+            .vm_records()
+            .old_copies()
+            .find(|(other, old)| *other == vm && old.site == *from)
+            .map(|(_, old)| old.clone()),
+        false => state.vm(vm).old_copy_at(from).filter(|_| is_here && !is_replicated_back),
     };
     match old_copy {
         Some(old) if old.back.branch => ControlAnswer::Branch(Some((old.back.id, old.parent, old.back.point))),
@@ -275,21 +274,21 @@ pub async fn handle_abandon(
 /// Returns the status of the branch `id`: `Declined` if it has ended, `Open` if it is active, and `Taken` if it is
 /// being abandoned or its VM is no longer replicated from the site `from`.
 fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, query_only: bool) -> HandOff {
-    if state.replicas.get(&vm).is_none_or(|replica| replica.primary != *from) {
+    if state.vm(vm).replica().is_none_or(|replica| replica.primary != *from) {
         if query_only && !has_trace(state, vm) {
             // This site was reinstalled, and the branch may be on storage that is not mounted yet (R23).
             return HandOff::Open;
         }
         // This site has detached the VM (ended its replication), so the site with the other version continues alone.
-        let is_known_branch = state.lineage(vm) == Some(id) || state.knows_old_copy(vm, from, id);
-        let still_exists = state.has_vm_itself(vm) || (query_only && is_known_branch);
+        let is_known_branch = state.vm(vm).lineage() == Some(id) || state.vm(vm).knows_old_copy(from, id);
+        let still_exists = state.vm(vm).has_vm_itself() || (query_only && is_known_branch);
         return if still_exists { HandOff::Taken } else { HandOff::Declined };
     }
-    match state.vm(vm).promotion.filter(|_| !state.is_over(vm, id)) {
+    match state.vm(vm).failover().filter(|_| !state.vm(vm).is_failover_over(id)) {
         // The branch continues under a new ID, which will be announced. The old copy must stay blocked until then.
-        None if query_only && (has_moved_in(state, vm) || state.refuse_overwritten(vm).is_err()) => HandOff::Open,
+        None if query_only && (has_moved_in(state, vm) || state.vm(vm).refuse_overwritten().is_err()) => HandOff::Open,
         // With a third site, Home stays barred for a failover that lost there, or that a late notice has displaced.
-        None if reported_failover(state, vm).is_some() => HandOff::Open,
+        None if state.vm(vm).reported_failover().is_some() => HandOff::Open,
         None => HandOff::Declined,
         Some(promotion) if promotion.state == PromotionState::Abandoning => HandOff::Taken,
         Some(_) => HandOff::Open,
@@ -298,14 +297,14 @@ fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, query_on
 
 /// Returns true if the active failover of `vm` was created by a run that moved the VM into its own disk images.
 fn has_moved_in(state: &State, vm: VmId) -> bool {
-    let promotion = state.vm(vm).promotion.filter(|failover| failover.is_active_branch());
-    promotion.is_some_and(|failover| state.site.runs.values().any(|run| departure_in(run, vm) == failover.id))
+    let promotion = state.vm(vm).failover().filter(|failover| failover.is_active_branch());
+    promotion.is_some_and(|failover| state.runs.values().any(|run| departure_in(run, vm) == failover.id))
 }
 
 /// Gives up this site's version of `vm` in favor of the branch `id` that `from` runs.
 pub async fn handle_give_up(context: &AgentContext, from: &Fqdn, vm: VmId, id: PromotionId) -> ControlAnswer {
     let state = context.node.state();
-    let is_known_rival = state.vm(vm).rival.is_some_and(|rival| rival.id == id && rival.from == *from);
+    let is_known_rival = state.vm(vm).rival().is_some_and(|rival| rival.id == id && rival.from == *from);
     if !is_known_rival {
         return ControlAnswer::Refused(Refusal::not_found("branch", &id.to_string()));
     }

@@ -68,6 +68,7 @@ pub(crate) async fn query_live_member<A>(
 pub(crate) async fn collect_inventory(node: &Node) -> VmInventory {
     let state = node.state();
     let queries = state
+        .cluster
         .members
         .values()
         .filter(|member| !member.witness)
@@ -99,7 +100,8 @@ pub(crate) async fn missing_vms(node: &Node, vms: &[VmId]) -> Option<Vec<VmId>> 
     if hosts.any(|host| host.vm_service_fault.is_some()) {
         return None;
     }
-    let queries = state.members.values().filter(|member| !member.witness).map(|member| list_member_vms(node, member));
+    let queries =
+        state.cluster.members.values().filter(|member| !member.witness).map(|member| list_member_vms(node, member));
     let listed: Vec<Vec<LocalVm>> = join_all(queries).await.into_iter().collect::<Option<_>>()?;
     let present: BTreeSet<VmId> = listed.iter().flatten().map(|local| local.vm.id).collect();
     Some(vms.iter().copied().filter(|vm| !present.contains(vm)).collect())
@@ -112,7 +114,7 @@ pub(crate) async fn missing_vms(node: &Node, vms: &[VmId]) -> Option<Vec<VmId>> 
 pub(crate) async fn resolve(node: &Node, vm: &VmSelector) -> Result<VmId, Refusal> {
     let state = node.state();
     if let Ok(id) = vm.to_string().parse::<VmId>()
-        && (state.replicas.contains(&id) || state.primaries.contains(&id))
+        && (state.vm(id).replica().is_some() || state.vm(id).primary().is_some())
     {
         return Ok(id);
     }
@@ -186,7 +188,7 @@ const AMBIGUOUS_MATCHES_MAX: usize = 8;
 /// Describes a VM so that it can be distinguished from others with the same name.
 fn describe_match(state: &State, inventory: &VmInventory, id: VmId) -> String {
     let host = inventory.vms.get(&id).map(|(node, _)| node);
-    let description = match (state.replicas.get(&id), state.primaries.get(&id), host) {
+    let description = match (state.vm(id).replica(), state.vm(id).primary(), host) {
         (Some(replica), _, _) => format!("the replica of {}'s VM", replica.primary),
         (None, Some(primary), Some(node)) => format!("on {node}, replicates to {}", primary.to),
         (None, Some(primary), None) => format!("replicates to {}, but no host of this site has it", primary.to),
@@ -197,8 +199,8 @@ fn describe_match(state: &State, inventory: &VmInventory, id: VmId) -> String {
 }
 
 pub(crate) fn committed_names(state: &State) -> BTreeMap<VmId, String> {
-    let replicas = state.replicas.iter().map(|(id, replica)| (*id, replica.vm.name.to_string()));
-    let primaries = state.primaries.iter().map(|(id, primary)| (*id, primary.vm.name.to_string()));
+    let replicas = state.vms.replicas.iter().map(|(id, replica)| (*id, replica.vm.name.to_string()));
+    let primaries = state.vms.primaries.iter().map(|(id, primary)| (*id, primary.vm.name.to_string()));
     replicas.chain(primaries).collect()
 }
 
@@ -247,7 +249,7 @@ pub(crate) async fn copy_stats(context: &AgentContext, replica: &Replica) -> Vec
 }
 
 pub(crate) fn member_name(state: &State, member: MemberId) -> NodeName {
-    let name = state.members.get(&member).map(|member| member.node.clone());
+    let name = state.cluster.members.get(&member).map(|member| member.node.clone());
     name.unwrap_or_else(|| removed_member_name(member))
 }
 

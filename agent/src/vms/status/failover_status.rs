@@ -70,17 +70,17 @@ pub(crate) async fn basic_status(context: &AgentContext, vm: VmId) -> FailoverSt
         loss_bytes: None,
         node: None,
         run_vm: None,
-        parent: record.lineage.map(|id| id.to_string()),
-        branch: record.rival.map(describe_branch),
+        parent: record.lineage().map(|id| id.to_string()),
+        branch: record.rival().map(describe_branch),
         branches: Vec::new(),
-        test: record.test.is_some(),
+        test: record.test().is_some(),
         fault: None,
         phase: None,
         next: None,
     };
     let responsible_host = fill_from_state(&state, &record, &mut status);
     let copy_at = async |member| census::fetch_vm_stats(context, member, vm).await.and_then(|report| report.holder);
-    let receiver = record.replica.map(Replica::receiver);
+    let receiver = record.replica().map(Replica::receiver);
     let mut copy = match receiver {
         Some(receiver) => copy_at(receiver).await,
         None => None,
@@ -108,8 +108,8 @@ pub(crate) async fn basic_status(context: &AgentContext, vm: VmId) -> FailoverSt
 
 /// Fills `status` from the committed state, and returns the node that is responsible for the failover.
 fn fill_from_state(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus) -> Option<MemberId> {
-    let sender = vm.primary.and_then(|primary| primary.sender);
-    if let Some(promotion) = vm.promotion {
+    let sender = vm.primary().and_then(|primary| primary.sender);
+    if let Some(promotion) = vm.failover() {
         status.kind = Some(match promotion.kind {
             FailoverKind::Planned => FailoverWord::Planned,
             FailoverKind::Unplanned => FailoverWord::Unplanned,
@@ -119,25 +119,25 @@ fn fill_from_state(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus
         status.point = Some(promotion.point.sequence);
         status.started_at = Some(promotion.started_at.into());
         status.loss_seconds = promotion.loss.known_millis().map(|millis| millis.div_ceil(1000));
-        status.loss_if_died = state.losses_if_died.get(&vm.id).map(|loss| (*loss).into());
+        status.loss_if_died = state.vm(vm.id).loss_if_died().map(|loss| (*loss).into());
         status.loss_bytes = Some(promotion.loss.bytes);
         status.run_vm = Some(vm.id);
         Some(promotion.holder)
-    } else if let Some(departure) = vm.departure {
+    } else if let Some(departure) = vm.departure() {
         status.kind = Some(FailoverWord::Planned);
         status.promotion = Some(departure.id.to_string());
         status.point = departure.state.released().map(|point| point.sequence);
         status.started_at = Some(departure.started_at.into());
         (status.loss_seconds, status.loss_bytes) = (Some(0), Some(0));
         sender
-    } else if vm.rival.is_some() {
+    } else if vm.rival().is_some() {
         status.kind = Some(FailoverWord::Unplanned);
         sender
-    } else if let Some(back) = vm.returning {
+    } else if let Some(back) = vm.returning() {
         status.promotion = Some(back.id.to_string());
-        vm.replica.map(|replica| replica.holder)
+        vm.replica().map(|replica| replica.holder)
     } else {
-        let test = vm.test?;
+        let test = vm.test()?;
         status.kind = Some(FailoverWord::Test);
         status.promotion = Some(test.id.to_string());
         status.point = Some(test.point.sequence);

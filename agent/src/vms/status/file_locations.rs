@@ -31,7 +31,7 @@ pub(crate) async fn fetch_files(context: &AgentContext, member: &Member, vm: VmI
 /// them.
 pub(crate) async fn images_on(context: &AgentContext, node: &NodeName, vm: VmId) -> Vec<LocalImage> {
     let state = context.node.state();
-    let Some(member) = state.member_named(node) else { return Vec::new() };
+    let Some(member) = state.cluster.member_named(node) else { return Vec::new() };
     if member.id == context.node.me {
         return context.replicas.inventory.estimate_images(vm).await.unwrap_or_default();
     }
@@ -46,7 +46,7 @@ pub(crate) async fn images_on(context: &AgentContext, node: &NodeName, vm: VmId)
 /// Adds the locations of the VM's files to `detail`.
 pub(crate) async fn add_to_detail(context: &AgentContext, detail: &mut VmDetail) {
     let (state, vm) = (context.node.state(), detail.status.uuid);
-    let hosts = state.members.values().filter(|member| !member.witness);
+    let hosts = state.cluster.members.values().filter(|member| !member.witness);
     let queries = hosts.map(|member| async { (member.node.clone(), fetch_files(context, member, vm).await) });
     merge_reports(join_all(queries).await, &context.node.name, detail);
 }

@@ -42,9 +42,9 @@ pub(crate) async fn former_replicas(context: &AgentContext, vm: VmId) -> Vec<(Re
         points.retain(|point| point.state != PointState::Unreachable);
         Some((placeholder_replica(&state, vm, member.id, storage, Epoch::default())?, points))
     };
-    let queries: Vec<_> = state.members.values().filter(|member| !member.witness).map(query_member).collect();
+    let queries: Vec<_> = state.cluster.members.values().filter(|member| !member.witness).map(query_member).collect();
     let mut replicas: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
-    let sender = state.primaries.get(&vm).and_then(|primary| primary.sender);
+    let sender = state.vm(vm).primary().and_then(|primary| primary.sender);
     replicas.sort_by_key(|(replica, _)| Some(replica.holder) != sender);
     replicas
 }
@@ -117,6 +117,6 @@ pub(crate) async fn list_branches(context: &AgentContext, vm: VmId) -> Vec<Branc
                 .collect::<Vec<_>>(),
         )
     };
-    let queries: Vec<_> = state.members.values().filter(|member| !member.witness).map(query_member).collect();
+    let queries: Vec<_> = state.cluster.members.values().filter(|member| !member.witness).map(query_member).collect();
     join_all(queries).await.into_iter().flatten().flatten().collect()
 }

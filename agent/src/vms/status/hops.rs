@@ -4,7 +4,6 @@ use landfall_api::shapes::hops::VmHops;
 use landfall_proto::extension::ClaimReport;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_store::State;
-use landfall_store::state::extension::{extension, extensions};
 
 use crate::decide::vms::hops::{Assessment, HopFacts, VIEW_AGE_MAX, assess};
 use crate::vms::context::AgentContext;
@@ -13,7 +12,7 @@ use crate::vms::extension::claims::recent_views;
 
 /// Assesses every VM that has a third site, sorted by name. Sends no request if there is none.
 pub(crate) async fn assess_all(context: &AgentContext) -> Vec<Assessment> {
-    let vms: Vec<VmId> = extensions(&context.node.state()).map(|(vm, _)| vm).collect();
+    let vms: Vec<VmId> = context.node.state().vm_records().extensions().map(|(vm, _)| vm).collect();
     if vms.is_empty() {
         return Vec::new();
     }
@@ -41,7 +40,7 @@ pub(super) fn known(
     vm: VmId,
     captured_at: Option<UnixMillis>,
 ) -> Option<VmHops> {
-    extension(state, vm)?;
+    state.vm(vm).extension()?;
     let saved = context.monitor.lock().site_views.clone();
     let views = saved.filter(|(asked_at, _)| asked_at.elapsed() < VIEW_AGE_MAX).map(|(_, views)| views);
     let (views, now) = (views.unwrap_or_default(), context.node.outside.clock.wall());

@@ -18,7 +18,6 @@ use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::control::{Consistency, HolderFigures, LocalVm, Point, PointState, SenderFigures};
 use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
-use landfall_store::state::extension::forwarding::forwarding_site;
 use landfall_vm::naming;
 
 use self::census::{
@@ -47,13 +46,14 @@ async fn list_with_inventory(context: &AgentContext) -> (Vec<VmStatus>, VmInvent
     Box::pin(recent_views(context)).await;
     let node = &context.node;
     let state = node.state();
-    let primaries = join_all(state.primaries.values().map(|primary| primary_status(context, &state, primary, false)));
-    let replicas = join_all(state.replicas.values().map(|replica| replica_status(context, &state, replica, false)));
+    let primaries =
+        join_all(state.vms.primaries.values().map(|primary| primary_status(context, &state, primary, false)));
+    let replicas = join_all(state.vms.replicas.values().map(|replica| replica_status(context, &state, replica, false)));
     let (primaries, replicas, inventory) = tokio::join!(primaries, replicas, collect_inventory(node));
     let unreplicated = inventory
         .vms
         .values()
-        .filter(|(_, vm)| !state.primaries.contains(&vm.vm.id) && !state.replicas.contains(&vm.vm.id))
+        .filter(|(_, vm)| !state.vm(vm.vm.id).primary().is_some() && !state.vm(vm.vm.id).replica().is_some())
         .map(|(host, vm)| unreplicated_status(&state, host, vm));
     let mut statuses: Vec<VmStatus> = primaries
         .into_iter()
@@ -68,7 +68,7 @@ async fn list_with_inventory(context: &AgentContext) -> (Vec<VmStatus>, VmInvent
 fn unreplicated_status(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus {
     let (id, error) = (vm.vm.id, vm.fault.as_ref());
     let is_test = error.is_some_and(|error| error.code == codes::TEST_VM)
-        || state.failovers().filter_map(|record| record.test).any(|test| test_vm_id(test.id) == id);
+        || state.failovers().filter_map(|record| record.test()).any(|test| test_vm_id(test.id) == id);
     let (role, phase) = if is_test { (VmRole::Test, Phase::Test) } else { (VmRole::Primary, Phase::Unprotected) };
     let next = next_step(state, &state.vm(id), &Observed::default()).filter(|_| error.is_none() && !is_test);
     let view = View { verdict: health::unreplicated_health(id, error), phase, next };
@@ -80,9 +80,9 @@ fn unreplicated_status(state: &State, host: &NodeName, vm: &LocalVm) -> VmStatus
 pub(crate) async fn replicated_status(context: &AgentContext, vm: VmId, is_down: bool) -> Option<VmStatus> {
     let state = context.node.state();
     let record = state.vm(vm);
-    match record.primary {
+    match record.primary() {
         Some(primary) => Some(primary_status(context, &state, primary, is_down).await.0),
-        None => Some(replica_status(context, &state, record.replica?, is_down).await.0),
+        None => Some(replica_status(context, &state, record.replica()?, is_down).await.0),
     }
 }
 
@@ -94,11 +94,11 @@ fn describe_receiver(state: &State, to: &Fqdn, sender: &SenderFigures) -> Option
 }
 
 fn base_status(state: &State, vm: &VmSpec, role: VmRole, View { verdict, phase, next }: View) -> VmStatus {
-    let boot = state.vm(vm.id).peer().map(|_| state.site.boot(vm.id));
+    let boot = state.vm(vm.id).peer().map(|_| state.vm(vm.id).boot());
     VmStatus {
         order: boot.map(|boot| boot.order),
         port: boot.and_then(|boot| boot.port),
-        proven_at: state.site.proven.get(&vm.id).map(|proven| proven.at.into()),
+        proven_at: state.vm(vm.id).proven().map(|proven| proven.at.into()),
         uuid: vm.id,
         name: vm.name.to_string(),
         role,
@@ -196,17 +196,17 @@ async fn replica_status(
     let now = context.node.outside.clock.wall();
     let copies =
         copies.into_iter().filter_map(|(member, stats)| Some((member_name(state, member), stats.holder?))).collect();
-    let forwarder = forwarding_site(state, vm.id).cloned();
+    let forwarder = state.vm(vm.id).forwarding_site().cloned();
     let nodes = ReplicaReports { holder, copies, possible: possible_copies(state), forwarder };
     // A stop or pause applies to replication from the primary site, so ignore it for a failed-over VM.
-    let unpaused = vm.promotion.map(|_| Replica { stopped: None, paused: None, ..replica.clone() });
+    let unpaused = vm.failover().map(|_| Replica { stopped: None, paused: None, ..replica.clone() });
     let (verdict, holder) = (health::replica_health(unpaused.as_ref().unwrap_or(replica), &nodes, now), nodes.holder);
-    if !vm.is_pinned() && !state.site.ended.contains(&vm.id) {
+    if !vm.is_pinned() && !state.vm(vm.id).ended_at().is_some() {
         reports.seen.refusal = reports::primary_refusal(context, replica, &verdict).await;
     }
     let settings = state.resolved_settings();
     let verdict = match read_back_at.filter(|_| settings.scrub_rate.is_some()) {
-        _ if state.is_expiring(vm.id, context.node.retention_clock.now()) => health::expiring_health(vm.id),
+        _ if state.vm(vm.id).is_expiring(context.node.retention_clock.now()) => health::expiring_health(vm.id),
         Some(at) => with_verification_warning(vm.id, at, now, settings.scrub_interval, verdict),
         None => verdict,
     };
@@ -217,13 +217,14 @@ async fn replica_status(
     let loss_if_died =
         loss_if_died.and_then(|(point, since)| unreachable_peer::loss_if_died(point.taken_at, since)).map(Into::into);
     let is_damaged = |point: &Point, root| point.state == PointState::Damaged && point.root == root;
-    reports.runs_damaged = state.runs_from(vm.id).is_some_and(|run| points.iter().any(|p| is_damaged(p, run.root)));
+    reports.runs_damaged =
+        state.vm(vm.id).runs_from().is_some_and(|run| points.iter().any(|p| is_damaged(p, run.root)));
     let newest = newest_reachable(points);
     reports.seconds_without_point =
         newest.and_then(|point| failed_over::seconds_without_point(state, vm.id, point.taken_at, now));
     // Detect a point that a reversal of replication created from the stopped VM's old disks at this site.
     let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;
-    reports.seen.old_disks_at = newest.filter(is_old).filter(|_| vm.lineage.is_some()).map(|point| point.taken_at);
+    reports.seen.old_disks_at = newest.filter(is_old).filter(|_| vm.lineage().is_some()).map(|point| point.taken_at);
     reports.seen.hops = hops::known(context, state, vm.id, newest.map(|point| point.taken_at));
     (reports.seen.may_be_down, reports.failover_loss) = (is_down, has_usable_point.then_some((rpo, loss_if_died)));
     let age = newest.as_ref().and_then(|point| known_age_ms(point.taken_at, now)).map(|age| age / 1000);
@@ -266,12 +267,12 @@ pub async fn show(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, R
     vm_detail.notes.extend(notes);
     let state = context.node.state();
     let id = vm_detail.status.uuid;
-    let until = state.paused_until(id).map(landfall_api::shapes::Utc::from);
+    let until = state.vm(id).paused_until().map(landfall_api::shapes::Utc::from);
     vm_detail.notes.extend(until.map(|until| format!("replication resumes automatically at {until}")));
     let rule = crate::replica_host::replicas::retention::unusual_change::change_rule(&context.node, &state);
     vm_detail.notes.extend(rule.notes(&state, id, context.node.retention_clock.now()));
-    vm_detail.notes.extend(state.given_back(id).map(|why| format!("the VM's last move failed: {why}")));
-    vm_detail.notes.extend(state.stays_off(id).then(|| {
+    vm_detail.notes.extend(state.vm(id).given_back().map(|why| format!("the VM's last move failed: {why}")));
+    vm_detail.notes.extend(state.vm(id).stays_off().then(|| {
         format!(
             "the VM was stopped on purpose and stays off after a reboot of its host; run `landfall vm start \
                  {id}` to start it"
@@ -284,7 +285,7 @@ async fn collect_detail(context: &AgentContext, vm: &VmSelector) -> Result<VmDet
     let node = &context.node;
     let state = node.state();
     let id = resolve(node, vm).await?;
-    if let Some(primary) = state.primaries.get(&id) {
+    if let Some(primary) = state.vm(id).primary() {
         let (status, sender) = primary_status(context, &state, primary, false).await;
         let running = collect_inventory(node).await.vms.get(&id).map(|(_, vm)| vm.running);
         return Ok(VmDetail {
@@ -294,11 +295,11 @@ async fn collect_detail(context: &AgentContext, vm: &VmSelector) -> Result<VmDet
             ..sending_detail(primary, sender, status)
         });
     }
-    if let Some(replica) = state.replicas.get(&id) {
+    if let Some(replica) = state.vm(id).replica() {
         let (status, holder) = replica_status(context, &state, replica, false).await;
         let running = state.vm(id).is_failed_over()
             && collect_inventory(node).await.vms.get(&id).is_some_and(|(_, vm)| vm.running);
-        let vm_detail = match state.sending(id) {
+        let vm_detail = match state.vm(id).sending() {
             Some(sending) => {
                 let sender = async { fetch_vm_stats(context, sending.sender?, id).await?.sender }.await;
                 sending_detail(&sending, sender, status)
@@ -367,7 +368,7 @@ fn sending_detail(primary: &Primary, sender: Option<SenderFigures>, status: VmSt
 
 /// Returns the configured number of replica copies, capped at the number of hosts that can store one.
 fn possible_copies(state: &State) -> usize {
-    let hosts = state.members.values().filter(|member| !member.witness).count();
+    let hosts = state.cluster.members.values().filter(|member| !member.witness).count();
     state.resolved_settings().copies.min(hosts)
 }
 

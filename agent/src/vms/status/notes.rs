@@ -28,11 +28,12 @@ const CONCURRENT_QUERIES: usize = 16;
 /// Returns the notes about `vm`, or else all notes except those about self-tests.
 pub(crate) async fn collect(node: &Node, vm: Option<VmId>) -> Vec<(NodeName, Note)> {
     let state = node.state();
-    let queries = state.members.values().filter(|member| vm.is_none() || !member.witness).map(|member| async move {
-        let notes = notes::fetch_from_member(node, member.id, vm, QUERY_TIMEOUT).await;
-        let notes = notes.into_iter().filter(|note| vm.is_some() || !is_selftest(note.vm));
-        notes.map(|note| (member.node.clone(), note)).collect::<Vec<_>>()
-    });
+    let queries =
+        state.cluster.members.values().filter(|member| vm.is_none() || !member.witness).map(|member| async move {
+            let notes = notes::fetch_from_member(node, member.id, vm, QUERY_TIMEOUT).await;
+            let notes = notes.into_iter().filter(|note| vm.is_some() || !is_selftest(note.vm));
+            notes.map(|note| (member.node.clone(), note)).collect::<Vec<_>>()
+        });
     join_all(queries).await.concat()
 }
 
@@ -46,7 +47,7 @@ pub(crate) async fn describe_for_vm(node: &Node, vm: VmId) -> Vec<String> {
 pub(crate) async fn snapshot_loss_warning(node: &Node, vm: VmId) -> Option<String> {
     let state = node.state();
     let record = state.vm(vm);
-    let host = record.promotion.map(|promotion| promotion.holder).or_else(|| record.primary?.sender)?;
+    let host = record.failover().map(|promotion| promotion.holder).or_else(|| record.primary()?.sender)?;
     let notes = notes::fetch_from_member(node, host, Some(vm), PLAN_DEADLINE).await;
     notes.into_iter().find(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).map(|note| note.message)
 }
@@ -73,7 +74,7 @@ async fn replica_site_findings(node: &Node, state: &State) -> Vec<Finding> {
     let is_replicating = |primary: &&Primary| {
         primary.stopped.is_none() && !is_selftest(primary.vm.id) && !state.vm(primary.vm.id).is_leaving_or_branched()
     };
-    let queries = state.primaries.values().filter(is_replicating).map(|primary| async move {
+    let queries = state.vms.primaries.values().filter(is_replicating).map(|primary| async move {
         let Ok(RemoteState::Kept(refusal)) =
             tokio::time::timeout(QUERY_TIMEOUT, query_remote_state(node, state, primary)).await
         else {

@@ -36,12 +36,12 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
     // Otherwise the failover command would wait for the dead site once more, just to print its result.
     let peer = vm.peer().filter(|peer| !peer_contact::was_just_silent(&context.node, peer));
     let run = async {
-        let departing = || vm.departure.and(vm.primary)?.sender;
-        let member = vm.promotion.map(|promotion| promotion.holder).or_else(departing)?;
+        let departing = || vm.departure().and(vm.primary())?.sender;
+        let member = vm.failover().map(|promotion| promotion.holder).or_else(departing)?;
         failover_progress(context, state, member, vm.id).await.ok()?
     };
     let reversal = async {
-        let promotion = peer.and(vm.promotion)?;
+        let promotion = peer.and(vm.failover())?;
         // A site still counts as unreachable for a few seconds after it returns, so ask anyway with a short timeout.
         let may_answer = silent_since.is_none() || ReversalStatus::is_relevant(vm);
         let deadline = if silent_since.is_some() { FAILBACK_CHECK_TIMEOUT / 3 } else { FAILBACK_CHECK_TIMEOUT };
@@ -49,18 +49,18 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
         timeout(deadline, request.filter(|_| !promotion.state.is_over())?).await.ok()
     };
     let runs_at_home = async {
-        let home = peer.filter(|_| silent_since.is_none() && vm.promotion.is_some_and(Promotion::is_active_branch))?;
+        let home = peer.filter(|_| silent_since.is_none() && vm.failover().is_some_and(Promotion::is_active_branch))?;
         timeout(FAILBACK_CHECK_TIMEOUT / 3, peers::query_vm_state(&context.node, home, vm.id)).await.ok()
     };
     let old_copy_runs = async {
-        let Some(rival) = vm.rival.filter(|rival| !rival.yielded) else { return false };
+        let Some(rival) = vm.rival().filter(|rival| !rival.yielded) else { return false };
         answer_is_running(context, &rival.from, vm.id).await == ControlAnswer::Runs(Some(true))
     };
     let namesake = unreplicated_namesake(&context.node, state, vm);
     let (run, reversal, runs_at_home, verified_percent, runs_here, namesake) =
         tokio::join!(run, reversal, runs_at_home, background_percent(context, vm), old_copy_runs, namesake);
     let is_accepted = vm.peer().is_some_and(|peer| context.monitor.refusal_of(peer).is_none());
-    let dispute = reversal.as_ref().filter(|_| is_accepted && vm.promotion.is_some_and(Promotion::is_active_branch));
+    let dispute = reversal.as_ref().filter(|_| is_accepted && vm.failover().is_some_and(Promotion::is_active_branch));
     let needs_choice = needs_choice(state, vm.id, reversal.as_ref());
     let dispute = dispute.and_then(find_dispute).filter(|_| !needs_choice);
     let reversal = match reversal.filter(|_| ReversalStatus::is_relevant(vm)) {
@@ -75,7 +75,7 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
 
 /// Returns an unreplicated VM of this site that has the name of the primary `vm`, if `vm` has lost its host.
 async fn unreplicated_namesake(node: &Node, state: &State, vm: &VmRecord<'_>) -> Option<Namesake> {
-    let primary = vm.primary.filter(|_| matches!(vm.phase(), Phase::Sending))?;
+    let primary = vm.primary().filter(|_| matches!(vm.phase(), Phase::Sending))?;
     let is_up = |host: MemberId| host == node.me || member_view::liveness(node).get(&host) == Some(&true);
     if primary.sender_epoch == SenderEpoch::default() || primary.sender.is_some_and(is_up) {
         return None;

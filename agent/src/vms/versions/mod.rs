@@ -1,5 +1,5 @@
 //! Finds out what the two versions of a VM have done since an unplanned failover, and whether the version that was left
-//! behind is an old copy or may be in production (see `store/src/state/second_version.rs`).
+//! behind is an old copy or may be in production (see `store/src/state/vms/operation/split_brain.rs`).
 //!
 //! The site that runs the failover reports when it began. The other site compares that time with the run logs of its
 //! hosts (`recording`), and both sites commit the verdict.
@@ -19,7 +19,6 @@ use landfall_proto::model::{
 };
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
-use landfall_store::state::second_version::{divergence, diverging_failover, second_version};
 use tokio::time::Instant;
 
 use crate::codes;
@@ -64,12 +63,12 @@ pub(crate) fn start(context: &AgentContext) {
 
 fn diverging_vms(state: &State) -> impl Iterator<Item = (VmId, PromotionId)> {
     let vms = state.failovers();
-    vms.filter_map(|vm| Some((vm.id, diverging_failover(state, vm.id)?)))
+    vms.filter_map(|vm| Some((vm.id, state.vm(vm.id).diverging_failover()?)))
 }
 
 async fn check_due(context: &AgentContext, due_at: &mut BTreeMap<(VmId, PromotionId), Instant>) {
     let state = context.node.state();
-    due_at.retain(|(vm, id), at| *at > Instant::now() && diverging_failover(&state, *vm) == Some(*id));
+    due_at.retain(|(vm, id), at| *at > Instant::now() && state.vm(*vm).diverging_failover() == Some(*id));
     let due: Vec<_> = diverging_vms(&state).filter(|key| !due_at.contains_key(key)).collect();
     let checks = due.into_iter().map(|key| check(context, &state, key)).collect::<Vec<_>>();
     due_at.extend(stream::iter(checks).buffered(CHECK_CONCURRENCY).collect::<Vec<_>>().await);
@@ -79,15 +78,15 @@ async fn check_due(context: &AgentContext, due_at: &mut BTreeMap<(VmId, Promotio
 async fn check(context: &AgentContext, state: &State, key: (VmId, PromotionId)) -> ((VmId, PromotionId), Instant) {
     let (node, record) = (&context.node, state.vm(key.0));
     let mut pause = CHECK_INTERVAL;
-    if let Some(rival) = record.rival {
-        if second_version(state, record.id).is_none() {
+    if let Some(rival) = record.rival() {
+        if state.vm(record.id).second_version().is_none() {
             assess(context, record.id).await;
         }
         Box::pin(compare_run_times(context, record.id, rival)).await;
         // After the first seconds, only the time that the versions run can change the verdict.
         let known_for = node.outside.clock.wall().0.saturating_sub(rival.since.0);
         pause = pause.max(Duration::from_millis((known_for / 2).min(node.config.testing.minute_ms())));
-    } else if let Some((promotion, home)) = record.promotion.zip(record.peer())
+    } else if let Some((promotion, home)) = record.failover().zip(record.peer())
         && !context.monitor.is_cut_off(home)
         && let Err(refusal) = report_failover(node, record.id, promotion, home).await
     {
@@ -99,7 +98,7 @@ async fn check(context: &AgentContext, state: &State, key: (VmId, PromotionId)) 
 /// If this site has a second version of `vm`, commits whether it has run for less time than the one of `rival`.
 async fn compare_run_times(context: &AgentContext, vm: VmId, rival: &Rival) -> Option<()> {
     let (node, state) = (&context.node, context.node.state());
-    let known = second_version(&state, vm).filter(|_| state.level_with(&rival.from) >= feature::RUN_TIMES)?;
+    let known = state.vm(vm).second_version().filter(|_| state.level_with(&rival.from) >= feature::RUN_TIMES)?;
     let Ok(SiteAnswer::Activity(there, _)) = ask_site(node, &rival.from, SiteRequest::Activity(vm)).await else {
         return None;
     };
@@ -125,7 +124,7 @@ async fn collect_activity(context: &AgentContext, vm: VmId, failover: FailoverTi
             _ => None,
         },
     };
-    let hosts = state.members.values().filter(|member| !member.witness).map(|member| member.id);
+    let hosts = state.cluster.members.values().filter(|member| !member.witness).map(|member| member.id);
     sum_activities(join_all(hosts.map(ask).collect::<Vec<_>>()).await)
 }
 
@@ -137,14 +136,14 @@ async fn assess(context: &AgentContext, vm: VmId) -> Option<(VersionActivity, Op
     let time = failover_time(&state, vm, now)?;
     let activity = collect_activity(context, vm, time).await;
     let record = state.vm(vm);
-    if record.is_failed_over() || record.rival.is_some_and(|rival| rival.yielded || rival.keep == Some(Side::There)) {
+    if record.is_failed_over() || record.rival().is_some_and(|rival| rival.yielded || rival.keep == Some(Side::There)) {
         return Some((activity, None));
     }
-    let second = second_version(&state, vm).or(judge(&activity, node.config.testing.day_ms()));
+    let second = state.vm(vm).second_version().or(judge(&activity, node.config.testing.day_ms()));
     // A verdict is final, and a run may turn out to precede the failover once the other site has reported its time.
     let is_premature = second == Some(SecondVersion::RanLong)
         && matches!(time, FailoverTime::Before(noticed) if now.0 < noticed.0 + node.config.testing.minute_ms());
-    if let Some(rival) = record.rival.filter(|_| second != second_version(&state, vm) && !is_premature)
+    if let Some(rival) = record.rival().filter(|_| second != state.vm(vm).second_version() && !is_premature)
         && let Err(refusal) = commit(node, vm, Divergence { id: rival.id, failed_over_at: None, second }).await
     {
         tracing::debug!(%vm, %refusal, "could not record yet that the VM has a second version");
@@ -187,7 +186,7 @@ pub(crate) async fn record_given_up(node: &Node, vm: VmId, id: PromotionId) -> R
 }
 
 async fn copy_verdict(node: &Node, vm: VmId, id: PromotionId, second: Option<SecondVersion>) -> Result<(), Refusal> {
-    if second_version(&node.state(), vm) == second {
+    if node.state().vm(vm).second_version() == second {
         return Ok(());
     }
     commit(node, vm, Divergence { id, failed_over_at: None, second }).await
@@ -203,22 +202,22 @@ pub(crate) async fn handle_failed_over(
 ) -> Result<SiteAnswer, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let failed_over_at = Some(UnixMillis(node.outside.clock.wall().0.saturating_sub(age)));
-    let rival = state.vm(vm).rival.filter(|rival| rival.id == id && rival.from == *from);
+    let rival = state.vm(vm).rival().filter(|rival| rival.id == id && rival.from == *from);
     rival.ok_or_else(|| Refusal::not_found("branch", &id.to_string()))?;
-    let is_new = diverging_failover(&state, vm).is_some()
-        && divergence(&state, vm).is_none_or(|known| known.failed_over_at.is_none());
+    let is_new = state.vm(vm).diverging_failover().is_some()
+        && state.vm(vm).divergence().is_none_or(|known| known.failed_over_at.is_none());
     if is_new {
         commit(node, vm, Divergence { id, failed_over_at, second: None }).await?;
         assess(context, vm).await;
     }
-    Ok(SiteAnswer::SecondVersion(second_version(&node.state(), vm)))
+    Ok(SiteAnswer::SecondVersion(node.state().vm(vm).second_version()))
 }
 
 /// Answers the site `from` with what this site's version of `vm` has done since the failover between the two.
 pub(crate) async fn handle_activity(context: &AgentContext, from: &Fqdn, vm: VmId) -> Result<SiteAnswer, Refusal> {
     let state = context.node.state();
     let record = state.vm(vm);
-    let is_split = record.peer() == Some(from) && (record.rival.is_some() || record.is_failed_over());
+    let is_split = record.peer() == Some(from) && (record.rival().is_some() || record.is_failed_over());
     let assessed = if is_split { assess(context, vm).await } else { None };
     let (activity, second) = assessed.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     Ok(SiteAnswer::Activity(activity, second))
@@ -226,10 +225,10 @@ pub(crate) async fn handle_activity(context: &AgentContext, from: &Fqdn, vm: VmI
 
 /// Makes sure that `other` knows of the failover of `vm`, and asks what its version has done since.
 async fn query_other_version(node: &Node, state: &State, vm: VmId, other: &Fqdn) -> Result<SiteAnswer, Refusal> {
-    if let Some((old, peer)) = state.old_copy_at(vm, other).zip(state.peers.get(other)) {
+    if let Some((old, peer)) = state.vm(vm).old_copy_at(other).zip(state.peers.get(other)) {
         peers::ask_peer(node, peer, &rpc::branch(vm, old.back.id, old.parent, old.back.point)).await??;
     }
-    if let Some(promotion) = state.vm(vm).promotion.filter(|promotion| promotion.is_active_branch())
+    if let Some(promotion) = state.vm(vm).failover().filter(|promotion| promotion.is_active_branch())
         && state.vm(vm).peer() == Some(other)
     {
         report_failover(node, vm, promotion, other).await?;
@@ -241,9 +240,9 @@ async fn query_other_version(node: &Node, state: &State, vm: VmId, other: &Fqdn)
 pub(crate) async fn compare(context: &AgentContext, vm: VmId, other: &Fqdn) -> Comparison {
     let (node, state) = (&context.node, context.node.state());
     let record = state.vm(vm);
-    let has_left = record.rival.is_some_and(|rival| rival.from == *other);
+    let has_left = record.rival().is_some_and(|rival| rival.from == *other);
     let mut comparison = Comparison::default();
-    if !has_left && state.old_copy_at(vm, other).is_none_or(|old| !old.back.branch) {
+    if !has_left && state.vm(vm).old_copy_at(other).is_none_or(|old| !old.back.branch) {
         return comparison;
     }
     let here = async { if has_left || record.is_failed_over() { assess(context, vm).await } else { None } };
@@ -260,14 +259,14 @@ pub(crate) async fn compare(context: &AgentContext, vm: VmId, other: &Fqdn) -> C
             comparison.activities.push((other.clone(), activity));
             comparison.second = if has_left { comparison.second } else { second };
             comparison.is_reported |= !has_left;
-            if let Some(promotion) = record.promotion.filter(|_| record.peer() == Some(other)) {
+            if let Some(promotion) = record.failover().filter(|_| record.peer() == Some(other)) {
                 comparison.error = copy_verdict(node, vm, promotion.id, second).await.err();
             }
         }
         Err(why) if why.is_retryable() || why.code == codes::OLDER_VERSION => {
             let reason = if why.is_retryable() { "that site does not answer" } else { why.message.as_str() };
             comparison.lines.push(format!("what the version at {other} has done is unknown, because {reason}"));
-            comparison.second = comparison.second.or(second_version(&state, vm));
+            comparison.second = comparison.second.or(state.vm(vm).second_version());
             comparison.error = Some(why).filter(Refusal::is_retryable);
         }
         // The other site has no version of this failover, or has given it up.

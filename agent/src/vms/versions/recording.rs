@@ -66,7 +66,7 @@ async fn record(context: &AgentContext, recorder: &mut Recorder) {
 async fn save(context: &AgentContext) {
     let (state, retention) = (context.node.state(), RETENTION_DAYS * context.node.config.testing.day_ms());
     let expired = UnixMillis(context.node.outside.clock.wall().0.saturating_sub(retention));
-    context.run_log.lock().await.prune(expired, |vm| state.has_vm_itself(vm));
+    context.run_log.lock().await.prune(expired, |vm| state.vm(vm).has_vm_itself());
     if let Err(error) = context.run_log.save().await {
         tracing::warn!(%error, "cannot save the record of when this host's VMs ran");
     }
@@ -78,7 +78,7 @@ async fn observe(context: &AgentContext) -> Option<()> {
     let state = node.state();
     let service = node.vms.service().ok()?;
     let is_recorded = |report: &&VmReport| {
-        matches!(report.role, VmRole::Primary | VmRole::FailedOver) && state.has_vm_itself(report.vm.id)
+        matches!(report.role, VmRole::Primary | VmRole::FailedOver) && state.vm(report.vm.id).has_vm_itself()
     };
     let to_observed = |report: &VmReport| ObservedVm {
         vm: report.vm.id,
@@ -122,7 +122,7 @@ async fn record_last_writes(context: &AgentContext, vms: Vec<VmId>) {
 fn is_diverging(context: &AgentContext, state: &State, vm: VmId) -> bool {
     let record = state.vm(vm);
     record.is_failed_over()
-        || record.rival.is_some()
+        || record.rival().is_some()
         || record.peer().is_some_and(|peer| context.monitor.is_cut_off(peer))
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use landfall_proto::id::Position;
 use landfall_store::State;
+use landfall_store::state::Cluster;
 
 /// The number of states kept for comparison. Nodes that are further apart than this are not compared.
 const KEPT: usize = 4096;
@@ -37,7 +38,11 @@ impl Agreed {
 
 #[test]
 fn raft_checker_detects_diverged_states_and_a_leader_missing_an_acknowledged_entry() {
-    let at = |index, incarnation| State { applied: Position::new(0, index), incarnation, ..State::default() };
+    let at = |index, incarnation| State {
+        applied: Position::new(0, index),
+        cluster: Cluster { incarnation, ..Cluster::default() },
+        ..State::default()
+    };
     let mut seen = Agreed::default();
     assert_eq!((seen.see(&Arc::new(at(3, 0))), seen.see(&Arc::new(at(3, 0)))), (None, None));
     assert!(seen.see(&Arc::new(at(3, 1))).is_some());

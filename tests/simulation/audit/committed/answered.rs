@@ -11,7 +11,7 @@ pub struct Answered(BTreeMap<(u128, u64), Answer>);
 impl Answered {
     pub fn see(&mut self, before: &State, now: &State) -> Vec<String> {
         let mut faults = Vec::new();
-        let used = now.sessions.iter().filter(|(_, session)| session.used > before.applied);
+        let used = now.sessions.0.iter().filter(|(_, session)| session.used > before.applied);
         for (id, session) in used {
             for (sequence, answer) in &session.answers {
                 let first = self.0.entry((*id, *sequence)).or_insert_with(|| answer.clone());
@@ -19,7 +19,7 @@ impl Answered {
                     faults.push(format!("request {sequence} of session {id:x} got {first:?}, then {answer:?}"));
                 }
             }
-            let forgotten = before.sessions.get(id).map_or(0, |session| session.forgotten);
+            let forgotten = before.sessions.0.get(id).map_or(0, |session| session.forgotten);
             if session.forgotten < forgotten {
                 faults.push(format!("session {id:x} accepts old requests again, from {}", session.forgotten));
             }

@@ -17,11 +17,11 @@ impl Assigned {
     pub fn see(&mut self, before: &State, now: &State) -> Vec<String> {
         let next = before.applied.number() + 1 == now.applied.number();
         let mut faults = Vec::new();
-        for (vm, replica) in now.replicas.iter() {
-            faults.extend(self.received(before.replicas.get(vm), replica, next));
+        for (vm, replica) in now.vms.replicas.iter() {
+            faults.extend(self.received(before.vms.replicas.get(vm), replica, next));
         }
-        for (vm, primary) in now.primaries.iter() {
-            faults.extend(self.sent(before.primaries.get(vm), primary));
+        for (vm, primary) in now.vms.primaries.iter() {
+            faults.extend(self.sent(before.vms.primaries.get(vm), primary));
         }
         faults
     }

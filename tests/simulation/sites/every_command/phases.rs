@@ -52,7 +52,7 @@ impl History {
             Phase::FailedOver { state: PromotionState::Running, .. } => "failed_over",
             Phase::FailedOver { .. } => "completed",
             Phase::Sending => "sending",
-            Phase::Receiving if record.replica?.acknowledged => "receiving",
+            Phase::Receiving if record.replica()?.acknowledged => "receiving",
             Phase::Receiving => "awaited",
             Phase::Leaving(DepartureState::Departed(_)) => "departed",
             Phase::Leaving(_) => "leaving",

@@ -71,7 +71,7 @@ pub struct Typed {
 impl History {
     /// The site that keeps the replica of the database, or has kept it.
     fn replica_site(&self) -> usize {
-        usize::from(self.world.state(0).is_none_or(|state| state.vm(self.id(DB)).replica.is_none()))
+        usize::from(self.world.state(0).is_none_or(|state| state.vm(self.id(DB)).replica().is_none()))
     }
 
     /// Whether the authoritative version runs at `site`.
@@ -81,7 +81,7 @@ impl History {
 
     /// Whether `site` sends the database to the other one. A reversal does so before it makes that site the primary.
     fn sends_db(&self, site: usize) -> bool {
-        let promotion = self.world.state(site).and_then(|state| Some(state.vm(self.id(DB)).promotion?.state));
+        let promotion = self.world.state(site).and_then(|state| Some(state.vm(self.id(DB)).failover()?.state));
         self.situation(site) == Some("sending") || promotion == Some(PromotionState::Reversing)
     }
 
@@ -150,7 +150,7 @@ impl History {
             }
             "vm disable" if self.sends_db(1 - site) => {
                 typed.printed.contains("will set up the replica again")
-                    && self.world.state(site).is_some_and(|state| state.vm(db).replica.is_none())
+                    && self.world.state(site).is_some_and(|state| state.vm(db).replica().is_none())
             }
             "vm pause" | "vm disable" => {
                 let running = self.hypervisors().running(db);

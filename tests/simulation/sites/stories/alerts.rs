@@ -103,7 +103,7 @@ impl History {
         self.break_link_briefly().await;
         self.expect_no_alert(7 * REAL_MINUTE).await;
         let state = self.world.state(AWAY).unwrap();
-        assert!(state.replicas.get(&vm).is_some_and(|replica| replica.acknowledged), "{name} has no recovery point");
+        assert!(state.vm(vm).replica().is_some_and(|replica| replica.acknowledged), "{name} has no recovery point");
     }
 }
 
@@ -156,7 +156,7 @@ fn opting_a_vm_out_of_replication_clears_its_unprotected_alert_while_auto_protec
             history.expect(HOME, "vm disable web", 0).await;
             history.expect_unprotected_finding(false).await;
 
-            assert!(history.world.state(HOME).unwrap().site.protection.is_none(), "new VMs would be protected");
+            assert!(history.world.state(HOME).unwrap().peers.protection.is_none(), "new VMs would be protected");
             history.hypervisors().create(HOME, "mail", &["vda"], false);
             history.expect_unprotected_finding(true).await;
         })

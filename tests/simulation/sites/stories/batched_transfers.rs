@@ -62,7 +62,7 @@ fn failover_during_batched_transfer_uses_last_complete_recovery_point_and_frees_
             let last = points_in(&history.replica_on(history.hosts_with_parts()[0])).pop().unwrap();
             history.lose_home().await;
             let state = history.world.state(1).unwrap();
-            assert_eq!(state.vm(history.id(DB)).promotion.unwrap().point.root, last.root);
+            assert_eq!(state.vm(history.id(DB)).failover().unwrap().point.root, last.root);
             assert!(history.wait_until(A_WHILE, |history| history.hosts_with_parts().is_empty()).await);
         })
     });
@@ -78,7 +78,7 @@ fn planned_failover_does_not_stop_vm_during_batched_transfer() {
             let status = history.world.call(0, "failover status db").await.stdout;
             assert!(status.contains("is still being sent"), "{status}");
             let is_cancelled =
-                |history: &History| history.world.state(0).unwrap().vm(history.id(DB)).departure.is_none();
+                |history: &History| history.world.state(0).unwrap().vm(history.id(DB)).departure().is_none();
             assert!(history.wait_until(2 * A_WHILE, is_cancelled).await);
             assert_eq!(history.host_of_db(), 0);
             history.world.net.widen_all();
@@ -90,7 +90,7 @@ fn planned_failover_does_not_stop_vm_during_batched_transfer() {
 /// Starts a slow initial replication of the database, and cuts only the link to the replica host, at once or
 /// `after_a_part`. Returns true if the replica has moved by the time it has a point.
 async fn has_moved_in_initial_replication(history: &mut History, after_a_part: bool) -> bool {
-    let replica = |history: &History| history.world.state(1).unwrap().replicas.get(&history.id(DB)).unwrap().clone();
+    let replica = |history: &History| history.world.state(1).unwrap().vm(history.id(DB)).replica().unwrap().clone();
     history.expect(1, "settings set rewind=off keep_days=0", 0).await;
     history.expect(0, "vm pause web", 0).await;
     // Until its daily point is dropped, the replica would outlast `vm disable`.
@@ -108,7 +108,7 @@ async fn has_moved_in_initial_replication(history: &mut History, after_a_part: b
     }
     let placed = replica(history);
     assert!(!placed.acknowledged);
-    let holder = history.world.state(1).unwrap().members.get(&placed.holder).unwrap().node.to_string();
+    let holder = history.world.state(1).unwrap().cluster.members.get(&placed.holder).unwrap().node.to_string();
     history.world.sever(0, history.world.nodes.iter().position(|node| node.name == holder).unwrap());
     history.pass(4 * A_WHILE).await;
     history.world.rewire();

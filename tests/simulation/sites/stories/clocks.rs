@@ -30,14 +30,14 @@ impl History {
     }
 
     fn daily_points(&self) -> BTreeSet<u64> {
-        self.world.state(AWAY).unwrap().site.kept_of(self.id(DB)).map(|(point, _)| point).collect()
+        self.world.state(AWAY).unwrap().vm(self.id(DB)).kept_points().map(|(point, _)| point).collect()
     }
 
     /// Labels a new point for `keep`, and returns its number.
     async fn label_for(&mut self, keep: &str) -> u64 {
         self.expect(HOME, &format!("point create db --label for-{keep} --keep {keep}"), 0).await;
         let state = self.world.state(AWAY).unwrap();
-        state.site.labels_of(self.id(DB), Default::default()).last().unwrap().point.sequence
+        state.vm(self.id(DB)).labels(Default::default()).last().unwrap().point.sequence
     }
 
     /// Returns a labelled point and two daily points. Nothing else retains them.
@@ -139,7 +139,7 @@ fn leader_with_a_wrong_clock_expires_nothing() {
         run_history(sites(seed, UNSHARED), async |history| {
             let mut retained = history.retain_points().await;
             let state = history.world.state(AWAY).unwrap();
-            let leader = &state.members.get(&state.claim.unwrap().member).unwrap().node;
+            let leader = &state.cluster.members.get(&state.cluster.claim.unwrap().member).unwrap().node;
             let is_follower = |host: &usize| history.world.nodes[*host].name != leader.as_str();
             let host = history.world.hosts_of(AWAY).into_iter().rfind(is_follower).unwrap();
             history.reboot_with_clock_error(host, 48 * HOUR_MS).await;

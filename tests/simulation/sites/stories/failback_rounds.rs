@@ -11,7 +11,7 @@ fn failback_reuses_original_images_and_saves_their_overwritten_data_at_the_recov
         run_history(History::new(seed, &[ONE_HOST, UNSHARED], vec![[0, 1]]).with_busy_guests(1), async |history| {
             let own = history.images_of_db();
             history.after_an_outage().await;
-            let first_own = history.world.state(1).unwrap().first_own_point(history.id(DB)).unwrap();
+            let first_own = history.world.state(1).unwrap().vm(history.id(DB)).first_own_point().unwrap();
             history.world.limit_bandwidth(100_000);
             let said = history.expect(1, "site failback --yes", 0).await;
             history.check_no_write_lost();
@@ -31,7 +31,7 @@ fn failback_reuses_original_images_and_saves_their_overwritten_data_at_the_recov
             assert_eq!(copies(history), 2);
             history.expect(1, &format!("failover discard db --branch {branch} --yes"), 0).await;
             assert_eq!(copies(history), 0);
-            let cancelled_at = history.world.state(1).unwrap().cancelled_at(history.id(DB), first_own);
+            let cancelled_at = history.world.state(1).unwrap().vm(history.id(DB)).cancelled_at(first_own);
             assert_eq!(cancelled_at, None, "the replica lacks the outage");
             let left = entries(&history.hypervisors().hosts[0].storage());
             assert!(left.iter().all(|entry| !entry.is_dir()), "home keeps {left:?}");
@@ -69,7 +69,7 @@ fn cancelled_failback_keeps_the_vm_running_and_its_partly_overwritten_original_u
             history.hypervisors().hosts[host].holds_shutdowns = true;
             history.expect(1, "site failback --yes --no-wait", 0).await;
             history.pass(A_WHILE).await;
-            let round = |history: &History| history.world.state(0)?.site.inbound.get(&history.id(DB))?.content.round();
+            let round = |history: &History| history.world.state(0)?.vm(history.id(DB)).inbound()?.content.round();
             let first = round(history).unwrap();
             history.pass(A_WHILE / 2).await;
             assert!(round(history).unwrap().taken_at > first.taken_at);
@@ -105,7 +105,8 @@ fn failed_over_vms_get_local_recovery_points_if_the_former_site_has_no_space_for
             history.pass(A_WHILE).await;
             let away = history.world.state(1).unwrap();
             assert!(
-                away.makes_own_points(history.id(DB)) && away.replicas.get(&history.id(DB)).unwrap().in_sync.len() == 2
+                away.vm(history.id(DB)).makes_own_points()
+                    && away.vm(history.id(DB)).replica().unwrap().in_sync.len() == 2
             );
             history.world.filesystems.limit(&storage, Some(1 << 20));
             history.expect(1, "site failback --yes", 0).await;

@@ -74,7 +74,7 @@ fn vm_start_from_half_written_image_stays_blocked_while_its_progress_file_is_unr
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, &format!("site failover {} --yes", cap(0)), 0).await;
             history.pass(A_WHILE).await;
-            let left_by = history.world.state(0).unwrap().left_by(history.id(DB)).unwrap();
+            let left_by = history.world.state(0).unwrap().vm(history.id(DB)).left_by().unwrap();
             let (_, record) = history.leave_half_written_image(left_by);
             history.pass(A_WHILE / 3).await;
             assert!(history.is_image_blocked(), "a failback can still complete the image");

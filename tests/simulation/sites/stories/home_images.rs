@@ -42,7 +42,7 @@ fn vm_never_starts_from_stale_image_swapped_in_during_failback() {
             let is_time = |history: &History| match seed % 3 {
                 0 => true,
                 1 => history.vms().all(|vm| history.hypervisors().running(history.id(vm)).is_empty()),
-                _ => history.world.state(0).is_some_and(|home| home.vm(db).rival.is_none()),
+                _ => history.world.state(0).is_some_and(|home| home.vm(db).rival().is_none()),
             };
             let deadline = history.now() + 4 * A_WHILE;
             while !is_time(history) && history.now() < deadline {

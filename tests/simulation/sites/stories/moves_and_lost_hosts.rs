@@ -40,9 +40,9 @@ impl History {
 
     fn second_copy_of_db(&self) -> String {
         let state = self.world.state(1).unwrap();
-        let replica = state.replicas.get(&self.id(DB)).unwrap();
+        let replica = state.vm(self.id(DB)).replica().unwrap();
         let second = replica.in_sync.iter().find(|host| **host != replica.holder).unwrap();
-        state.members.get(second).unwrap().node.to_string()
+        state.cluster.members.get(second).unwrap().node.to_string()
     }
 }
 
@@ -177,7 +177,7 @@ fn planned_failover_and_site_move_are_refused_without_overcommit_if_destination_
             let output = history.expect(0, "failover planned db --yes", 3).await;
             assert!(output.contains("not enough disk space"), "{output}");
             assert!(output.contains("--overcommit") && !output.contains("--except"), "{output}");
-            assert!(history.world.state(0).unwrap().vm(history.id(DB)).departure.is_none());
+            assert!(history.world.state(0).unwrap().vm(history.id(DB)).departure().is_none());
 
             history.expect(0, "failover planned db --yes --overcommit", 0).await;
             history.world.filesystems.limit(&history.data_dirs()[1], None);
@@ -300,7 +300,7 @@ fn wiped_host_is_not_in_sync_for_failed_over_vm_that_never_started() {
             std::fs::remove_dir_all(folder).unwrap();
             history.repair_host(second).await;
             history.pass(MINUTE).await;
-            assert_eq!(history.world.state(1).unwrap().replicas.get(&db).unwrap().in_sync.len(), 1);
+            assert_eq!(history.world.state(1).unwrap().vm(db).replica().unwrap().in_sync.len(), 1);
         })
         .await
     });

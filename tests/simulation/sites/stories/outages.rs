@@ -104,7 +104,7 @@ fn recovery_points_from_before_a_failover_are_retained_until_the_failover_is_com
             history.pass(12 * A_WHILE).await;
             assert_eq!(history.up_to_date_hosts(), 2);
             let all = history.points_on(host).0;
-            let first_own = history.world.state(1).unwrap().first_own_point(history.id(DB)).unwrap();
+            let first_own = history.world.state(1).unwrap().vm(history.id(DB)).first_own_point().unwrap();
             let stays = |point: &u64| all.contains(point) || *point >= first_own;
             assert!(earlier.iter().all(stays), "an earlier point has gone: {earlier:?}, {all:?}");
 
@@ -125,8 +125,8 @@ fn new_failover_ignores_recovery_points_of_a_cancelled_failover_by_default() {
             history.lose_home().await;
             let host = history.host_of_db();
             history.pass(2 * A_WHILE).await;
-            let own = history.world.state(1).unwrap().first_own_point(history.id(DB)).unwrap();
-            let start = history.world.state(1).unwrap().runs_from(history.id(DB)).unwrap();
+            let own = history.world.state(1).unwrap().vm(history.id(DB)).first_own_point().unwrap();
+            let start = history.world.state(1).unwrap().vm(history.id(DB)).runs_from().unwrap();
             if seed % 2 == 0 {
                 history.expect(1, "failover cancel db --yes --wait", 0).await;
                 history.check_no_write_lost();
@@ -137,7 +137,7 @@ fn new_failover_ignores_recovery_points_of_a_cancelled_failover_by_default() {
             }
             let said = history.expect(1, "point list db", 0).await;
             history.expect(1, "failover unplanned db --yes --wait", 0).await;
-            let again = history.world.state(1).unwrap().runs_from(history.id(DB)).unwrap();
+            let again = history.world.state(1).unwrap().vm(history.id(DB)).runs_from().unwrap();
             assert!(again.root == start.root && again.sequence > own, "a cancelled point is taken: {again:?}");
             assert!(said.contains("a cancelled failover, until") && said.contains("abandoned"), "{said}");
         })
@@ -237,19 +237,19 @@ fn source_site_that_was_down_learns_its_planned_failover_completed_despite_newer
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             let db = history.id(DB);
             let has_departed = |history: &History| {
-                let departure = history.world.state(0).and_then(|state| Some(state.vm(db).departure?.state));
+                let departure = history.world.state(0).and_then(|state| Some(state.vm(db).departure()?.state));
                 matches!(departure, Some(DepartureState::Departed(_)))
             };
             history.hypervisors().hosts[0].holds_shutdowns = true;
             history.expect(0, "failover planned db --yes", 0).await;
             history.hypervisors().hosts[0].holds_shutdowns = false;
-            while history.world.state(1).unwrap().vm(db).promotion.is_none() {
+            while history.world.state(1).unwrap().vm(db).failover().is_none() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             assert!(!has_departed(history), "the answer has arrived already");
             history.world.kill_agent(0).await;
             history.pass(3 * MINUTE).await;
-            assert!(history.world.state(1).unwrap().makes_own_points(db));
+            assert!(history.world.state(1).unwrap().vm(db).makes_own_points());
             history.world.start_agent(0).await;
             assert!(history.wait_until(MINUTE, has_departed).await);
         })

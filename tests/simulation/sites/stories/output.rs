@@ -115,7 +115,7 @@ fn disk_can_be_excluded_and_included_during_replication() {
             history.expect(AWAY, "vm set db --exclude vdb", 3).await;
             let vdb_identity = |history: &History| {
                 let state = history.world.state(AWAY).unwrap();
-                let row = state.site.disk_rows(history.id(DB)).next_back().unwrap();
+                let row = state.vm(history.id(DB)).disk_rows().next_back().unwrap();
                 row.disks.iter().find(|disk| disk.target.as_str() == "vdb").unwrap().id
             };
             let before = vdb_identity(history);
@@ -123,7 +123,7 @@ fn disk_can_be_excluded_and_included_during_replication() {
                 history.expect(HOME, &format!("vm set db {option} vdb"), 0).await;
                 history.pass(MINUTE).await;
                 let state = history.world.state(AWAY).unwrap();
-                let disks = &state.replicas.get(&history.id(DB)).unwrap().vm.disks;
+                let disks = &state.vm(history.id(DB)).replica().unwrap().vm.disks;
                 assert_eq!(disks.iter().any(|disk| disk.target.as_str() == "vdb"), is_replicated);
                 assert_eq!(history.world.read(HOME, "vm show db").await["health"], "normal");
             }

@@ -42,7 +42,7 @@ fn both_sites_warn_when_vm_is_recreated_with_a_new_uuid() {
                 assert_eq!(answer.code, Some(0), "{command}: {answer:?}");
             }
             let state = history.world.state(0).unwrap();
-            assert!(state.vm(new).primary.is_some() && state.vm(old).primary.is_none());
+            assert!(state.vm(new).primary().is_some() && state.vm(old).primary().is_none());
         })
         .await
     });
@@ -63,7 +63,7 @@ fn removing_an_unreplicated_vms_storage_deletes_all_its_images_unless_one_may_be
             let db = history.id(DB);
             history.expect(0, "vm disable db", 0).await;
             history.pass(A_WHILE).await;
-            if history.world.state(1).unwrap().replicas.contains(&db) {
+            if history.world.state(1).unwrap().vm(db).replica().is_some() {
                 history.expect(1, "vm disable db", 0).await;
                 history.pass(A_WHILE).await;
             }
@@ -109,7 +109,7 @@ fn vm_cannot_start_from_an_image_that_storage_remove_has_found_unused() {
             let db = history.id(DB);
             history.expect(0, "vm disable db", 0).await;
             history.pass(A_WHILE).await;
-            if history.world.state(1).unwrap().replicas.contains(&db) {
+            if history.world.state(1).unwrap().vm(db).replica().is_some() {
                 history.expect(1, "vm disable db", 0).await;
                 history.pass(A_WHILE).await;
             }

@@ -56,8 +56,8 @@ fn failover_after_an_unreplicated_restore_starts_from_the_restored_recovery_poin
             assert!(said.contains(&format!("restored the VM to recovery point {target}")), "{said}");
             history.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
             let away = history.world.state(AWAY).unwrap();
-            assert_eq!(away.vm(history.id(DB)).promotion.unwrap().point.sequence, target);
-            assert!(!away.is_recovered(history.id(DB)), "the failover suspects a site that has only been lost");
+            assert_eq!(away.vm(history.id(DB)).failover().unwrap().point.sequence, target);
+            assert!(!away.vm(history.id(DB)).is_recovered(), "the failover suspects a site that has only been lost");
         })
         .await
     });

@@ -92,7 +92,7 @@ fn restore_by_time_refuses_a_recovery_point_that_an_earlier_restore_replaced() {
             let after = history.time_between_points().await;
             // The restored state is held, because the VM was resynced when it started again.
             let (held, _) =
-                history.world.state(1).unwrap().replaced_holds(history.id(DB), date(history.now()).0).pop().unwrap();
+                history.world.state(1).unwrap().vm(history.id(DB)).replaced_holds(date(history.now()).0).pop().unwrap();
             history.expect(1, &format!("point remove db --point {held} --yes"), 0).await;
             let said = history.expect(0, &format!("vm restore db --before {after} --yes"), 3).await;
             assert!(said.contains("a restore has replaced"), "{said}");
@@ -206,7 +206,7 @@ fn guest_shutting_down_after_aborted_failover_restarts_unless_stopped_by_user() 
             let run = domain(history).run;
             history.hypervisors().hosts[host].holds_shutdowns = true;
             history.expect(0, "failover planned db --yes", 0).await;
-            let has_timed_out = |history: &History| history.world.state(0).unwrap().departures.is_empty();
+            let has_timed_out = |history: &History| history.world.state(0).unwrap().vms.departures.is_empty();
             assert!(history.wait_until(75 * MINUTE, has_timed_out).await, "the planned failover never times out");
             history.world.kill_agent(host).await;
             history.world.start_agent(host).await;

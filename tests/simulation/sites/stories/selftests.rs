@@ -43,13 +43,13 @@ impl History {
     }
 
     fn is_in_run(&self, site: usize, vm: VmId) -> bool {
-        self.world.state(site).unwrap().site.run_of(vm).is_some()
+        self.world.state(site).unwrap().runs.run_of(vm).is_some()
     }
 
     /// Returns what `site` still has of `vm`.
     fn remains_of(&self, site: usize, vm: VmId) -> Vec<String> {
         let mut remains = Vec::new();
-        let is_recorded = self.world.state(site).unwrap().replicated(vm).is_some() || self.is_in_run(site, vm);
+        let is_recorded = self.world.state(site).unwrap().vm(vm).spec().is_some() || self.is_in_run(site, vm);
         remains.extend(is_recorded.then(|| format!("rows at {}", cap(site))));
         let hypervisors = self.hypervisors();
         for host in hypervisors.hosts.iter().filter(|host| host.site == site) {
@@ -75,7 +75,7 @@ impl History {
 
     fn count_hook_results(&self, site: usize) -> usize {
         let state = self.world.state(site).unwrap();
-        state.site.runs.keys().map(|run| state.site.steps_of(*run).count()).sum()
+        state.runs.keys().map(|run| state.runs.hook_results(*run).count()).sum()
     }
 }
 
@@ -99,7 +99,7 @@ fn selftest_failback_does_not_delay_real_failover() {
                 history.pass(Duration::from_secs(1)).await;
             }
             let state = history.world.state(AWAY).unwrap();
-            let failover = state.site.runs.values().last().unwrap();
+            let failover = state.runs.values().last().unwrap();
             assert!(failover.goal == Goal::Failover && failover.row(vm).is_none(), "{failover:?}");
         })
         .await
@@ -117,9 +117,9 @@ fn selftest_neither_ends_a_dr_drill_nor_replaces_it_as_the_last_reported_site_op
             let refused = history.world.call(HOME, &failback).await;
             assert!(refused.code == Some(3) && refused.stderr.contains("drill"), "{refused:?}");
             let state = history.world.state(AWAY).unwrap();
-            let (number, drill) = state.site.active().next().expect("the drill has ended");
+            let (number, drill) = state.runs.active().next().expect("the drill has ended");
             assert!(drill.goal == Goal::Drill && drill.row(vm).is_none(), "{drill:?}");
-            assert!(state.vm(history.id(DB)).test.is_some() && !history.is_in_run(HOME, vm));
+            assert!(state.vm(history.id(DB)).test().is_some() && !history.is_in_run(HOME, vm));
 
             history.expect(AWAY, "site cancel --yes", 0).await;
             history.pass(A_WHILE).await;
@@ -149,7 +149,7 @@ fn failed_over_selftest_vm_is_removed_on_expiry_while_its_original_site_is_down(
 
             history.world.power_on(HOME).await;
             history.pass(2 * A_WHILE).await;
-            assert!(history.world.state(HOME).unwrap().replicated(vm).is_none());
+            assert!(history.world.state(HOME).unwrap().vm(vm).spec().is_none());
             assert_eq!(history.remains_of(AWAY, vm), Vec::<String>::new());
             let report = history.world.read(HOME, "doctor").await;
             assert!(report["advice"].to_string().contains("site selftest --clean"), "{report}");
@@ -223,7 +223,7 @@ fn hook_scripts_and_automatic_vm_protection_ignore_the_selftest_vm() {
 
             history.run_at_home(&format!("vm disable {vm}")).await;
             history.pass(13 * MINUTE).await;
-            assert!(history.world.state(HOME).unwrap().replicated(vm).is_none(), "the rule protects the VM");
+            assert!(history.world.state(HOME).unwrap().vm(vm).spec().is_none(), "the rule protects the VM");
 
             // The simulated VM service fails every script, which is recorded like any other result.
             history.run_command(AWAY, "site drill", false).await;

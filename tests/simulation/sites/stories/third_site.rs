@@ -3,8 +3,7 @@
 use landfall_proto::extension::ChainState;
 use landfall_proto::id::Root;
 use landfall_replica::folder::PointEntry;
-use landfall_store::state::extension::home::other_bars;
-use landfall_store::state::extension::{Extension, extension};
+use landfall_store::state::Extension;
 
 use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::invariants::{points_in, read_point};
@@ -29,13 +28,13 @@ pub(super) async fn extended(seed: u64, story: impl AsyncFnOnce(&mut History)) -
 
 impl History {
     pub(super) fn row_at(&self, site: usize) -> Extension {
-        extension(&self.world.state(site).unwrap(), self.id(DB)).unwrap().clone()
+        self.world.state(site).unwrap().vm(self.id(DB)).extension().unwrap().clone()
     }
 
     /// Returns the database's points at `site`, and the folder that has them.
     pub(super) fn db_points_at(&self, site: usize) -> (std::path::PathBuf, Vec<PointEntry>) {
         let state = self.world.state(site).unwrap();
-        let holder = &state.members.get(&state.replicas.get(&self.id(DB)).unwrap().holder).unwrap().node;
+        let holder = &state.cluster.members.get(&state.vm(self.id(DB)).replica().unwrap().holder).unwrap().node;
         let host = self.world.nodes.iter().position(|node| node.name == holder.as_str()).unwrap();
         let folder = self.hypervisors().hosts[host].storage().join(self.id(DB).to_string());
         (folder.clone(), points_in(&folder))
@@ -49,7 +48,7 @@ impl History {
     pub(super) fn held_at_far(&self) -> Vec<Root> {
         let now = crate::sites::commands::date(self.now()).0;
         let (holds, points) =
-            (self.world.state(FAR).unwrap().replaced_holds(self.id(DB), now), self.db_points_at(FAR).1);
+            (self.world.state(FAR).unwrap().vm(self.id(DB)).replaced_holds(now), self.db_points_at(FAR).1);
         holds.iter().map(|(number, _)| points.iter().find(|point| point.sequence == *number).unwrap().root).collect()
     }
 
@@ -87,7 +86,7 @@ impl History {
     }
 
     pub(super) fn destination_of_db(&self) -> String {
-        self.world.state(HOME).unwrap().vm(self.id(DB)).primary.unwrap().to.to_string()
+        self.world.state(HOME).unwrap().vm(self.id(DB)).primary().unwrap().to.to_string()
     }
 
     pub(super) fn expect_barred_at_home(&self) {
@@ -188,12 +187,12 @@ fn overruled_site_that_was_silent_bars_home_again_when_it_returns() {
             assert!(said.contains(&format!("{} does not answer", cap(NEAR))), "{said}");
             history.expect(FAR, "site failback --yes", 0).await;
             history.bring_back(NEAR).await;
-            assert_eq!(other_bars(&history.world.state(HOME).unwrap(), history.id(DB)).len(), 1);
+            assert_eq!(history.world.state(HOME).unwrap().vm(history.id(DB)).other_bars().len(), 1);
             assert_eq!((history.runs_at(DB, HOME), history.runs_at(DB, NEAR)), (1, 1));
             history.expect_current_at(FAR).await;
             history.resolve_at(HOME, HOME).await;
             assert_eq!(history.host_of_db(), 0);
-            assert!(!history.world.state(HOME).unwrap().is_locked(history.id(DB)));
+            assert!(!history.world.state(HOME).unwrap().vm(history.id(DB)).is_locked());
             history.check_no_write_lost();
         })
     });
@@ -206,7 +205,7 @@ fn far_follows_a_move_to_near_and_the_failback() {
             history.expect(HOME, &format!("site failover {} --yes", cap(HOME)), 0).await;
             history.expect_current_at(FAR).await;
             assert!(
-                history.world.state(NEAR).unwrap().vm(history.id(DB)).primary.is_none(),
+                history.world.state(NEAR).unwrap().vm(history.id(DB)).primary().is_none(),
                 "replication was reversed"
             );
             assert!(history.row_at(FAR).mark.is_some());
@@ -223,7 +222,7 @@ fn far_holds_the_last_point_of_a_failover_that_near_cancels() {
     run_scenario(1, |seed| {
         extended(seed, async |history| {
             history.lose_and_fail_over(HOME, NEAR).await;
-            let start = history.world.state(NEAR).unwrap().vm(history.id(DB)).promotion.unwrap().point.root;
+            let start = history.world.state(NEAR).unwrap().vm(history.id(DB)).failover().unwrap().point.root;
             history.expect_current_at(FAR).await;
             history.cut_link(NEAR, FAR);
             history.pass(INTERVAL).await;
@@ -292,7 +291,7 @@ fn forwarding_resumes_after_a_reversal_has_brought_the_vm_home() {
                 history.pass(A_WHILE).await;
             }
             history.expect_current_at(FAR).await;
-            let lineages = [HOME, FAR].map(|site| history.world.state(site).unwrap().lineage(history.id(DB)));
+            let lineages = [HOME, FAR].map(|site| history.world.state(site).unwrap().vm(history.id(DB)).lineage());
             assert!(lineages[0].is_some() && lineages[0] == lineages[1], "{lineages:?}");
             assert_eq!(history.row_at(FAR).mark, None);
         })

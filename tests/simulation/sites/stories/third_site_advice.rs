@@ -111,7 +111,7 @@ fn advice_for_a_near_that_is_lost_after_a_failback_from_far_points_the_rule_to_f
             let to_do = history.to_do_at(HOME).await;
             let command = to_do.rsplit("`landfall ").next().unwrap().split('`').next().unwrap();
             history.expect(HOME, &format!("{command} --yes"), 0).await;
-            assert_eq!(history.world.state(HOME).unwrap().site.protection.as_ref().unwrap().to.to_string(), cap(FAR));
+            assert_eq!(history.world.state(HOME).unwrap().peers.protection.as_ref().unwrap().to.to_string(), cap(FAR));
             history.expect_current_at(FAR).await;
             let findings = history.world.read(0, "doctor").await.to_string();
             assert!(!findings.contains("replica_site_stale"), "{findings}");

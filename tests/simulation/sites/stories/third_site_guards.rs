@@ -1,7 +1,6 @@
 //! What a third site refuses, what it cannot do to the other two, and how replica sites are lost and replaced.
 
 use landfall_proto::extension::ChainState;
-use landfall_store::state::extension::extension;
 
 use super::third_site::{FAR, HOME, NEAR, extended};
 use super::{A_WHILE, DB, ONE_HOST, run_scenario};
@@ -13,7 +12,7 @@ fn failover_at_far_bars_starts_at_home_but_stops_neither_the_vm_nor_the_first_ho
     run_scenario(1, |seed| {
         extended(seed, async |history| {
             let db = history.id(DB);
-            let before = history.world.state(HOME).unwrap().vm(db).primary.cloned();
+            let before = history.world.state(HOME).unwrap().vm(db).primary().cloned();
             history.cut_link(HOME, FAR);
             history.pass(A_WHILE).await;
             let refusal = history.expect(FAR, "failover unplanned db --yes", 3).await;
@@ -21,7 +20,7 @@ fn failover_at_far_bars_starts_at_home_but_stops_neither_the_vm_nor_the_first_ho
             history.expect(FAR, "failover unplanned db --force --yes --wait", 0).await;
             history.repair(1, false).await;
             history.pass(A_WHILE).await;
-            assert!(history.world.state(HOME).unwrap().is_locked(db));
+            assert!(history.world.state(HOME).unwrap().vm(db).is_locked());
             history.expect(FAR, &format!("site resolve --keep {} --yes", cap(FAR)), 3).await;
             let root = history.newest_root_at(NEAR);
             history.pass(A_WHILE).await;
@@ -31,8 +30,8 @@ fn failover_at_far_bars_starts_at_home_but_stops_neither_the_vm_nor_the_first_ho
             history.expect(FAR, "failover cancel db --yes", 0).await;
             history.expect_current_at(FAR).await;
             let state = history.world.state(HOME).unwrap();
-            assert!(!state.is_locked(db));
-            assert_eq!(state.vm(db).primary.cloned(), before, "Home was redirected, or resyncs");
+            assert!(!state.vm(db).is_locked());
+            assert_eq!(state.vm(db).primary().cloned(), before, "Home was redirected, or resyncs");
         })
     });
 }
@@ -48,7 +47,7 @@ fn claim_of_near_refuses_a_failover_at_far() {
             history.expect(FAR, &format!("site failover {} --yes", cap(HOME)), 3).await;
             assert_eq!(history.runs_at(DB, FAR), 0);
             // Home would otherwise not recognize a failover at Far as one of its VM.
-            assert_eq!(history.world.state(FAR).unwrap().lineage(history.id(DB)), None, "Far has Near's lineage");
+            assert_eq!(history.world.state(FAR).unwrap().vm(history.id(DB)).lineage(), None, "Far has Near's lineage");
         })
     });
 }
@@ -200,7 +199,7 @@ fn replica_site_is_replaced_without_a_gap_by_extending_to_its_successor_first() 
             history.expect_current_at(FAR).await;
             history.pass(A_WHILE).await;
             let state = history.world.state(NEAR).unwrap();
-            assert!(state.site.ended.contains(&history.id(DB)) || !state.replicas.contains(&history.id(DB)));
+            assert!(state.vm(history.id(DB)).ended_at().is_some() || !state.vm(history.id(DB)).replica().is_some());
             history.end().await;
         })
         .await
@@ -214,7 +213,7 @@ fn old_replica_site_keeps_its_replica_until_the_new_one_has_a_point() {
             let db = history.id(DB);
             let is_live = |history: &History| {
                 let state = history.world.state(1).unwrap();
-                state.vm(db).is_startable() && !state.site.ended.contains(&db)
+                state.vm(db).is_startable() && !state.vm(db).ended_at().is_some()
             };
             let protect = format!("site protect --to {} --yes", cap(2));
             let warnings = history.run_until_success(0, &protect).await["warnings"].to_string();
@@ -227,7 +226,7 @@ fn old_replica_site_keeps_its_replica_until_the_new_one_has_a_point() {
             history.expect_current_at(2).await;
             history.pass(A_WHILE).await;
             assert!(!is_live(history));
-            assert_eq!(history.world.state(2).unwrap().vm(db).replica.unwrap().recovery_points, 6);
+            assert_eq!(history.world.state(2).unwrap().vm(db).replica().unwrap().recovery_points, 6);
             assert_eq!(history.run_until_success(0, &protect).await["warnings"], serde_json::json!([]));
         })
         .await
@@ -243,8 +242,8 @@ fn rule_extends_a_new_vm_but_not_one_whose_third_site_was_turned_off() {
             history.pass(8 * A_WHILE).await;
             let (home, far) = (history.world.state(HOME).unwrap(), history.world.state(FAR).unwrap());
             assert!(far.vm(new).is_startable());
-            assert_eq!(extension(&home, history.id(DB)).unwrap().chain.state, ChainState::Off);
-            assert!(far.site.ended.contains(&history.id(DB)) || !far.replicas.contains(&history.id(DB)));
+            assert_eq!(home.vm(history.id(DB)).extension().unwrap().chain.state, ChainState::Off);
+            assert!(far.vm(history.id(DB)).ended_at().is_some() || !far.vm(history.id(DB)).replica().is_some());
             let forwarders = history.hypervisors().hosts[NEAR].root.join("data/forwarders");
             assert!(forwarders.join(new.to_string()).exists() && !forwarders.join(history.id(DB).to_string()).exists());
         })
@@ -260,10 +259,10 @@ fn unpairing_far_and_a_choice_at_home_lift_its_bar() {
             for site in [HOME, NEAR] {
                 history.expect(site, &format!("peer remove {}", cap(FAR)), 0).await;
             }
-            assert!(history.world.state(HOME).unwrap().is_locked(history.id(DB)));
+            assert!(history.world.state(HOME).unwrap().vm(history.id(DB)).is_locked());
             history.resolve_at(HOME, HOME).await;
             history.pass(A_WHILE).await;
-            assert!(!history.world.state(HOME).unwrap().is_locked(history.id(DB)));
+            assert!(!history.world.state(HOME).unwrap().vm(history.id(DB)).is_locked());
         })
     });
 }

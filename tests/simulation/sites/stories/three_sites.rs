@@ -22,7 +22,7 @@ impl History {
         let said = self.expect(site, &line, 0).await;
         let since = self.now();
         self.pass(A_WHILE).await;
-        let destination = self.world.state(site).unwrap().vm(self.id(DB)).primary.map(|one| one.to.to_string());
+        let destination = self.world.state(site).unwrap().vm(self.id(DB)).primary().map(|one| one.to.to_string());
         assert_eq!(destination, Some(cap(to)), "{said}");
         assert!(self.is_protected(DB, since));
     }
@@ -49,7 +49,7 @@ impl History {
 
     /// The site that `site` names as the one with the other version of the database.
     fn rival_at(&self, site: usize) -> Option<String> {
-        Some(self.world.state(site)?.vm(self.id(DB)).rival?.from.to_string())
+        Some(self.world.state(site)?.vm(self.id(DB)).rival()?.from.to_string())
     }
 }
 
@@ -141,7 +141,7 @@ fn original_site_does_not_give_up_a_vm_to_a_third_site_while_an_unreachable_host
             history.run_command(history.world.hosts_of(2)[0], "site failback db --yes", false).await;
             history.pass(A_WHILE).await;
             let home = history.world.state(0).unwrap();
-            let is_open = home.vm(db).rival.is_some_and(|rival| !rival.yielded);
+            let is_open = home.vm(db).rival().is_some_and(|rival| !rival.yielded);
             assert!(is_open || !history.hypervisors().hosts[silent].runs(db), "Home yielded a VM that it still runs");
         })
     });
@@ -175,7 +175,7 @@ fn original_site_still_cannot_start_its_stale_vm_after_a_third_site_cancels_its_
             history.lose_to(1, 2).await;
             history.expect(2, "site cancel --yes", 0).await;
             history.pass(A_WHILE).await;
-            assert!(history.world.state(0).unwrap().is_locked(history.id(DB)));
+            assert!(history.world.state(0).unwrap().vm(history.id(DB)).is_locked());
             history.power_on_site(1, true).await;
             history.expect(1, "site failback --yes", 0).await;
             history.end().await;

@@ -50,7 +50,7 @@ fn cluster_recover_keeps_replica_whose_storage_is_unmounted() {
             history.lose(0).await;
             history.pass(A_WHILE).await;
             let (db, state) = (history.id(DB), history.world.state(1).unwrap());
-            let holder = state.members.get(&state.replicas.get(&db).unwrap().holder).unwrap().node.to_string();
+            let holder = state.cluster.members.get(&state.vm(db).replica().unwrap().holder).unwrap().node.to_string();
             let survivor = history.world.nodes.iter().position(|node| node.name == holder).unwrap();
             let others: Vec<usize> = history.world.hosts_of(1).into_iter().filter(|host| *host != survivor).collect();
             history.world.power_off(&others).await;
@@ -64,7 +64,7 @@ fn cluster_recover_keeps_replica_whose_storage_is_unmounted() {
             history.pass(A_WHILE).await;
 
             let state = history.world.state(1).unwrap();
-            assert!(state.replicas.get(&db).unwrap().acknowledged, "the only replica can no longer fail over");
+            assert!(state.vm(db).replica().unwrap().acknowledged, "the only replica can no longer fail over");
             assert!(plan["lost"].to_string().contains("db: this host cannot read"), "{plan}");
         })
         .await

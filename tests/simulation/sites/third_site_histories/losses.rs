@@ -3,8 +3,6 @@
 //!
 //! The test's name gives the phase, and the seed gives the loss: see [`SUBSETS`].
 
-use landfall_store::state::extension::forwarding::forwarding_site;
-
 use super::{CATCH_UP, FAR, HOME, NEAR, paired_sites, writes_lacking};
 use crate::sites::stories::{A_WHILE, run_scenario};
 use crate::sites::world::{INTERVAL, SITES, cap};
@@ -33,7 +31,7 @@ impl History {
             self.begin_forwarding().await;
             let is_active = |history: &Self| {
                 let far = history.world.state(FAR);
-                far.is_some_and(|far| history.vms.iter().all(|id| forwarding_site(&far, *id).is_some()))
+                far.is_some_and(|far| history.vms.iter().all(|id| far.vm(*id).forwarding_site().is_some()))
             };
             assert!(self.wait_until(CATCH_UP, is_active).await, "the chain does not become active");
             return HOME;

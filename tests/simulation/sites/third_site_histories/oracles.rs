@@ -14,8 +14,6 @@ use landfall_kit::ledger::{Content, Disks};
 use landfall_proto::id::{Root, UnixMillis};
 use landfall_store::State;
 use landfall_store::state::Phase;
-use landfall_store::state::extension::extension;
-use landfall_store::state::extension::forwarding::forwarding_site;
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -115,8 +113,8 @@ impl History {
         for site in self.world.sites() {
             let Some(state) = self.world.state(site) else { continue };
             let id = self.id(vm);
-            let count = state.site.runs.values().filter(|run| run.goal.is_restore() && run.row(id).is_some()).count();
-            let is_active = state.site.run_of(id).is_some_and(|(run, _)| run.goal.is_restore());
+            let count = state.runs.values().filter(|run| run.goal.is_restore() && run.row(id).is_some()).count();
+            let is_active = state.runs.run_of(id).is_some_and(|(run, _)| run.goal.is_restore());
             if count > 0 && (seen.restores.insert((site, count, is_active)) || is_active) {
                 seen.undone_below = self.hypervisors().ledger.next_write();
             }
@@ -125,8 +123,8 @@ impl History {
 
     fn check_origin_of_points(&self, vm: usize, far: &State, seen: &mut Seen, at_near: &BTreeSet<Stamp>) {
         let id = self.id(vm);
-        let is_forwarded = forwarding_site(far, id).is_some() && is_plain_replica(self, vm, far);
-        let active_since = extension(far, id).filter(|_| is_forwarded).map(|row| row.since);
+        let is_forwarded = far.vm(id).forwarding_site().is_some() && is_plain_replica(self, vm, far);
+        let active_since = far.vm(id).extension().filter(|_| is_forwarded).map(|row| row.since);
         let was_forwarded_throughout = active_since.is_some() && seen.active_since == active_since;
         seen.active_since = active_since;
         for point in self.replica_folder_at(vm, FAR).into_iter().flat_map(|(_, points)| points) {
@@ -157,7 +155,7 @@ impl History {
         let Ok(disks) = read_point(&folder, newest) else { return };
         let mut lost: Content = previous.iter().flat_map(|previous| writes_lacking(&previous.disks, &disks)).collect();
         lost.retain(|write| *write >= seen.undone_below);
-        let holds = if lost.is_empty() { Vec::new() } else { far.replaced_holds(self.id(vm), date(self.now()).0) };
+        let holds = if lost.is_empty() { Vec::new() } else { far.vm(self.id(vm)).replaced_holds(date(self.now()).0) };
         for held in points.iter().filter(|point| holds.iter().any(|(number, _)| *number == point.sequence)) {
             read_point(&folder, held).unwrap().values().for_each(|content| lost = &lost - content);
         }
@@ -208,5 +206,5 @@ impl History {
 
 /// Whether only a sender changes Far's points. A failover there and its cancellation change them on request.
 fn is_plain_replica(history: &History, vm: usize, far: &State) -> bool {
-    far.vm(history.id(vm)).phase() == Phase::Receiving && !far.must_fork_back(history.id(vm))
+    far.vm(history.id(vm)).phase() == Phase::Receiving && !far.vm(history.id(vm)).must_fork_back()
 }

@@ -106,7 +106,7 @@ impl History {
     async fn prepare_to_wipe(&mut self, site: usize) {
         self.reconnect_all_sites().await;
         self.wait_until(20 * MINUTE, Self::is_idle).await;
-        let is_primary = |id: &_| self.world.state(HOME).is_some_and(|home| home.vm(*id).primary.is_some());
+        let is_primary = |id: &_| self.world.state(HOME).is_some_and(|home| home.vm(*id).primary().is_some());
         if self.has_own_vm_at(site) || !self.vms.iter().all(is_primary) {
             self.return_to_both_hops().await;
         }

@@ -7,9 +7,6 @@
 use landfall_proto::model::HomeContent;
 use landfall_store::State;
 use landfall_store::state::Phase;
-use landfall_store::state::extension::choices::committed_claim;
-use landfall_store::state::extension::home::other_bars;
-use landfall_store::state::extension::{extension, live_chain};
 
 use super::oracles::REPORT_LIMIT;
 use super::{CATCH_UP, FAR, HOME, NEAR};
@@ -105,7 +102,7 @@ impl History {
                 && is_in(HOME, "sending")
                 && is_in(NEAR, "receiving")
                 && is_in(FAR, "receiving")
-                && self.world.state(HOME).is_some_and(|home| !home.is_locked(self.id(vm)))
+                && self.world.state(HOME).is_some_and(|home| !home.vm(self.id(vm)).is_locked())
         };
         self.vms().all(is_normal)
             && self.catches_up(HOME, NEAR, CATCH_UP).await
@@ -116,17 +113,17 @@ impl History {
         let states = [self.world.state(HOME)?, self.world.state(NEAR)?, self.world.state(FAR)?];
         let id = self.id(vm);
         let claims: Vec<usize> =
-            [NEAR, FAR].into_iter().filter(|site| committed_claim(&states[*site], id).is_some()).collect();
+            [NEAR, FAR].into_iter().filter(|site| states[*site].vm(id).committed_claim().is_some()).collect();
         // After `cluster recover`, the sites settle the right to run as two sites do.
         if states.iter().any(|state| state.vm(id).is_right_unknown()) {
             return None;
         }
-        let (kind, site, line) = match states[HOME].vm(id).primary {
+        let (kind, site, line) = match states[HOME].vm(id).primary() {
             None => self.remedy_without_primary(vm, &claims)?,
             Some(_) if claims.is_empty() => self.remedy_without_failover(vm, &states[HOME], &states[FAR])?,
             Some(_) => {
                 let runs_at_home = self.runs_at(vm, HOME) > 0;
-                let is_undisputed = other_bars(&states[HOME], id).is_empty() && !runs_at_home;
+                let is_undisputed = states[HOME].vm(id).other_bars().is_empty() && !runs_at_home;
                 if is_undisputed && claims == [self.peer(vm, HOME)?] {
                     (Kind::FailBack, claims[0], "site failback VM --yes".to_owned())
                 } else {
@@ -141,11 +138,11 @@ impl History {
     fn remedy_without_failover(&self, vm: usize, home: &State, far: &State) -> Option<(Kind, usize, String)> {
         let (id, destination) = (self.id(vm), self.peer(vm, HOME)?);
         let keep_home = format!("site resolve --keep {} VM --yes", cap(HOME));
-        let is_overwritten = home.site.inbound.get(&id).is_some_and(|inbound| inbound.content != HomeContent::Old);
-        let (is_off, has_chain) = (self.runs_at(vm, HOME) == 0, live_chain(home, id).is_some());
+        let is_overwritten = home.vm(id).inbound().is_some_and(|inbound| inbound.content != HomeContent::Old);
+        let (is_off, has_chain) = (self.runs_at(vm, HOME) == 0, home.vm(id).live_chain().is_some());
         Some(if is_overwritten && is_off {
             (Kind::FailOver, destination, format!("site failover {} --yes", cap(HOME)))
-        } else if home.is_locked(id) {
+        } else if home.vm(id).is_locked() {
             (Kind::Choose, HOME, keep_home)
         } else if is_off {
             (Kind::Unprompted, HOME, "vm start VM".to_owned())
@@ -154,7 +151,7 @@ impl History {
             (kind, HOME, format!("site protect --to {} --move --extend-to {} --yes", cap(NEAR), cap(FAR)))
         } else if !has_chain {
             (Kind::Unprompted, HOME, format!("vm set VM --extend-to {}", cap(FAR)))
-        } else if extension(far, id).is_some_and(|row| row.mark.is_some()) {
+        } else if far.vm(id).extension().is_some_and(|row| row.mark.is_some()) {
             (Kind::ClearMark, FAR, keep_home)
         } else {
             return None;

@@ -49,7 +49,7 @@ impl RunContext<'_> {
                     );
                     advance(row, Progress { fault: Some(fault), ..cancelled }, None)
                 }
-                None if self.state.vm(row.vm).promotion.is_some_and(|failover| !failover.state.is_over()) => {
+                None if self.state.vm(row.vm).failover().is_some_and(|failover| !failover.state.is_over()) => {
                     let command = repeated_commands::cancel_command(self.state, row.vm);
                     let note = Some(format!(
                         "the VM was failed over by another command, so it keeps running; run {command} to stop it"

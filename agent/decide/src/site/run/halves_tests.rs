@@ -99,7 +99,7 @@ impl History {
         });
         for (number, vm) in VMS.into_iter().enumerate() {
             let runs = self.world.guests.map(|site| site[number].runs);
-            let is_branch = |at| self.world.state(at).vm(vm).promotion.is_some_and(|one| one.order.is_none());
+            let is_branch = |at| self.world.state(at).vm(vm).failover().is_some_and(|one| one.order.is_none());
             self.require(runs != [true; 2] || (self.has_failed_over && (0..2).any(is_branch)), "a VM runs twice")?;
             let may_run = number == 0 || self.both_run || self.has_failed_over;
             self.require(may_run || runs == [false; 2], "a VM that was off has started")?;
@@ -108,7 +108,7 @@ impl History {
     }
 
     fn has_run(&self, at: usize) -> bool {
-        !self.world.troubles.is_dead[at] && self.world.state(at).site.active().next().is_some()
+        !self.world.troubles.is_dead[at] && self.world.state(at).runs.active().next().is_some()
     }
 
     /// Advances time by `millis`, or until no run is active.
@@ -175,12 +175,20 @@ impl History {
     /// Checks that a command refused because of an active run advises `site cancel` only if that would succeed.
     fn check_refusals(&self) -> Result<(), Violation> {
         for at in (0..2).filter(|at| self.has_run(*at)) {
-            let refusal =
-                self.world.state(at).refuse_run(self.world.state(1 - at).cap().unwrap(), Goal::Drill).unwrap_err();
+            let refusal = self
+                .world
+                .state(at)
+                .vm_records()
+                .refuse_run(self.world.state(1 - at).cap().unwrap(), Goal::Drill)
+                .unwrap_err();
             let answer = self.world.clone().cancel(at);
             // The other site may have released the VMs a moment ago.
-            let is_known_here =
-                self.world.state(at).site.active().any(|(_, run)| self.world.state(at).refuse_released(run).is_err());
+            let is_known_here = self
+                .world
+                .state(at)
+                .runs
+                .active()
+                .any(|(_, run)| self.world.state(at).vm_records().refuse_released(run).is_err());
             if refusal.remedy.is_some_and(|remedy| remedy.contains("site cancel")) && is_known_here {
                 self.accepted("`site cancel`", answer)?;
             }
@@ -196,7 +204,7 @@ impl History {
                 let answer = other.world.fail_over(at);
                 other.accepted("`site failover`", answer)?;
                 other.has_failed_over = true;
-            } else if let Some((_, run)) = self.world.state(at).site.active().next() {
+            } else if let Some((_, run)) = self.world.state(at).runs.active().next() {
                 let holds = !run.arrives && run.taking_part().any(|row| row.progress.step >= RunStep::Stopping);
                 self.require(!holds, "a run keeps VMs off for ever")?;
                 let answer = other.world.cancel(at);
@@ -286,7 +294,7 @@ fn explore(scenario: Scenario) {
                 calm.world.pass(MINUTE / 2);
             }
         }
-        let ended = |at: usize| calm.world.state(at).site.runs.values().last().is_none_or(|run| !run.has_failed());
+        let ended = |at: usize| calm.world.state(at).runs.values().last().is_none_or(|run| !run.has_failed());
         assert_eq!(ended(0) && ended(1), scenario != Scenario::HalfMove, "{:?}", calm.world.story);
     }
     assert!(wrong.is_empty() && count >= 50, "in {count} histories: {wrong:#?}");

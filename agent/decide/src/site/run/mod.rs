@@ -23,7 +23,6 @@ use landfall_proto::model::{FailoverStep, Goal, Moment, Progress, PromotionState
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::departure_in;
-use landfall_store::state::imports::awaits_start;
 use landfall_vm::site::ADDRESSES_NOT_SET;
 
 use crate::codes;
@@ -119,14 +118,14 @@ pub struct RunContext<'a> {
 /// Returns the node to query for the status of a VM in `run`.
 pub fn node_to_query(state: &State, run: &SiteRun, row: &RunVm) -> Option<MemberId> {
     let vm = state.vm(row.vm);
-    let test_host = vm.test.filter(|_| run.goal == Goal::Drill).map(|test| test.node);
-    let running_host = vm.promotion.map(|promotion| promotion.holder).or_else(|| vm.primary?.sender);
-    let planned_host = || Some(state.member_named(row.progress.node.as_ref()?)?.id);
+    let test_host = vm.test().filter(|_| run.goal == Goal::Drill).map(|test| test.node);
+    let running_host = vm.failover().map(|promotion| promotion.holder).or_else(|| vm.primary()?.sender);
+    let planned_host = || Some(state.cluster.member_named(row.progress.node.as_ref()?)?.id);
     if run.goal == Goal::Restore {
         return planned_host();
     }
-    let writing_host = state.inbound_step(row.vm).and_then(|_| state.inbound_host(row.vm));
-    test_host.or(writing_host).or(running_host).or(vm.replica.map(|replica| replica.holder)).or_else(planned_host)
+    let writing_host = state.vm(row.vm).inbound_step().and_then(|_| state.vm(row.vm).inbound_host());
+    test_host.or(writing_host).or(running_host).or(vm.replica().map(|replica| replica.holder)).or_else(planned_host)
 }
 
 fn advance(row: &RunVm, progress: Progress, step: Option<FailoverStep>) -> Option<RunAction> {
@@ -189,20 +188,20 @@ impl RunContext<'_> {
 
     fn next_action(&self, row: &RunVm) -> Option<RunAction> {
         let (step, is_move) = (row.progress.step, self.run.goal.has_two_halves());
-        let unreversed = self.state.vm(row.vm).promotion.filter(|promotion| {
+        let unreversed = self.state.vm(row.vm).failover().filter(|promotion| {
             matches!(promotion.state, PromotionState::Running | PromotionState::Completed)
                 && Some(promotion.id) == row.progress.failover
         });
         match (step, unreversed) {
             _ if self.run.goal == Goal::Restore => self.handle_restore(row),
             _ if !self.run.arrives => self.handle_departure(row),
-            _ if self.state.inbound_step(row.vm).is_some() => self.handle_failback(row),
+            _ if self.state.vm(row.vm).inbound_step().is_some() => self.handle_failback(row),
             _ if self.run.is_moving_in(row) => self.handle_move_in(row),
             _ if is_move && step < RunStep::Starting => self.handle_arrival(row),
             (RunStep::Starting, _) => self.handle_starting(row),
             // The VM was already failed over to its home, so the run only restores its replication.
             (_, Some(promotion)) if is_move && promotion.order.is_none() => match promotion.state {
-                PromotionState::Running if !self.state.keeps_earlier_points(row.vm) => {
+                PromotionState::Running if !self.state.vm(row.vm).keeps_earlier_points() => {
                     advance(row, row.progress.clone(), Some(FailoverStep::Complete { id: promotion.id }))
                 }
                 _ => Some(RunAction::Reverse(row.vm)),
@@ -221,8 +220,8 @@ impl RunContext<'_> {
 
     /// Returns true if the run must wait until the other site has a recovery point of the VM.
     fn needs_reprotection(&self, row: &RunVm) -> bool {
-        let was_sent = self.state.rewound_under(row.vm).is_some() || self.state.primaries.contains(&row.vm);
-        let replicates_back = self.run.goal.has_two_halves() && !self.state.site.stays_failed_over(row.vm);
+        let was_sent = self.state.vm(row.vm).rewound_under().is_some() || self.state.vm(row.vm).primary().is_some();
+        let replicates_back = self.run.goal.has_two_halves() && !self.state.runs.stays_failed_over(row.vm);
         replicates_back || (self.run.goal == Goal::Rewind && was_sent)
     }
 
@@ -263,13 +262,13 @@ impl RunContext<'_> {
     /// Returns the action that changes the replica host if the plan chose a second copy's node for its free memory.
     fn switch_holder(&self, row: &RunVm) -> Option<RunAction> {
         let (replica, to) =
-            (self.state.replicas.get(&row.vm)?, self.state.member_named(row.progress.node.as_ref()?)?.id);
+            (self.state.vm(row.vm).replica()?, self.state.cluster.member_named(row.progress.node.as_ref()?)?.id);
         let is_due = to != replica.holder && replica.in_sync.contains(&to) && self.live.contains(&to);
         is_due.then_some(RunAction::HandOver(row.vm, to))
     }
 
     fn handle_waiting(&self, row: &RunVm) -> Option<RunAction> {
-        if let Some(promotion) = self.state.vm(row.vm).promotion.filter(|_| self.run.goal == Goal::Failover) {
+        if let Some(promotion) = self.state.vm(row.vm).failover().filter(|_| self.run.goal == Goal::Failover) {
             if row.progress.failover == Some(promotion.id) {
                 return self.restart_on_planned_host(row, promotion.holder);
             }
@@ -284,10 +283,10 @@ impl RunContext<'_> {
                     planned.map_or_else(|| failover_ended_error(row), |at| newer_data_error(self.state, row.vm, at)),
                 );
             }
-            if awaits_start(self.state, row.vm).is_some() && !self.is_boot_turn(row) {
+            if self.state.vm(row.vm).awaits_start().is_some() && !self.is_boot_turn(row) {
                 return None;
             }
-            let node = self.state.members.get(&promotion.holder).map(|member| member.node.clone());
+            let node = self.state.cluster.members.get(&promotion.holder).map(|member| member.node.clone());
             let (failover, point) = (Some(promotion.id), Some(promotion.point));
             return advance(row, Progress { failover, point, node, ..self.progress_at(row, RunStep::Starting) }, None);
         }
@@ -296,7 +295,7 @@ impl RunContext<'_> {
 
     /// Restarts a failed-over VM on the host that the plan chose, unless that is its current host, `holder`.
     fn restart_on_planned_host(&self, row: &RunVm, holder: MemberId) -> Option<RunAction> {
-        let to = self.state.member_named(row.progress.node.as_ref()?)?.id;
+        let to = self.state.cluster.member_named(row.progress.node.as_ref()?)?.id;
         if to == holder {
             self.start_on_holder(row)
         } else {
@@ -306,15 +305,15 @@ impl RunContext<'_> {
 
     /// Advances a failed-over VM to `Starting` on its current host.
     fn start_on_holder(&self, row: &RunVm) -> Option<RunAction> {
-        let holder = self.state.vm(row.vm).promotion?.holder;
-        let node = self.state.members.get(&holder).map(|member| member.node.clone());
+        let holder = self.state.vm(row.vm).failover()?.holder;
+        let node = self.state.cluster.members.get(&holder).map(|member| member.node.clone());
         advance(row, Progress { node, ..self.progress_at(row, RunStep::Starting) }, None)
     }
 
     /// Returns true if the VM is still being stopped in order to restart from the run's recovery point.
     fn is_rewinding(&self, row: &RunVm) -> bool {
         row.progress.failover.is_some()
-            && self.state.rewinds_to(row.vm).is_some_and(|to| Some(to) == row.progress.point)
+            && self.state.vm(row.vm).rewinds_to().is_some_and(|to| Some(to) == row.progress.point)
     }
 
     fn handle_starting(&self, row: &RunVm) -> Option<RunAction> {
@@ -325,9 +324,9 @@ impl RunContext<'_> {
             return self.update_obstacle(row, signs.fault.as_ref(), UNREACHABLE_MINUTES);
         }
         let vm = self.state.vm(row.vm);
-        let failover_id = vm.promotion.filter(|promotion| !promotion.state.is_over()).map(|promotion| promotion.id);
-        let failback_id = vm.primary.map(|_| departure_in(self.run, row.vm));
-        if ![failover_id, vm.test.map(|test| test.id), vm.lineage, failback_id].contains(&row.progress.failover) {
+        let failover_id = vm.failover().filter(|promotion| !promotion.state.is_over()).map(|promotion| promotion.id);
+        let failback_id = vm.primary().map(|_| departure_in(self.run, row.vm));
+        if ![failover_id, vm.test().map(|test| test.id), vm.lineage(), failback_id].contains(&row.progress.failover) {
             return self.fail(row, failover_ended_error(row));
         }
         let Some(signs) = self.signs.get(&row.vm) else {
@@ -344,12 +343,12 @@ impl RunContext<'_> {
             );
         }
         // Once this site is the VM's primary site, the VM's node no longer reports a failover step.
-        let is_off = vm.primary.is_some() && signs.running == Some(false);
+        let is_off = vm.primary().is_some() && signs.running == Some(false);
         if Step::of(&signs.step) != Some(Step::Stopped) && !is_off {
             return self.update_obstacle(row, signs.fault.as_ref(), ERROR_TIMEOUT_MINUTES);
         }
         let has_command = vm.spec().is_some_and(|spec| !spec.launch.command.is_empty());
-        if has_command && !row.progress.stays_off && !self.state.stays_off(row.vm) {
+        if has_command && !row.progress.stays_off && !self.state.vm(row.vm).stays_off() {
             return self.handle_unexpected_stop(row, signs);
         }
         let note = (!has_command).then(|| "the VM has no start command, so only its images are prepared".to_owned());
@@ -376,7 +375,7 @@ impl RunContext<'_> {
         };
         let booted = Progress { note, ..self.progress_at(row, RunStep::Booted) };
         let since = row.progress.since;
-        let (is_drill, proven) = (self.run.goal == Goal::Drill, self.state.site.proven.get(&row.vm));
+        let (is_drill, proven) = (self.run.goal == Goal::Drill, self.state.vm(row.vm).proven());
         let verdict = match &signs.guest {
             GuestSigns::Answers(proof) => {
                 let fault =

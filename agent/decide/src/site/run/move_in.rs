@@ -16,7 +16,7 @@ impl RunContext<'_> {
     pub(super) fn handle_move_in(&self, row: &RunVm) -> Option<RunAction> {
         let skip_move_in =
             |note| advance(row, Progress { note, stays_off: false, ..self.progress_at(row, RunStep::Finishing) }, None);
-        let promotion = self.state.vm(row.vm).promotion.filter(|failover| Some(failover.id) == row.progress.failover);
+        let promotion = self.state.vm(row.vm).failover().filter(|failover| Some(failover.id) == row.progress.failover);
         match promotion.map(|promotion| promotion.state) {
             Some(PromotionState::Running | PromotionState::Completed) => {}
             Some(PromotionState::Reversing) => return skip_move_in(None),

@@ -74,7 +74,7 @@ pub(super) fn peer_obstacle(remote: &Progress) -> Option<Refusal> {
 /// Returns the obstacle of `row` if it is flagged as stalled. If possible, adds how to continue without the VM.
 pub fn stalled_obstacle(state: &State, run: &SiteRun, row: &RunVm) -> Option<Refusal> {
     let mut obstacle = Recorded::of(&row.progress).filter(|recorded| recorded.is_stalled)?.cause;
-    if run.goal.has_two_halves() && run.taking_part().count() > 1 && state.refuse_released(run).is_ok() {
+    if run.goal.has_two_halves() && run.taking_part().count() > 1 && state.vm_records().refuse_released(run).is_ok() {
         let source_site = state.cap().filter(|_| !run.arrives).unwrap_or(&run.peer);
         let verb = if run.goal == Goal::Move { format!("failover {source_site}") } else { "failback".to_owned() };
         let skip_hint = format!(

@@ -19,7 +19,7 @@ fn refused(code: &str) -> Refusal {
 
 /// Whether a failback takes `vm` from this site.
 fn is_guest(vm: &VmRecord<'_>) -> bool {
-    !vm.is_home && (vm.is_failed_over() || (vm.primary.is_some() && vm.lineage.is_some()))
+    !vm.is_home() && (vm.is_failed_over() || (vm.primary().is_some() && vm.lineage().is_some()))
 }
 
 impl World {
@@ -31,7 +31,7 @@ impl World {
 
     fn half(&mut self, at: usize, goal: Goal, vms: &[VmId]) -> SiteRun {
         let row = |vm: &VmId| {
-            let (name, boot) = (self.state(at).vm(*vm).spec().unwrap().name.clone(), self.state(at).site.boot(*vm));
+            let (name, boot) = (self.state(at).vm(*vm).spec().unwrap().name.clone(), self.state(at).vm(*vm).boot());
             RunVm { vm: *vm, name, boot, progress: Progress::default() }
         };
         SiteRun {
@@ -62,18 +62,18 @@ impl World {
     /// `site failover` for this very site, or `site failback`. Returns the half that is yet to be committed.
     pub fn begin_arriving(&mut self, at: usize, goal: Goal) -> Result<(usize, SiteRun), Refusal> {
         self.story.push(format!("{goal:?} at {at}"));
-        self.state(at).refuse_run(self.state(1 - at).cap().unwrap(), goal)?;
+        self.state(at).vm_records().refuse_run(self.state(1 - at).cap().unwrap(), goal)?;
         self.is_linked().then_some(()).ok_or_else(|| refused("peer_unreachable"))?;
         let has_guests = VMS.iter().any(|vm| is_guest(&self.state(at).vm(*vm)));
         let at = if goal == Goal::Failback && !has_guests { 1 - at } else { at };
-        let leaves = |vm: VmRecord<'_>| if goal == Goal::Move { vm.primary.is_some() } else { is_guest(&vm) };
+        let leaves = |vm: VmRecord<'_>| if goal == Goal::Move { vm.primary().is_some() } else { is_guest(&vm) };
         let vms: Vec<VmId> = VMS.into_iter().filter(|vm| leaves(self.state(at).vm(*vm))).collect();
         vms.first().ok_or_else(|| refused("nothing_to_move"))?;
-        self.state(at).refuse_run(self.state(1 - at).cap().unwrap(), goal)?;
+        self.state(at).vm_records().refuse_run(self.state(1 - at).cap().unwrap(), goal)?;
         for vm in &vms {
             let stays = |one: &Refusal| one.code != "primary_runs" && Code::of(one) != Some(Code::NotYielded);
-            let blocker = match self.state(at).vm(*vm).promotion {
-                Some(promotion) if promotion.state.is_over() => State::not_final(promotion),
+            let blocker = match self.state(at).vm(*vm).failover() {
+                Some(promotion) if promotion.state.is_over() => landfall_store::state::not_final(promotion),
                 Some(_) => self.about(*vm).blockers(at).into_iter().find(stays),
                 None => self.about(*vm).given(at, Action::Planned).err(),
             };
@@ -90,8 +90,8 @@ impl World {
         self.is_linked().then_some(()).ok_or_else(|| refused("peer_unreachable"))?;
         let mut run = self.half(at, Goal::Failback, vms);
         for row in &mut run.vms {
-            let failover = self.state(at).vm(row.vm).promotion.map(|promotion| promotion.id);
-            let step = if self.state(at).may_move_in(row.vm) { RunStep::Waiting } else { RunStep::Finishing };
+            let failover = self.state(at).vm(row.vm).failover().map(|promotion| promotion.id);
+            let step = if self.state(at).vm(row.vm).may_move_in() { RunStep::Waiting } else { RunStep::Finishing };
             row.progress = Progress { step, failover, ..Progress::default() };
         }
         self.change(at, SiteChange::Begin(Box::new(run)))
@@ -110,10 +110,10 @@ impl World {
     pub fn cancel(&mut self, at: usize) -> Result<(), Refusal> {
         self.story.push(format!("CANCEL at {at}"));
         let state = self.state(at).clone();
-        let (number, run) = state.site.active().next().ok_or_else(|| refused("nothing_to_cancel"))?;
-        state.refuse_released(run)?;
+        let (number, run) = state.runs.active().next().ok_or_else(|| refused("nothing_to_cancel"))?;
+        state.vm_records().refuse_released(run)?;
         let asks = run.goal.has_two_halves() && run.arrives && self.is_linked();
-        if let Some((there, _)) = self.state(1 - at).site.half(state.cap().unwrap(), run.token).filter(|_| asks) {
+        if let Some((there, _)) = self.state(1 - at).runs.half(state.cap().unwrap(), run.token).filter(|_| asks) {
             self.change(1 - at, SiteChange::Cancel(there, None))?;
         }
         self.change(at, SiteChange::Cancel(number, None))
@@ -121,14 +121,14 @@ impl World {
 
     /// Returns the command that `site status` advises.
     pub fn due_for_site(&self, at: usize) -> Option<SiteAction> {
-        let (state, there) = (self.state(at), self.state(1 - at).found.clone().unwrap());
-        let failed_over = state.promotions.len() as u32;
+        let (state, there) = (self.state(at), self.state(1 - at).cluster.found.clone().unwrap());
+        let failed_over = state.vms.failovers.len() as u32;
         let peer = SitePeer {
             cluster: there.cluster,
             cap: there.cap,
             silent_since: (!self.is_linked()).then(|| UnixMillis(self.now).into()),
-            sent: state.primaries.len() as u32,
-            received: state.replicas.len() as u32 - failed_over,
+            sent: state.vms.primaries.len() as u32,
+            received: state.vms.replicas.len() as u32 - failed_over,
             failed_over,
             unprotected: Vec::new(),
             memory: Vec::new(),

@@ -81,7 +81,10 @@ impl RunContext<'_> {
 
     /// Decides whether to cancel the run or release all its VMs. Returns `None` once they are released.
     pub(super) fn cancel_or_release(&self) -> Option<RunAction> {
-        if !self.run.goal.has_two_halves() || self.run.moves_in() || self.state.refuse_released(self.run).is_err() {
+        if !self.run.goal.has_two_halves()
+            || self.run.moves_in()
+            || self.state.vm_records().refuse_released(self.run).is_err()
+        {
             return None;
         }
         let (peer, retry_remedy) = (&self.run.peer, "the VMs were not moved; repeat the command");
@@ -118,7 +121,7 @@ impl RunContext<'_> {
         if step >= RunStep::Released {
             return self.handle_given_back(row).or_else(|| self.handle_released(row));
         }
-        if step < RunStep::Stopping && vm.rival.is_some() {
+        if step < RunStep::Stopping && vm.rival().is_some() {
             return self.fail(
                 row,
                 run_error(
@@ -132,13 +135,13 @@ impl RunContext<'_> {
             let protecting = advance(row, self.progress_at(row, RunStep::Protecting), None);
             return if step == RunStep::Waiting { protecting } else { Some(RunAction::Reroute(row.vm)) };
         }
-        if self.state.leaves_in_rounds(self.run, row.vm) {
-            if self.state.outbound(row.vm).is_none() {
+        if self.state.vm_records().leaves_in_rounds(self.run, row.vm) {
+            if self.state.vm(row.vm).outbound().is_none() {
                 return self.fail(row, failover_ended_error(row));
             }
-        } else if let Some(promotion) = vm.promotion {
+        } else if let Some(promotion) = vm.failover() {
             let is_branch = promotion.state == PromotionState::Running && promotion.order.is_none();
-            let is_open = is_branch && !self.state.keeps_earlier_points(row.vm);
+            let is_open = is_branch && !self.state.vm(row.vm).keeps_earlier_points();
             if step == RunStep::Waiting || is_open {
                 let complete = is_open.then_some(FailoverStep::Complete { id: promotion.id });
                 return advance(row, self.progress_at(row, RunStep::Protecting), complete);
@@ -146,8 +149,8 @@ impl RunContext<'_> {
             if promotion.state != PromotionState::Reversing {
                 return Some(RunAction::Reverse(row.vm));
             }
-        } else if vm.primary.is_none()
-            || (step >= RunStep::Stopping && vm.departure.map(|other| other.id) != row.progress.failover)
+        } else if vm.primary().is_none()
+            || (step >= RunStep::Stopping && vm.departure().map(|other| other.id) != row.progress.failover)
         {
             return self.fail(row, failover_ended_error(row));
         }
@@ -157,7 +160,7 @@ impl RunContext<'_> {
     /// Advances a departing VM through preparation and, when its turn comes, shutdown.
     fn handle_shutdown(&self, row: &RunVm) -> Option<RunAction> {
         let step = row.progress.step;
-        let outbound = self.state.outbound(row.vm);
+        let outbound = self.state.vm(row.vm).outbound();
         let is_sent = outbound.map_or(self.state.vm(row.vm).is_sent(), |outbound| outbound.point.is_some());
         if let Some(overdue) = self.overdue_error(row) {
             return self.fail(row, overdue);
@@ -206,9 +209,9 @@ impl RunContext<'_> {
 
     /// Returns true if a VM in a failback has a home or replication target other than the run's peer.
     fn needs_reroute(&self, row: &RunVm) -> bool {
-        let destination = self.state.destination(row.vm).or(self.state.vm(row.vm).peer());
-        let targets_peer = [destination, self.state.home_of(row.vm)] == [Some(&self.run.peer); 2];
-        self.run.goal == Goal::Failback && self.state.has_vm_itself(row.vm) && !targets_peer
+        let destination = self.state.vm(row.vm).destination().or(self.state.vm(row.vm).peer());
+        let targets_peer = [destination, self.state.vm(row.vm).home()] == [Some(&self.run.peer); 2];
+        self.run.goal == Goal::Failback && self.state.vm(row.vm).has_vm_itself() && !targets_peer
     }
 
     /// Returns true if the VM may shut down. VMs stop in reverse boot order, and only if all of them could move now.
@@ -218,7 +221,7 @@ impl RunContext<'_> {
                 .peer_progress(other)
                 .is_some_and(|remote| remote.percent.is_some() || peer_obstacle(remote).is_some());
             self.signs.get(&other.vm).is_some_and(|signs| signs.is_sent)
-                && !(is_behind && self.state.outbound(other.vm).is_some())
+                && !(is_behind && self.state.vm(other.vm).outbound().is_some())
         };
         let are_sent = || self.run.taking_part().all(is_current);
         let mut later_rows = self.run.taking_part().filter(|other| other.boot.order > row.boot.order);
@@ -237,7 +240,7 @@ impl RunContext<'_> {
             matches!(remote.step, RunStep::Released | RunStep::Starting)
                 || (remote.step == RunStep::Failed && remote.point.is_some())
         });
-        if vm.primary.is_some() && vm.departure.is_none() && !was_taken {
+        if vm.primary().is_some() && vm.departure().is_none() && !was_taken {
             let message = format!("{} did not take over the VM, so the VM runs at this site again", self.run.peer);
             return self.fail(
                 row,
@@ -252,7 +255,7 @@ impl RunContext<'_> {
             return advance(row, mirror(&row.progress, remote, self.now), None);
         }
         // Time out quickly, so that this run does not block a failover from the site that just received the VMs.
-        let minutes = if vm.replica.is_some() { ERROR_TIMEOUT_MINUTES } else { UNREACHABLE_MINUTES };
+        let minutes = if vm.replica().is_some() { ERROR_TIMEOUT_MINUTES } else { UNREACHABLE_MINUTES };
         let missing_error = (*self.peer_run == PeerRun::Missing).then(|| failover_ended_error(row));
         self.fail(row, self.peer_silent_error(minutes).or(missing_error)?.remedy(status_remedy(row)))
     }
@@ -260,8 +263,8 @@ impl RunContext<'_> {
     /// Returns the next action for a VM at its destination site, up to the point where it may start.
     pub(super) fn handle_arrival(&self, row: &RunVm) -> Option<RunAction> {
         let (vm, step) = (self.state.vm(row.vm), row.progress.step);
-        let node = |member| self.state.members.get(&member).map(|member| member.node.clone());
-        match vm.promotion.filter(|other| other.order.is_some() || Some(other.id) == row.progress.failover) {
+        let node = |member| self.state.cluster.members.get(&member).map(|member| member.node.clone());
+        match vm.failover().filter(|other| other.order.is_some() || Some(other.id) == row.progress.failover) {
             Some(promotion) if step < RunStep::Released => {
                 let (failover, point, node) = (Some(promotion.id), Some(promotion.point), node(promotion.holder));
                 return advance(
@@ -290,7 +293,7 @@ impl RunContext<'_> {
             }
             RunStep::Waiting => advance(row, self.progress_at(row, RunStep::Protecting), None),
             RunStep::Protecting if remote.step >= RunStep::Prepared && vm.phase() == Phase::Receiving => {
-                let replica = vm.replica.filter(|replica| replica.handover.is_none())?;
+                let replica = vm.replica().filter(|replica| replica.handover.is_none())?;
                 let writing = Progress { node: node(replica.holder), ..self.progress_at(row, RunStep::Writing) };
                 self.switch_holder(row)
                     .or_else(|| self.switch_to_image_host(row))
@@ -304,7 +307,7 @@ impl RunContext<'_> {
             }
             _ => {
                 let local_fault =
-                    self.signs.get(&row.vm).and_then(|signs| signs.fault.as_ref()).filter(|_| vm.returning.is_some());
+                    self.signs.get(&row.vm).and_then(|signs| signs.fault.as_ref()).filter(|_| vm.returning().is_some());
                 self.update_obstacle(row, local_fault.or(peer_obstacle(remote).as_ref()), NO_TIMEOUT)
             }
         }
@@ -313,7 +316,7 @@ impl RunContext<'_> {
     /// Moves the replica back to the host of the VM's old images, if it was reassigned while that host was down. If the
     /// move times out, the VM gets new images.
     fn switch_to_image_host(&self, row: &RunVm) -> Option<RunAction> {
-        let (host, replica) = (old_images_host(self.state, row.vm, self.live)?, self.state.replicas.get(&row.vm)?);
+        let (host, replica) = (old_images_host(self.state, row.vm, self.live)?, self.state.vm(row.vm).replica()?);
         let is_hopeless = self.has_passed(row.progress.since, UNREACHABLE_MINUTES) && !replica.in_sync.contains(&host);
         let is_due = host != replica.holder && !is_hopeless;
         is_due.then_some(RunAction::HandOver(row.vm, host))
@@ -350,10 +353,10 @@ impl RunContext<'_> {
     pub(super) fn await_reprotection(&self, row: &RunVm) -> Option<RunAction> {
         let vm = self.state.vm(row.vm);
         match self.signs.get(&row.vm) {
-            _ if vm.primary.is_none() && vm.promotion.is_none() => self.fail(row, failover_ended_error(row)),
+            _ if vm.primary().is_none() && vm.failover().is_none() => self.fail(row, failover_ended_error(row)),
             // Nothing is sent until an operator has chosen a branch.
-            _ if vm.rival.is_some() => self.fail(row, failover_ended_error(row)),
-            Some(signs) if signs.is_sent && vm.primary.is_some() => {
+            _ if vm.rival().is_some() => self.fail(row, failover_ended_error(row)),
+            Some(signs) if signs.is_sent && vm.primary().is_some() => {
                 advance(row, self.progress_at(row, terminal_step(&row.progress)), None)
             }
             // The other site is reading the VM's old disks, which takes hours if they are large.
@@ -379,7 +382,7 @@ impl RunContext<'_> {
     /// keeps its obstacle, which tells both sites that the VM is not protected.
     fn finish_unprotected(&self, row: &RunVm, full: &Refusal) -> Option<RunAction> {
         let has_moved =
-            self.run.goal.has_two_halves() && !stays_here(self.run, row) && self.state.primaries.contains(&row.vm);
+            self.run.goal.has_two_halves() && !stays_here(self.run, row) && self.state.vm(row.vm).primary().is_some();
         let (recorded, since) = row.progress.obstacle.as_ref()?;
         if !has_moved || !is_same(recorded, full) || !self.has_passed(*since, ERROR_TIMEOUT_MINUTES) {
             return None;

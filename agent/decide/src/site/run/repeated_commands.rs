@@ -7,9 +7,6 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::imports::imported;
-use landfall_store::state::run_options::choices_of;
-use landfall_store::state::selftest::{active_real_runs, is_selftest_run};
 
 use crate::codes;
 use crate::site::run_view::goal_noun;
@@ -60,11 +57,16 @@ fn describe_difference(state: &State, run: &SiteRun, request: &RunSelection<'_>,
     // The destination site's record has no rows for the VMs that were left behind.
     let is_away = |vm: &VmId| {
         let vm = state.vm(*vm);
-        let would_come = vm.replica.is_some() || vm.is_leaving_or_branched();
-        run.goal == Goal::Failback && run.arrives && vm.is_home && vm.peer() == Some(&run.peer) && would_come
+        let would_come = vm.replica().is_some() || vm.is_leaving_or_branched();
+        run.goal == Goal::Failback && run.arrives && vm.is_home() && vm.peer() == Some(&run.peer) && would_come
     };
-    let away =
-        state.primaries.keys().chain(state.replicas.keys()).copied().filter(|vm| is_away(vm) && !is_selftest(*vm));
+    let away = state
+        .vms
+        .primaries
+        .keys()
+        .chain(state.vms.replicas.keys())
+        .copied()
+        .filter(|vm| is_away(vm) && !is_selftest(*vm));
     let mut affected_vms = run.vms.iter().map(|row| row.vm).chain(away).chain(request.only.iter().copied());
     let vms = affected_vms.find_map(|vm| {
         let name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
@@ -90,7 +92,7 @@ pub fn check_same_request(
     };
     let message =
         format!("a {} with different options is already under way (run {number}, which {why})", goal_noun(run.goal));
-    let remedy = match state.refuse_released(run) {
+    let remedy = match state.vm_records().refuse_released(run) {
         Ok(()) => format!(
             "wait for it to finish, or cancel it with `landfall site cancel {number}`; then repeat this command"
         ),
@@ -103,7 +105,7 @@ pub fn check_same_request(
 /// Returns the VM's current failover if `run` started it. A run also tracks failovers that existed before it.
 pub fn failover_started_by<'a>(state: &'a State, run: &SiteRun, row: &RunVm) -> Option<&'a Promotion> {
     let is_own = |entry: &&Promotion| Some(entry.id) == row.progress.failover && entry.started_at >= run.begun_at;
-    state.vm(row.vm).promotion.filter(is_own)
+    state.vm(row.vm).failover().filter(is_own)
 }
 
 /// Returns true if `run` may stop `vm`, which was already at this site, and restart it from the `--before` time.
@@ -113,14 +115,14 @@ pub fn may_rewind(state: &State, run: &SiteRun, vm: VmId) -> bool {
     let record = state.vm(vm);
     let is_final = |entry: &&Promotion| matches!(entry.state, PromotionState::Completed | PromotionState::Reversing);
     let since = record
-        .promotion
+        .failover()
         .filter(is_final)
         .map(|entry| entry.started_at)
-        .or(record.primary.map(|entry| entry.created_at));
+        .or(record.primary().map(|entry| entry.created_at));
     let is_requested = run.goal == Goal::Failover && run.options.before.is_some();
     is_requested
         && since.is_some_and(|since| since <= run.begun_at)
-        && (choices_of(state, run).may_run_twice || !state.is_recovered(vm))
+        && (state.runs.choices_of(run).may_run_twice || !state.vm(vm).is_recovered())
 }
 
 /// Returns an error if a VM was already failed over to this site at the `--before` time of `run`.
@@ -129,7 +131,7 @@ pub fn may_rewind(state: &State, run: &SiteRun, vm: VmId) -> bool {
 /// kept its bad data.
 pub fn already_failed_over_error(state: &State, run: &SiteRun) -> Option<Refusal> {
     let before = run.options.before.filter(|before| run.goal == Goal::Failover && *before <= run.begun_at)?;
-    let ran_here = |row: &&RunVm| state.vm(row.vm).promotion.is_some_and(|entry| entry.started_at < before);
+    let ran_here = |row: &&RunVm| state.vm(row.vm).failover().is_some_and(|entry| entry.started_at < before);
     let RunVm { vm, name, .. } = run.taking_part().find(ran_here)?;
     let before = Utc(before);
     let message =
@@ -144,7 +146,7 @@ pub fn cancel_command(state: &State, vm: VmId) -> String {
     let has_begun = |run: &SiteRun| {
         run.goal == Goal::Failover && run.row(vm).is_some_and(|row| failover_started_by(state, run, row).is_some())
     };
-    match state.site.runs.iter().find(|(_, run)| has_begun(run)) {
+    match state.runs.iter().find(|(_, run)| has_begun(run)) {
         Some((number, _)) => format!("`landfall site cancel {number}`"),
         None => format!("`landfall failover cancel {vm} --wait`"),
     }
@@ -160,18 +162,20 @@ fn has_open_work(state: &State, run: &SiteRun) -> bool {
 /// Returns true if this site would accept `site cancel` for `run`, and is not already cancelling it.
 pub fn can_cancel(state: &State, run: &SiteRun) -> bool {
     let is_cancelling = run.cancelled && run.ended_at.is_none();
-    !is_cancelling && has_open_work(state, run) && state.refuse_released(run).is_ok()
+    !is_cancelling && has_open_work(state, run) && state.vm_records().refuse_released(run).is_ok()
 }
 
 /// Returns the run that `site cancel` cancels. Without a `number`, only the latest real run is considered.
 pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRun), Refusal> {
     let is_cancellable = |run: &SiteRun| has_open_work(state, run);
-    let all = || state.site.runs.iter().map(|(number, run)| (*number, run));
-    let runs = || all().filter(|(_, run)| !is_selftest_run(state, run));
+    let all = || state.runs.iter().map(|(number, run)| (*number, run));
+    let runs = || all().filter(|(_, run)| !state.vm_records().is_selftest_run(run));
     // Skip finished drills, which may have been scheduled since and leave nothing to cancel.
     let last = || runs().filter(|(_, run)| run.goal != Goal::Drill).last();
-    let target = number
-        .map_or_else(|| active_real_runs(state).last().or_else(last), |number| all().find(|(at, _)| *at == number));
+    let target = number.map_or_else(
+        || state.vm_records().active_real_runs().last().or_else(last),
+        |number| all().find(|(at, _)| *at == number),
+    );
     target.filter(|(_, run)| is_cancellable(run)).ok_or_else(|| {
         let nothing_to_cancel = |message: String| Refusal::new(Class::NotFound, codes::NOTHING_TO_CANCEL, message);
         match (target, runs().filter(|(_, run)| is_cancellable(run)).last()) {
@@ -182,7 +186,7 @@ pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRu
                     Utc(run.begun_at)
                 ))
             }
-            _ if state.failovers().any(|vm| vm.is_failed_over() && imported(state, vm.id).is_some()) => {
+            _ if state.failovers().any(|vm| vm.is_failed_over() && state.vm(vm.id).imported().is_some()) => {
                 nothing_to_cancel("no site operation is under way, and an imported failover belongs to none".to_owned())
                     .remedy(
                         "to stop a VM and set its writes since the failover aside, run `landfall failover cancel VM`",

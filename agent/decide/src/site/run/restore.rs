@@ -69,9 +69,9 @@ impl RunContext<'_> {
         let vm = self.state.vm(row.vm);
         let step = RestoreStep::from_stored(row.progress.step);
         let signs = self.signs.get(&row.vm);
-        let sender = vm.primary.and_then(|primary| self.state.members.get(&primary.sender?));
-        let has_left = sender.map(|member| &member.node) != row.progress.node.as_ref() || vm.is_locked();
-        if vm.primary.is_none() || (has_left && step < RestoreStep::Writing) {
+        let sender = vm.primary().and_then(|primary| self.state.cluster.members.get(&primary.sender?));
+        let has_left = sender.map(|member| &member.node) != row.progress.node.as_ref() || vm.is_right_in_doubt();
+        if vm.primary().is_none() || (has_left && step < RestoreStep::Writing) {
             let remedy = format!("run `landfall vm show {}` to see the next step", row.vm);
             return self.fail(
                 row,
@@ -79,7 +79,7 @@ impl RunContext<'_> {
             );
         }
         // The other site neither serves the rest nor accepts a point, and a failback would wait for this run.
-        if vm.rival.is_some() {
+        if vm.rival().is_some() {
             return self.fail(row, self.failed_over_error(row, step));
         }
         if let Some(overdue) = self.overdue_error(row) {

@@ -7,9 +7,6 @@ use landfall_proto::message::rounds::UNSTORED;
 use landfall_proto::model::{FailoverStep, HomeContent, Loss, Progress, RunStep, RunVm, Side};
 use landfall_proto::planted::{self, Bug};
 use landfall_store::state::departure_in;
-use landfall_store::state::last_images::images_to_resume;
-use landfall_store::state::second_version::second_version;
-use landfall_store::state::takeover::refuse_takeover;
 
 use super::obstacles::peer_obstacle;
 use super::planned_move::PERCENT_STEP;
@@ -25,7 +22,7 @@ impl RunContext<'_> {
     pub(super) fn is_handed_back(&self, row: &RunVm) -> bool {
         let is_marked =
             self.peer_progress(row).is_some_and(|remote| remote.failover == Some(departure_in(self.run, row.vm)));
-        is_marked && self.state.inbound_step(row.vm) == Some(RunStep::Stopped)
+        is_marked && self.state.vm(row.vm).inbound_step() == Some(RunStep::Stopped)
     }
 
     /// Returns the next action at the home site for a VM that fails back in rounds, until the VM has started.
@@ -80,12 +77,17 @@ impl RunContext<'_> {
     /// Stops the VM's old copy and gives up this site's right to run it.
     fn yield_old_copy(&self, row: &RunVm, remote: &Progress) -> Option<RunAction> {
         let vm = self.state.vm(row.vm);
-        if let Some(rival) = vm.rival.filter(|rival| rival.keep != Some(Side::There)) {
+        if let Some(rival) = vm.rival().filter(|rival| rival.keep != Some(Side::There)) {
             let resolve = FailoverStep::Resolve { id: rival.id, keep: Side::There };
-            if let Some(second) = second_version(self.state, row.vm) {
+            if let Some(second) = self.state.vm(row.vm).second_version() {
                 return self.fail(row, second_version_error(self.state, row.vm, second));
             }
-            return match refuse_takeover(self.state, row.vm).and_then(|()| self.state.check_obeyed(row.vm, &resolve)) {
+            return match self
+                .state
+                .vm(row.vm)
+                .refuse_takeover()
+                .and_then(|()| self.state.vm(row.vm).check_obeyed(&resolve))
+            {
                 Ok(()) => advance(row, row.progress.clone(), Some(resolve)),
                 Err(why) => self.fail(row, why),
             };
@@ -94,7 +96,8 @@ impl RunContext<'_> {
             let obstacle = self.vm_error(row).or(peer_obstacle(remote));
             return self.update_obstacle(row, obstacle.as_ref(), NO_TIMEOUT);
         }
-        let node = self.state.members.get(&self.state.inbound_host(row.vm)?).map(|member| member.node.clone());
+        let node =
+            self.state.cluster.members.get(&self.state.vm(row.vm).inbound_host()?).map(|member| member.node.clone());
         advance(row, Progress { node, ..self.progress_at(row, RunStep::Writing) }, None)
     }
 
@@ -130,8 +133,7 @@ impl RunContext<'_> {
     }
 
     fn has_last_round(&self, row: &RunVm, remote: &Progress) -> bool {
-        let Some(HomeContent::Written(round)) = self.state.site.inbound.get(&row.vm).map(|inbound| inbound.content)
-        else {
+        let Some(HomeContent::Written(round)) = self.state.vm(row.vm).inbound().map(|inbound| inbound.content) else {
             return false;
         };
         remote.step == RunStep::Stopped && (Some(round.point) == remote.point || planted::is(Bug::LastRoundNotAwaited))
@@ -139,7 +141,7 @@ impl RunContext<'_> {
 
     fn accept_hand_back(&self, row: &RunVm) -> Option<RunAction> {
         let vm = self.state.vm(row.vm);
-        let step = match (vm.rival, vm.departure) {
+        let step = match (vm.rival(), vm.departure()) {
             // This branch comes from a later failover.
             (Some(rival), _) if !rival.yielded => return self.fail(row, failover_ended_error(row)),
             (Some(rival), _) => Some(FailoverStep::Merged { id: rival.id }),
@@ -153,7 +155,7 @@ impl RunContext<'_> {
     pub(super) fn handle_given_back(&self, row: &RunVm) -> Option<RunAction> {
         let vm = self.state.vm(row.vm);
         let fault = self.peer_progress(row)?.fault.clone().filter(|fault| fault.code == codes::GIVEN_BACK)?;
-        if row.progress.point?.sequence == UNSTORED && images_to_resume(self.state, row.vm, UNSTORED).is_none() {
+        if row.progress.point?.sequence == UNSTORED && self.state.vm(row.vm).images_to_resume(UNSTORED).is_none() {
             let message =
                 format!("{}, but the host that has the VM's images no longer holds its replica", fault.message);
             let remedy = format!(
@@ -164,7 +166,10 @@ impl RunContext<'_> {
             return self.fail(row, Refusal { message, ..fault }.remedy(remedy));
         }
         let promote = FailoverStep::Promote {
-            epoch: vm.replica.filter(|_| self.state.leaves_in_rounds(self.run, row.vm) && !vm.is_failed_over())?.epoch,
+            epoch: vm
+                .replica()
+                .filter(|_| self.state.vm_records().leaves_in_rounds(self.run, row.vm) && !vm.is_failed_over())?
+                .epoch,
             id: landfall_proto::model::PromotionId(!departure_in(self.run, row.vm).0),
             point: row.progress.point?,
             loss: Loss::default(),

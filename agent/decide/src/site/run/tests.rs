@@ -255,7 +255,7 @@ fn cancelled_site_failover_waits_five_minutes_for_a_vm_to_stop_then_reports_it_a
     let cancelled = Sites::new().given(1, Action::Unplanned).unwrap().given(1, Action::Cancel).unwrap();
     let ([_, state], vm) = (cancelled.states, VM);
     let mut run = run(Goal::Failover, vec![RunVm { vm, ..row(1, 5, RunStep::Cancelled) }]);
-    (run.cancelled, run.vms[0].progress.failover) = (true, state.vm(vm).promotion.map(|promotion| promotion.id));
+    (run.cancelled, run.vms[0].progress.failover) = (true, state.vm(vm).failover().map(|promotion| promotion.id));
     let at =
         |state: &State, run: &SiteRun, minutes| orders(state, run, &PeerRun::Missing, &GuestSigns::Unknown, minutes);
     assert_eq!(at(&State::default(), &run, 0), [RunAction::End], "it has stopped");

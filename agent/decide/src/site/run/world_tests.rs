@@ -69,7 +69,7 @@ impl World {
     /// Both VMs are protected at home. The last one is off unless `both_run`.
     pub fn new(both_run: bool) -> Self {
         let mut sites = Sites::new().and(VMS[1], "app");
-        sites.states.iter_mut().for_each(|state| state.level = Level::OWN);
+        sites.states.iter_mut().for_each(|state| state.cluster.level = Level::OWN);
         let at_home = [true, both_run].map(|runs| Guest { runs, is_wanted: runs, done_for: None, is_sent: true });
         let (owners, troubles) = Default::default();
         let guests = [at_home, Default::default()];
@@ -130,11 +130,11 @@ impl World {
     /// The node of the VM `number` takes its next step. Returns whether anything has changed.
     pub fn node_acts(&mut self, at: usize, number: usize) -> bool {
         let (vm, guest, before) = (VMS[number], self.guests[at][number], self.sites.states.clone());
-        if before[at].moves_in_as(vm).is_some() {
+        if before[at].vm(vm).moves_in_as().is_some() {
             self.move_in(at, number);
-            return guest != self.guests[at][number] || self.state(at).moves_in_as(vm).is_none();
+            return guest != self.guests[at][number] || self.state(at).vm(vm).moves_in_as().is_none();
         }
-        let steps = match before[at].vm(vm).primary {
+        let steps = match before[at].vm(vm).primary() {
             Some(_) => self.of_primary(at, number),
             None => self.of_replica(at, number),
         };
@@ -162,8 +162,8 @@ impl World {
     /// Whether the other site takes change sets of `vm`.
     fn flows(&self, at: usize, vm: VmId) -> bool {
         let there = self.state(1 - at);
-        let is_taken = there.vm(vm).phase() == Phase::Receiving && !there.site.awaits_start(vm);
-        self.is_linked() && is_taken && self.state(at).vm(vm).is_sent() && self.state(at).vm(vm).rival.is_none()
+        let is_taken = there.vm(vm).phase() == Phase::Receiving && !there.runs.awaits_start(vm);
+        self.is_linked() && is_taken && self.state(at).vm(vm).is_sent() && self.state(at).vm(vm).rival().is_none()
     }
 
     /// Changes the guest of a primary, or else returns the steps to try, each with its site.
@@ -171,7 +171,7 @@ impl World {
         use FailoverStep::*;
         let (id, [here, there]) = (VMS[number], [at, 1 - at].map(|at| self.state(at).clone()));
         let (vm, from, flows) = (here.vm(id), here.cap().unwrap().clone(), self.flows(at, id));
-        if let Some(primary) = vm.primary.filter(|primary| primary.sender.is_none()) {
+        if let Some(primary) = vm.primary().filter(|primary| primary.sender.is_none()) {
             let claim =
                 Command::ClaimSender { vm: id, member: Found::FOUNDER, epoch: primary.sender_epoch, down: false };
             self.commit(at, claim).unwrap();
@@ -179,11 +179,11 @@ impl World {
         }
         let (is_linked, troubles, guest) = (self.is_linked(), self.troubles, &mut self.guests[at][number]);
         guest.is_sent |= flows;
-        guest.runs |= guest.is_wanted && !here.is_locked(id);
+        guest.runs |= guest.is_wanted && !here.vm(id).is_locked();
         let mut steps = Vec::new();
-        if let Some(departure) = vm.departure {
-            let (order, answer) = (departure.order, there.hand_off(id, &from, departure.id, departure.order));
-            let (id, replica, is_preparing) = (departure.id, there.vm(id).replica, !vm.is_released());
+        if let Some(departure) = vm.departure() {
+            let (order, answer) = (departure.order, there.vm(id).hand_off(&from, departure.id, departure.order));
+            let (id, replica, is_preparing) = (departure.id, there.vm(id).replica(), !vm.is_released());
             match departure.state {
                 _ if guest.runs => guest.runs = troubles.is_stubborn && number == 1,
                 _ if is_preparing && guest.done_for != Some(id) => guest.done_for = flows.then_some(id),
@@ -196,7 +196,7 @@ impl World {
                     );
                 }
                 DepartureState::Released(point)
-                    if handover_request(&vm) == Some(HandOffRequest::Take)
+                    if handover_request(&vm, departure) == Some(HandOffRequest::Take)
                         && !(troubles.is_declined && number == 1) =>
                 {
                     steps
@@ -205,12 +205,14 @@ impl World {
                 _ => steps.push((1 - at, Decline { id, order, from })),
             }
         }
-        match vm.rival {
+        match vm.rival() {
             Some(&Rival { id, keep: Some(Side::There), yielded: false, .. }) => {
                 (guest.runs, guest.is_wanted) = (false, false);
                 steps.push((at, Yielded { id }));
             }
-            Some(rival) if is_linked && there.is_over(id, rival.id) => steps.push((at, Merged { id: rival.id })),
+            Some(rival) if is_linked && there.vm(id).is_failover_over(rival.id) => {
+                steps.push((at, Merged { id: rival.id }))
+            }
             Some(&Rival { id, keep: Some(Side::Here), .. }) => {
                 steps.push((1 - at, Abandon { id, decided_there: true }))
             }
@@ -228,18 +230,18 @@ impl World {
     /// The same for a replica.
     fn of_replica(&mut self, at: usize, number: usize) -> Vec<(usize, FailoverStep)> {
         use FailoverStep::*;
-        let (here, is_kept) = (self.state(at).clone(), self.state(1 - at).vm(VMS[number]).replica.is_some());
+        let (here, is_kept) = (self.state(at).clone(), self.state(1 - at).vm(VMS[number]).replica().is_some());
         let (vm, from) = (here.vm(VMS[number]), here.cap().unwrap().clone());
-        let Some(promotion) = vm.promotion.filter(|promotion| !promotion.state.is_over()) else {
+        let Some(promotion) = vm.failover().filter(|promotion| !promotion.state.is_over()) else {
             self.guests[at][number] = Guest::default();
-            let returned = vm.returning.map(|back| Returned { id: back.id });
+            let returned = vm.returning().map(|back| Returned { id: back.id });
             return returned
-                .or(vm.promotion.map(|over| Withdrawn { id: over.id }))
+                .or(vm.failover().map(|over| Withdrawn { id: over.id }))
                 .map(|step| (at, step))
                 .into_iter()
                 .collect();
         };
-        let (id, branch, start) = (promotion.id, promotion.order.is_none(), here.start_of(vm.id));
+        let (id, branch, start) = (promotion.id, promotion.order.is_none(), here.vm(vm.id).start());
         let mut steps = Vec::from_iter(branch.then(|| (1 - at, self.rival(at, vm.id))));
         let (is_linked, is_broken) = (self.is_linked(), self.troubles.is_broken && number == 1);
         let guest = &mut self.guests[at][number];
@@ -248,7 +250,7 @@ impl World {
         } else if guest.done_for == Some(id) && promotion.state == PromotionState::Reversing {
             let back = landfall_proto::model::Return { id, point: POINT, branch };
             steps.push((1 - at, Return { back, parent: promotion.parent, from }));
-            let is_under = self.sites.states[1 - at].lineage(vm.id) == Some(id);
+            let is_under = self.sites.states[1 - at].vm(vm.id).lineage() == Some(id);
             steps.extend((is_linked && is_kept && is_under).then_some((at, Reversed { id })));
         }
         guest.runs = guest.is_wanted;
@@ -258,8 +260,8 @@ impl World {
     fn signs(&self, at: usize, number: usize) -> Signs {
         let (vm, guest) = (self.state(at).vm(VMS[number]), self.guests[at][number]);
         let trouble = |code: &str| Some(run_error(code, "it fails", "mend it"));
-        let (step, fault) = match (vm.departure, vm.promotion) {
-            _ if guest.runs && (vm.departure.is_some() || self.state(at).moves_in_as(vm.id).is_some()) => {
+        let (step, fault) = match (vm.departure(), vm.failover()) {
+            _ if guest.runs && (vm.departure().is_some() || self.state(at).vm(vm.id).moves_in_as().is_some()) => {
                 (Step::Stopping, trouble("still_running").filter(|_| self.troubles.is_stubborn))
             }
             (Some(departure), _) if guest.done_for == Some(departure.id) => (Step::Held, None),
@@ -270,7 +272,7 @@ impl World {
             (_, Some(_)) => (if guest.runs { Step::Running } else { Step::Stopped }, None),
             _ => (Step::None, None),
         };
-        let unsent = trouble("not_sent").filter(|_| vm.is_sent() && vm.rival.is_none() && !self.flows(at, vm.id));
+        let unsent = trouble("not_sent").filter(|_| vm.is_sent() && vm.rival().is_none() && !self.flows(at, vm.id));
         Signs {
             step: step.word().to_owned(),
             running: Some(guest.runs),
@@ -284,10 +286,10 @@ impl World {
 
     /// The leader fetches the other site's half of the run. Returns true if it has changed.
     pub fn owner_asks(&mut self, at: usize) -> bool {
-        let Some((number, run)) = self.state(at).site.active().next() else { return false };
+        let Some((number, run)) = self.state(at).runs.active().next() else { return false };
         let known = self.owners[at].view.clone().filter(|(of, ..)| *of == number);
         let heard = known.as_ref().filter(|_| !self.is_linked()).map_or(self.now, |(.., heard)| *heard);
-        let other = match self.state(1 - at).site.half(self.state(at).cap().unwrap(), run.token) {
+        let other = match self.state(1 - at).runs.half(self.state(at).cap().unwrap(), run.token) {
             _ if !self.is_linked() => PeerRun::Silent(self.now - heard),
             Some((_, half)) => PeerRun::Half(Box::new(half.clone())),
             None => PeerRun::Missing,
@@ -299,7 +301,7 @@ impl World {
 
     fn decide<T>(&self, at: usize, number: u64, ask: impl FnOnce(&RunContext<'_>) -> T) -> Option<T> {
         let (state, signs) = (self.state(at), (0..2).map(|number| (VMS[number], self.signs(at, number))).collect());
-        let run = state.site.runs.get(&number).filter(|run| run.ended_at.is_none())?;
+        let run = state.runs.get(&number).filter(|run| run.ended_at.is_none())?;
         let view = self.owners[at].view.as_ref().filter(|(of, ..)| *of == number && run.goal.has_two_halves());
         let (other, live) = (view.map_or(&PeerRun::Silent(0), |(_, other, _)| other), [Found::FOUNDER].into());
         Some(ask(&RunContext {
@@ -315,7 +317,7 @@ impl World {
 
     /// The leader decides for each VM that has no pending action. Returns true if there are new actions.
     pub fn owner_decides(&mut self, at: usize) -> bool {
-        let Some((number, _)) = self.state(at).site.active().next() else { return false };
+        let Some((number, _)) = self.state(at).runs.active().next() else { return false };
         let mut orders = self.decide(at, number, |situation| situation.due_actions()).unwrap();
         let owner = &mut self.owners[at];
         orders.retain(|new| {
@@ -332,7 +334,7 @@ impl World {
         let (number, order) = orders.remove(place);
         let (vm, before) = (order.vm(), self.state(at).clone());
         if let Err(refusal) = self.carry_out(at, number, order) {
-            let row = vm.and_then(|vm| before.site.runs.get(&number)?.row(vm));
+            let row = vm.and_then(|vm| before.runs.get(&number)?.row(vm));
             if let Some(order) =
                 row.and_then(|row| self.decide(at, number, |situation| situation.handle_refusal(row, &refusal))?)
             {
@@ -345,7 +347,7 @@ impl World {
 
     fn carry_out(&mut self, at: usize, number: u64, order: RunAction) -> Result<(), Refusal> {
         let state = self.state(at).clone();
-        let Some(run) = state.site.runs.get(&number).filter(|run| run.ended_at.is_none()) else { return Ok(()) };
+        let Some(run) = state.runs.get(&number).filter(|run| run.ended_at.is_none()) else { return Ok(()) };
         let row = order.vm().map(|vm| run.row(vm).unwrap());
         let told = match &order {
             RunAction::Advance(vm, progress, _) => format!("{:?} of {}", progress.step, vm.0.as_u128()),
@@ -359,13 +361,13 @@ impl World {
             RunAction::End => return self.change(at, SiteChange::End(number)),
             RunAction::Advance(_, progress, step) => (*progress, step),
             RunAction::Start(vm) => {
-                let epoch = state.vm(vm).replica.ok_or_else(|| crate::vms::verb::no_replica_error(vm))?.epoch;
+                let epoch = state.vm(vm).replica().ok_or_else(|| crate::vms::verb::no_replica_error(vm))?.epoch;
                 let (id, if_died) = (self.fresh(), Default::default());
                 let promote = FailoverStep::Promote { epoch, id, point: POINT, loss: Loss::default(), if_died };
                 (row.unwrap().progress.at(RunStep::Starting, UnixMillis(self.now)), Some(promote))
             }
             RunAction::Reverse(vm) => {
-                let promotion = state.vm(vm).promotion;
+                let promotion = state.vm(vm).failover();
                 if let Some(id) = promotion.filter(|one| one.order.is_none()).map(|one| one.id) {
                     let silent = Refusal::new(Class::Unreachable, "peer_unreachable", "it does not answer");
                     self.is_linked().then_some(()).ok_or(silent)?;

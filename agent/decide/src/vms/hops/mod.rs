@@ -18,8 +18,7 @@ use landfall_proto::extension::{Chain, ChainState, ClaimReport};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::model::PromotionId;
 use landfall_store::State;
-use landfall_store::state::extension::choices::{committed_claim, is_chosen};
-use landfall_store::state::extension::{ChainRole, chain_role, extension, superseded_failovers};
+use landfall_store::state::ChainRole;
 
 pub use self::problems::{awaits_extension, findings, soften_third_site_findings};
 pub use self::site_advice::{amend_remedies, amend_site_steps};
@@ -73,14 +72,14 @@ enum Flow {
 /// Returns the status of a VM that has a third site, or that had one and still has problems with it.
 pub fn assess(facts: HopFacts<'_>) -> Option<Assessment> {
     let HopFacts { state, vm, captured_at, forwarder_error, .. } = facts;
-    let (row, role) = extension(state, vm).zip(chain_role(state, vm))?;
+    let (row, role) = state.vm(vm).extension().zip(state.vm(vm).chain_role())?;
     let own = ClaimReport {
-        claim: committed_claim(state, vm),
-        has_replica: state.replicas.contains(&vm) && !state.site.ended.contains(&vm),
+        claim: state.vm(vm).committed_claim(),
+        has_replica: state.vm(vm).replica().is_some() && !state.vm(vm).ended_at().is_some(),
         captured_at,
         mark: row.mark.map(|mark| mark.failover),
-        is_chosen: is_chosen(state, vm),
-        superseded: superseded_failovers(state, vm),
+        is_chosen: state.vm(vm).is_chosen(),
+        superseded: state.vm(vm).superseded_failovers(),
         fault: forwarder_error.cloned(),
         ..ClaimReport::empty(vm)
     };
@@ -155,14 +154,14 @@ impl ThreeSites<'_> {
     /// Returns the VM's replication interval.
     fn interval(&self) -> Duration {
         let record = self.facts.state.vm(self.facts.vm);
-        let frequency = record.primary.map(|primary| primary.frequency);
-        let frequency = frequency.or(record.replica.map(|replica| replica.frequency));
+        let frequency = record.primary().map(|primary| primary.frequency);
+        let frequency = frequency.or(record.replica().map(|replica| replica.frequency));
         Duration::from_secs(frequency.map_or(0, u32::from).into())
     }
 
     fn flow(&self) -> Flow {
         let Chain { near, far, state, .. } = self.chain;
-        let destination = self.facts.state.primaries.get(&self.facts.vm).map(|primary| &primary.to);
+        let destination = self.facts.state.vm(self.facts.vm).primary().map(|primary| &primary.to);
         let is_home = self.role == ChainRole::Home;
         match state {
             ChainState::Off => Flow::Off,
@@ -312,7 +311,7 @@ impl ThreeSites<'_> {
         hops.forwarding_error = self.forwarding_error().map(excerpt);
         hops.marked = self.report(far).is_some_and(|report| report.mark.is_some());
         if self.role == ChainRole::Far {
-            hops.holds = state.replaced_holds(vm, now).into_iter().map(|(point, _)| point).collect();
+            hops.holds = state.vm(vm).replaced_holds(now).into_iter().map(|(point, _)| point).collect();
         }
         (hops.fail_over_at, hops.advice) = self.failover_advice(hops.marked);
         hops

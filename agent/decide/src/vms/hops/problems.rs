@@ -11,8 +11,7 @@ use landfall_proto::extension::Chain;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::state::extension::home::{is_new_bar, other_bars};
-use landfall_store::state::extension::{ChainRole, extension, extensions, rule_extension};
+use landfall_store::state::ChainRole;
 
 use super::{Assessment, Flow, HopFacts, ThreeSites};
 use crate::codes;
@@ -61,7 +60,8 @@ impl ThreeSites<'_> {
         let conflict = self.chain.sites().into_iter().find(is_conflict);
         // An outage mark has its own finding.
         let mark = self.report(&self.chain.far).and_then(|report| report.mark).filter(|_| self.flow() != Flow::Off);
-        let site = other_bars(state, vm).iter().find(|bar| Some(bar.id) != mark).map(|bar| &bar.from).or(conflict)?;
+        let site =
+            state.vm(vm).other_bars().iter().find(|bar| Some(bar.id) != mark).map(|bar| &bar.from).or(conflict)?;
         let message = match conflict {
             Some(site) => format!("both this site and {site} have a version of the VM (split brain)"),
             None => format!("{site} has its own version of the VM (split brain), so the VM cannot start here"),
@@ -110,7 +110,7 @@ impl ThreeSites<'_> {
             let remedy = format!("if {near} is lost, run {give_up}, then `landfall site protect --to {far}` at {home}");
             return self.report(near).is_none().then(|| warning(codes::OUTAGE_MARKED, far, message, remedy));
         }
-        let is_unknown = self.role == ChainRole::Home && is_new_bar(state, vm, near, mark);
+        let is_unknown = self.role == ChainRole::Home && state.vm(vm).is_new_bar(near, mark);
         let message = match is_unknown {
             true => format!(
                 "{far} has recovery points of a failover at {near} that this site has no record of, so they may be newer \
@@ -118,7 +118,7 @@ impl ThreeSites<'_> {
             ),
             false => format!("the VM was failed over to {near}, which does not answer; {far} has what it wrote there"),
         };
-        let is_barred = other_bars(state, vm).iter().any(|bar| bar.id == mark);
+        let is_barred = state.vm(vm).other_bars().iter().any(|bar| bar.id == mark);
         let message = if is_barred { format!("{message}, and the VM cannot start here") } else { message };
         let stop = if self.claims(home) { format!("keep the VM shut off at {home} and ") } else { String::new() };
         let remedy = format!(
@@ -204,15 +204,17 @@ impl ThreeSites<'_> {
 /// Returns true if the protection rule should extend `vm`, provided that the VM replicates to the rule's site.
 pub fn awaits_extension(state: &State, vm: VmId) -> bool {
     let record = state.vm(vm);
-    let is_settled = record.is_home && !record.is_in_failover() && !is_selftest(vm);
-    is_settled && state.site.protects(vm) && extension(state, vm).is_none()
+    let is_settled = record.is_home() && !record.is_in_failover() && !is_selftest(vm);
+    is_settled && state.vm(vm).is_under_rule() && state.vm(vm).extension().is_none()
 }
 
 /// Returns the VMs that the protection rule should have extended, each with its problem.
 fn unextended_vms(state: &State) -> Vec<(String, Finding)> {
-    let Some((far, rule)) = rule_extension(state).zip(state.site.protection.as_ref()) else { return Vec::new() };
+    let Some((far, rule)) = state.peers.rule_extension().zip(state.peers.protection.as_ref()) else {
+        return Vec::new();
+    };
     let vms =
-        state.primaries.values().filter(|primary| primary.to == rule.to && awaits_extension(state, primary.vm.id));
+        state.vms.primaries.values().filter(|primary| primary.to == rule.to && awaits_extension(state, primary.vm.id));
     let problem = |vm: VmId| {
         let remedy = format!("run `landfall vm set {vm} --extend-to {far}`, which extends the VM or gives the reason");
         warning(codes::VM_NOT_EXTENDED, far, format!("the protection rule has not added the third site {far}"), remedy)
@@ -243,10 +245,10 @@ pub fn findings(state: &State, assessments: &[Assessment]) -> Vec<Finding> {
 
 /// Lowers the `findings` about the links to a site to warnings if no first hop needs that site. Keeps them sorted.
 pub fn soften_third_site_findings(state: &State, findings: &mut [Finding]) {
-    let is_in_chain = |site: &Fqdn| extensions(state).any(|(_, row)| row.chain.sites().contains(&site));
+    let is_in_chain = |site: &Fqdn| state.vm_records().extensions().any(|(_, row)| row.chain.sites().contains(&site));
     let is_needed = |site: &Fqdn| {
-        state.primaries.values().any(|primary| primary.to == *site)
-            || state.replicas.values().any(|replica| replica.primary == *site)
+        state.vms.primaries.values().any(|primary| primary.to == *site)
+            || state.vms.replicas.values().any(|replica| replica.primary == *site)
     };
     let lists =
         state.peers.values().map(|peer| &peer.list).filter(|list| is_in_chain(&list.cap) && !is_needed(&list.cap));

@@ -8,7 +8,6 @@ use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::state::selftest::active_real_runs;
 
 use super::Assessment;
 use crate::codes;
@@ -35,7 +34,7 @@ fn step_for_peer(
     let (_, step) = steps.iter().min_by_key(|(_, step)| step.need != Need::Due)?;
     let alike = steps.iter().filter(|(_, other)| other.sentence == step.sentence);
     let names: Vec<String> = alike.map(|(name, _)| (*name).clone()).collect();
-    let vm_count = state.primaries.keys().chain(state.replicas.keys()).filter(|vm| is_of_peer(**vm)).count();
+    let vm_count = state.vms.primaries.keys().chain(state.vms.replicas.keys()).filter(|vm| is_of_peer(**vm)).count();
     let others = usual.filter(|_| steps.len() < vm_count).map(|usual| format!(". For the other VMs, {usual}"));
     let sentence = match names.len() < vm_count {
         true => format!("{}: {}{}", summarize_names(&names), step.sentence, others.unwrap_or_default()),
@@ -58,7 +57,11 @@ fn step_for_peer(
 
 /// Replaces the next steps in `status` that a third site changes.
 pub fn amend_site_steps(state: &State, assessments: &[Assessment], vms: &[VmStatus], status: &mut SiteStatus) {
-    for peer in status.peers.iter_mut().filter(|peer| active_real_runs(state).all(|(_, run)| run.peer != peer.cap)) {
+    for peer in status
+        .peers
+        .iter_mut()
+        .filter(|peer| state.vm_records().active_real_runs().all(|(_, run)| run.peer != peer.cap))
+    {
         let usual = peer.next.as_ref().filter(|usual| usual.need != Need::Optional);
         let (site, sentence) = ((&peer.cap, peer.silent_since.is_some()), usual.map(|usual| usual.sentence.as_str()));
         if let Some(step) = step_for_peer(state, (assessments, vms), site, sentence) {

@@ -36,7 +36,7 @@ struct Site {
 impl Site {
     fn new(at: usize) -> Self {
         let (mut sites, mut third) = (Sites::at_level(landfall_proto::level::Level::OLDEST_LIVE), founded("third"));
-        third.level = landfall_proto::level::Level::OLDEST_LIVE;
+        third.cluster.level = landfall_proto::level::Level::OLDEST_LIVE;
         pair(&mut sites.states[at], &third);
         Self { sites, at, views: SiteViews::new(), captured_at: None }
     }
@@ -44,7 +44,7 @@ impl Site {
     /// Home, whose Near is `away.test` and whose Far is `third.test`.
     fn home() -> Self {
         let site = Self::new(0).after(ExtensionStep::Extend(name("third.test")));
-        let relationship = site.state().vm(VM).primary.unwrap().created_at;
+        let relationship = site.state().vm(VM).primary().unwrap().created_at;
         site.after(ExtensionStep::Activate(relationship))
     }
 

@@ -92,12 +92,12 @@ fn drill_adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
     // A VM that has moved here has no replica. Use a placeholder, of which only the adapters and peer site matter.
     let placeholder = |vm| placeholder_replica(state, vm, Found::FOUNDER, "default".parse().ok()?, Epoch::default());
     for row in run.taking_part() {
-        let Some(replica) = &state.replicas.get(&row.vm).cloned().or_else(|| placeholder(row.vm)) else { continue };
-        let observed = state.site.plans.get(&replica.vm.id).map_or(&[][..], |plan| &plan.profile.adapters);
+        let Some(replica) = &state.vm(row.vm).replica().cloned().or_else(|| placeholder(row.vm)) else { continue };
+        let observed = state.vm(replica.vm.id).plan().map_or(&[][..], |plan| &plan.profile.adapters);
         for adapter in plan_for_replica(state, replica).iter().map(|plan| plan.planned_adapter()) {
             let mac = adapter.mac.to_ascii_lowercase();
             let observed = observed.iter().find(|observed| observed.mac == mac);
-            let reported = state.site.guest_networks.get(&replica.vm.id).and_then(|reported| reported.adapter(&mac));
+            let reported = state.vm(replica.vm.id).guest_network().and_then(|reported| reported.adapter(&mac));
             let mut addressing = adapter.network;
             reported
                 .iter()
@@ -127,7 +127,7 @@ impl TestNetworks {
     pub(super) async fn connect_vm(&self, node: &Node, vm: VmId, test: PromotionId) -> Result<bool, Refusal> {
         let state = node.state();
         let includes_test = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.failover == Some(test));
-        let drill = state.site.active().find(|(_, run)| run.goal == Goal::Drill && includes_test(run));
+        let drill = state.runs.active().find(|(_, run)| run.goal == Goal::Drill && includes_test(run));
         let Some(((_, run), service)) = drill.zip(node.config.vm_service.as_ref()) else { return Ok(false) };
         let socket = cable::socket(&service.path);
         if UnixStream::connect(&socket).await.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
@@ -164,7 +164,7 @@ impl TestNetworks {
 
     /// Drops the networks of drills that have ended.
     pub(in crate::failover) fn prune_ended(&self, state: &State) {
-        self.0.lock().retain(|token, _| state.site.active().any(|(_, run)| run.token == *token));
+        self.0.lock().retain(|token, _| state.runs.active().any(|(_, run)| run.token == *token));
     }
 
     /// Delivers frames that another host has forwarded.
@@ -222,7 +222,7 @@ async fn forward_to_hosts(node: Node, drill: PromotionId, mut queued: mpsc::Rece
             frames.push(next);
         }
         let (state, live) = (node.state(), member_view::liveness(&node));
-        let test_hosts = state.failovers().filter_map(|vm| Some(vm.test?.node));
+        let test_hosts = state.failovers().filter_map(|vm| Some(vm.test()?.node));
         let others: BTreeSet<_> =
             test_hosts.filter(|member| *member != node.me && live.get(member) == Some(&true)).collect();
         let question = rpc::member_done(MemberRequest::Frames(drill, frames));

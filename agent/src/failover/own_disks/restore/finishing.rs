@@ -29,7 +29,7 @@ impl Restores {
         }
         self.check_definition(job).await?;
         self.end_writing(vm, job.record.token).await?;
-        let Some(primary) = self.node.state().primaries.get(&vm).cloned() else { return Ok(()) };
+        let Some(primary) = self.node.state().vm(vm).primary().cloned() else { return Ok(()) };
         self.senders.end_wait_behind(vm).await?;
         // If this fails, `resume_protection` repeats it.
         _ = timeout(PEER_DEADLINE, self.report_finished(&primary, job.record.target)).await;

@@ -13,7 +13,6 @@ use landfall_replica::home::restore::Recovering;
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::unchanged::Volumes;
-use landfall_store::state::run_options::committed_choices;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -42,7 +41,7 @@ impl Restores {
     /// Makes the plan that the earlier steps of `restore` would have left, if an old version has run those.
     pub(super) async fn plan_again_if_first_format(&self, restore: &Restore) -> Result<(), Refusal> {
         let (state, step) = (self.node.state(), RestoreStep::from_stored(restore.progress.step));
-        let is_old = state.site.runs.get(&restore.number).is_some_and(|run| committed_choices(&state, run).is_none());
+        let is_old = state.runs.get(&restore.number).is_some_and(|run| state.runs.committed_choices(run).is_none());
         let is_planned = matches!(step, RestoreStep::Stopping | RestoreStep::Fetching);
         let Some(target) = restore.progress.point.filter(|_| is_old && is_planned) else { return Ok(()) };
         let job = match self.current_job(restore).await {
@@ -90,7 +89,7 @@ impl Restores {
     /// The old file is deleted last, so a crash repeats the conversion. The undo point exists already, but no longer
     /// describes the images, so the new plan has none.
     async fn convert_plan(&self, vm: VmId, plan: FirstPlan) -> Result<(), Refusal> {
-        let primary = self.node.state().primaries.get(&vm).cloned().ok_or_else(restore_ended_error)?;
+        let primary = self.node.state().vm(vm).primary().cloned().ok_or_else(restore_ended_error)?;
         let (_, wanted) = self.request_point(&primary, Some(plan.to)).await?;
         let mut record = RestoreRecord::empty(plan.token, plan.to, Objections::new());
         for disk in plan.disks {

@@ -12,7 +12,7 @@ use crate::node::replication::half_written::is_half_written;
 
 impl Restores {
     pub(in crate::failover) async fn reconcile_lock(&self, vm: VmId) -> Result<(), Refusal> {
-        if !self.node.state().is_locked(vm) {
+        if !self.node.state().vm(vm).is_locked() {
             self.node.proposer.commit(Command::Probe).await?;
             boot::commit_saved(&self.node, vm).await?;
         }
@@ -20,7 +20,7 @@ impl Restores {
             self.complete_lost_restore(vm).await?;
         }
         let state = self.node.state();
-        let stays_half_written = is_half_written(&self.node, vm) && !state.replicas.contains(&vm);
+        let stays_half_written = is_half_written(&self.node, vm) && !state.vm(vm).replica().is_some();
         self.set_lock(vm, stays_half_written || is_barred(&state, vm, self.node.me)).await
     }
 

@@ -29,7 +29,6 @@ use landfall_proto::message::rewind::Which;
 use landfall_proto::model::{Command, Label, PointName, Primary, Progress, PromotionId, RunChoices, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::run_options::choices_of;
 use landfall_vm::service::{VmReport, VmState};
 
 use crate::codes;
@@ -57,13 +56,13 @@ pub(in crate::failover) struct Restore {
 
 impl Restore {
     pub(in crate::failover) fn from_state(state: &State, vm: VmId) -> Option<Self> {
-        let (number, run, row) = state.site.restore_of(vm)?;
+        let (number, run, row) = state.runs.restore_of(vm)?;
         Some(Self {
             number,
             token: run.token,
-            primary: state.primaries.get(&vm)?.clone(),
+            primary: state.vm(vm).primary()?.clone(),
             progress: row.progress.clone(),
-            choices: choices_of(state, run),
+            choices: state.runs.choices_of(run),
         })
     }
 
@@ -78,7 +77,7 @@ impl Restore {
     }
 
     fn is_current(&self, state: &State) -> bool {
-        let committed = state.site.restore_of(self.vm());
+        let committed = state.runs.restore_of(self.vm());
         committed.is_some_and(|(number, _, row)| (number, row.progress.step) == (self.number, self.progress.step))
     }
 }
@@ -121,7 +120,7 @@ impl Restores {
         let next = match RestoreStep::from_stored(progress.step) {
             RestoreStep::Preparing => {
                 Box::pin(self.prepare_restore(restore)).await?;
-                let has_pending_start = self.node.state().site.debts.contains(&vm);
+                let has_pending_start = self.node.state().vm(vm).pending_start().is_some();
                 let stays_off = self.local.primary_report(vm).await?.state != VmState::Running && !has_pending_start;
                 Progress { stays_off, ..progress_at(RestoreStep::Stopping) }
             }

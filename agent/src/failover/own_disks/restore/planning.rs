@@ -238,7 +238,7 @@ impl Restores {
         notes.extend(self.disks.other_definitions_note(report.vm.id, plan).await);
         let actions = plan.actions.clone();
         notes.extend(blocking(move || scattering_warnings(&actions)).await?);
-        if report.state != VmState::Running && !self.node.state().site.debts.contains(&report.vm.id) {
+        if report.state != VmState::Running && !self.node.state().vm(report.vm.id).pending_start().is_some() {
             notes.push(
                 "the VM is shut off and stays off after the restore; run `landfall vm start` to start it".to_owned(),
             );

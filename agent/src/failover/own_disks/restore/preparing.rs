@@ -88,7 +88,7 @@ impl Restores {
         check_measured(report)?;
         let damaged = self.disks.damaged_disks(report).await?;
         if let Some(why) = damaged.values().next().cloned() {
-            if !self.node.vms.defines_vms().await? || self.node.state().site.transient.contains(&vm) {
+            if !self.node.vms.defines_vms().await? || self.node.state().vm(vm).is_transient() {
                 let remedy = format!(
                     "Landfall cannot change this VM's definition; to start the VM at {0} instead, run `landfall \
                      failover unplanned {vm}` at {0}",
@@ -171,7 +171,7 @@ impl Restores {
         choices: &RunChoices,
     ) -> Result<Vec<String>, Refusal> {
         let state = self.node.state();
-        let primary = state.primaries.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        let primary = state.vm(vm).primary().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
         let report = self.local.primary_report(vm).await?;
         let damaged = self.check_restorable(primary, &report, choices).await?;
         let fate = if choices.discard_damaged { "will be deleted" } else { "will be kept" };

@@ -190,7 +190,7 @@ impl Restores {
         })
         .await?;
         let state = self.node.state();
-        if let Some(primary) = state.primaries.get(&vm).filter(|_| state.site.restore_of(vm).is_none()) {
+        if let Some(primary) = state.vm(vm).primary().filter(|_| state.runs.restore_of(vm).is_none()) {
             // If this fails, the pin expires later.
             _ = timeout(
                 PEER_DEADLINE,

@@ -49,7 +49,7 @@ impl Restores {
     /// since. While the VM is failed over, the plan waits for a failback to discard it, or for the failover to end.
     pub(in crate::failover) fn can_complete_restore(&self, vm: VmId) -> bool {
         let state = self.node.state();
-        state.site.half_restored.contains(&vm) && state.vm(vm).rival.is_none() && self.has_record(vm)
+        state.vm(vm).is_half_restored() && state.vm(vm).rival().is_none() && self.has_record(vm)
     }
 
     /// Finishes a restore that is gone from the committed state, for example after `cluster recover`. Half-written
@@ -57,7 +57,7 @@ impl Restores {
     pub(in crate::failover) async fn complete_lost_restore(&self, vm: VmId) -> Result<(), Refusal> {
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        if state.site.restore_of(vm).is_some() || state.replicas.contains(&vm) || state.site.inbound.contains(&vm) {
+        if state.runs.restore_of(vm).is_some() || state.vm(vm).replica().is_some() || state.vm(vm).inbound().is_some() {
             return Ok(());
         }
         if is_half_written(&self.node, vm) {
@@ -67,7 +67,7 @@ impl Restores {
             self.local.wait_until_stopped(vm).await?;
             self.write_saved_plan(vm, None).await?;
         }
-        if state.site.half_restored.contains(&vm) {
+        if state.vm(vm).is_half_restored() {
             self.node.proposer.commit_change(SiteChange::Unbar(vm)).await?;
         }
         self.clear_restore(vm).await
@@ -81,7 +81,7 @@ impl Restores {
         }
         self.close_job(vm).await?;
         let (folder, log) = (restore_dir(&self.node, vm), self.disks.log_path(vm));
-        let failback_record = self.node.state().site.inbound.get(&vm).map(|inbound| record_name(inbound.id));
+        let failback_record = self.node.state().vm(vm).inbound().map(|inbound| record_name(inbound.id));
         blocking(move || {
             // Under an older version, the failback may have begun its own log already.
             if failback_record.is_none_or(|name| !folder.join(name).exists()) {
@@ -103,8 +103,8 @@ impl Restores {
     /// Returns true if a restore ended before it locked `vm` and left files behind. Unlocking the VM again deletes
     /// them.
     pub(in crate::failover) fn has_leftover_log(&self, state: &State, vm: VmId) -> bool {
-        let is_over = state.site.restore_of(vm).is_none() && !state.site.is_being_restored(vm);
-        is_over && state.primaries.contains(&vm) && self.has_record(vm)
+        let is_over = state.runs.restore_of(vm).is_none() && !state.vm(vm).is_being_restored();
+        is_over && state.vm(vm).primary().is_some() && self.has_record(vm)
     }
 
     /// Releases a restore's images and deletes its files. Must run before `vm` is unlocked, which can start it.
@@ -112,16 +112,16 @@ impl Restores {
         let folder = restore_dir(&self.node, vm);
         let state = self.node.state();
         // A restarted agent unlocks the VM even while a restore is prefetching. Keep that restore's log.
-        let is_prefetching = state.site.restore_of(vm).is_some_and(|(.., row)| row.progress.step == RunStep::Waiting);
+        let is_prefetching = state.runs.restore_of(vm).is_some_and(|(.., row)| row.progress.step == RunStep::Waiting);
         if !folder.exists() || is_prefetching {
             return Ok(());
         }
         // If the VM has left this site, its old disks are blocked by other means.
-        if is_half_written(&self.node, vm) && !state.replicas.contains(&vm) {
+        if is_half_written(&self.node, vm) && !state.vm(vm).replica().is_some() {
             return Err(half_written_error(vm));
         }
         self.close_job(vm).await?;
-        if state.primaries.contains(&vm) {
+        if state.vm(vm).primary().is_some() {
             self.disks.release_images(vm).await?;
         }
         let log = self.disks.log_path(vm);

@@ -45,7 +45,7 @@ struct OpenTarget {
 
 /// Returns true while the restore `token` is active, or half-written images still need its data.
 pub(super) fn is_restore_needed(state: &State, vm: VmId, token: PromotionId) -> bool {
-    state.site.restore_of(vm).is_some_and(|(_, run, _)| run.token == token) || state.site.half_restored.contains(&vm)
+    state.runs.restore_of(vm).is_some_and(|(_, run, _)| run.token == token) || state.vm(vm).is_half_restored()
 }
 
 pub(super) fn disks_changed_error() -> Refusal {
@@ -72,7 +72,7 @@ impl Restores {
 
     async fn open_target(&self, job: &RestoreJob) -> Result<OpenTarget, Refusal> {
         let (vm, token) = (job.vm, job.record.token);
-        let primary = self.node.state().primaries.get(&vm).cloned().ok_or_else(restore_ended_error)?;
+        let primary = self.node.state().vm(vm).primary().cloned().ok_or_else(restore_ended_error)?;
         let opening = async {
             // Another host may hold the replica by now.
             self.request_point(&primary, Some(job.record.target)).await?;

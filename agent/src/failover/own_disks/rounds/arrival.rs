@@ -65,7 +65,7 @@ impl Failbacks {
         };
         let last_round = failback.disks.lock().holds().cloned();
         let refused = std::fs::read(&markers.refused).ok().and_then(|why| serde_json::from_slice(&why).ok());
-        let refused = match refused.filter(|_| self.node.state().inbound_step(vm).is_some()) {
+        let refused = match refused.filter(|_| self.node.state().vm(vm).inbound_step().is_some()) {
             None => self.define_and_start(&failback, last_round.as_ref(), &markers).await?,
             refused => refused,
         };
@@ -140,7 +140,7 @@ impl Failbacks {
 
     /// Returns true if `vm` arrives through a regular failback, so the other site can restart it if the start fails.
     pub(super) fn was_handed_back(&self, vm: VmId) -> bool {
-        self.node.state().site.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback)
+        self.node.state().runs.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failback)
     }
 
     async fn define_vm(
@@ -156,7 +156,7 @@ impl Failbacks {
         self.check_before_start(failback).await?;
         let uses = file_uses(&self.node, vm).await;
         let point = last_round.map(|last_round| last_round.point.clone());
-        let relationship = self.node.state().primaries.get(&vm).map(|primary| primary.created_at).unwrap_or_default();
+        let relationship = self.node.state().vm(vm).primary().map(|primary| primary.created_at).unwrap_or_default();
         let sender_folder = self.senders.sender_folder(vm);
         let close_disks = failback.with_disks(move |disks| {
             disks.drop_round()?;
@@ -228,13 +228,13 @@ impl Failbacks {
     async fn start_at_home(&self, failback: &FailbackDisks, markers: &MarkerFiles) -> Result<(), Refusal> {
         let vm = failback.vm;
         let mut states = self.node.consensus.watch_state();
-        drop(states.wait_for(|state| state.inbound_step(vm) != Some(RunStep::Released)).await);
+        drop(states.wait_for(|state| state.vm(vm).inbound_step() != Some(RunStep::Released)).await);
         let state = self.node.state();
         let should_start = state
-            .site
+            .runs
             .run_of(vm)
             .is_some_and(|(_, row)| row.progress.step == RunStep::Starting && !row.progress.stays_off);
-        if !should_start || state.vm(vm).is_locked() || is_half_written(&self.node, vm) {
+        if !should_start || state.vm(vm).is_right_in_doubt() || is_half_written(&self.node, vm) {
             return Ok(());
         }
         vm_locations::refuse_running_elsewhere(&self.node, vm, Duration::ZERO).await?;

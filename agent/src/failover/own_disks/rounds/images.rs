@@ -62,13 +62,13 @@ impl Failbacks {
             return Err(Refusal::new(Class::Refused, codes::NOT_SUPPORTED, "the host's VM service cannot define VMs"));
         }
         let state = self.node.state();
-        if state.site.transient.contains(&vm) {
+        if state.vm(vm).is_transient() {
             return Err(unusable_image_error(
                 "the VM is transient, so its definition is lost whenever it stops".to_owned(),
             ));
         }
         // Once writing has started, only further rounds can complete the disks.
-        let has_begun = state.site.inbound.get(&vm).is_some_and(|inbound| inbound.content != HomeContent::Old);
+        let has_begun = state.vm(vm).inbound().is_some_and(|inbound| inbound.content != HomeContent::Old);
         if has_begun || wanted.is_empty() {
             return self.reject_temporary_disks(vm, &wanted);
         }
@@ -335,7 +335,7 @@ impl Failbacks {
             && self.disks.write_states.lock().get(&vm).is_none_or(|write_state| write_state.status.fault.is_none());
         // Once the VM is stopping, attempting the real start is quicker than another check.
         if (is_unchanged && self.was_admitted_recently(vm))
-            || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping)
+            || self.node.state().vm(vm).inbound_step() >= Some(RunStep::Stopping)
         {
             self.disks.update_state(vm, |write_state| write_state.status.fault = None);
             return Ok(());

@@ -103,7 +103,7 @@ pub(super) fn record_name(id: PromotionId) -> String {
 
 impl Failbacks {
     fn inbound(&self, vm: VmId) -> Result<Inbound, Refusal> {
-        self.node.state().site.inbound.get(&vm).copied().ok_or_else(run_ended_error)
+        self.node.state().vm(vm).inbound().copied().ok_or_else(run_ended_error)
     }
 
     async fn commit_home_step(&self, vm: VmId, step: HomeStep) -> Result<(), Refusal> {
@@ -144,7 +144,7 @@ impl Failbacks {
         self.complete_round(vm).await?;
         let started_at = Instant::now();
         match Box::pin(self.run_next_round(vm, started_at)).await {
-            _ if !self.node.state().fetches_rounds(vm) => return Ok(()),
+            _ if !self.node.state().vm(vm).fetches_rounds() => return Ok(()),
             // The round's recovery point is gone, so the next round uses a newer one.
             Err(why) if why.code == codes::RUN_MOVED_ON => return Ok(()),
             done => done.inspect_err(|_| {
@@ -155,7 +155,7 @@ impl Failbacks {
         let is_short = started_at.elapsed() < SHORT_ROUND_LIMIT;
         self.disks
             .update_state(vm, |write_state| write_state.status.written_percent = Some(if is_short { 100 } else { 99 }));
-        let vm_runs = |state: &State| matches!(state.inbound_step(vm), Some(RunStep::Writing | RunStep::Prepared));
+        let vm_runs = |state: &State| matches!(state.vm(vm).inbound_step(), Some(RunStep::Writing | RunStep::Prepared));
         if !vm_runs(&self.node.state()) {
             sleep(FINAL_ROUND_DELAY).await;
         } else if is_short {
@@ -166,10 +166,10 @@ impl Failbacks {
 
     async fn run_next_round(&self, vm: VmId, started_at: Instant) -> Result<(), Refusal> {
         let failback = self.open_failback_disks(vm).await?;
-        let primary = self.node.state().primaries.get(&vm).filter(|_| self.node.state().fetches_rounds(vm)).cloned();
+        let primary = self.node.state().vm(vm).primary().filter(|_| self.node.state().vm(vm).fetches_rounds()).cloned();
         let session = self
             .disks
-            .open_session(&primary.ok_or_else(run_ended_error)?, move |state| state.fetches_rounds(vm))
+            .open_session(&primary.ok_or_else(run_ended_error)?, move |state| state.vm(vm).fetches_rounds())
             .await?;
         let point = open_point(&failback, session.clone(), None).await?;
         let mut active_round = ActiveRound { rounds: failback, point, session, begun: started_at };
@@ -179,7 +179,7 @@ impl Failbacks {
             // Reading another image can take hours, during which the VM must not be off.
             Err(why)
                 if why.code != codes::IMAGES_REDEFINED
-                    || self.node.state().inbound_step(vm) >= Some(RunStep::Stopping) =>
+                    || self.node.state().vm(vm).inbound_step() >= Some(RunStep::Stopping) =>
             {
                 return Err(why);
             }
@@ -296,8 +296,8 @@ impl Failbacks {
     fn has_log_of_other_vm(&self, vm: VmId) -> bool {
         let state = self.node.state();
         let is_logging =
-            |other: &VmId| *other != vm && state.fetches_rounds(*other) && self.disks.log_path(*other).exists();
-        state.site.inbound.keys().any(is_logging)
+            |other: &VmId| *other != vm && state.vm(*other).fetches_rounds() && self.disks.log_path(*other).exists();
+        state.vms.inbound.keys().any(is_logging)
     }
 
     /// Fails unless an operator has allowed in-place writes and the other site has all copies of the replica.
@@ -312,7 +312,7 @@ impl Failbacks {
         if inbound.content == HomeContent::Torn {
             return Ok(());
         }
-        if !active_round.point.may_tear && !self.node.state().site.in_place.contains(&inbound.token) {
+        if !active_round.point.may_tear && !self.node.state().runs.in_place.contains(&inbound.token) {
             let available_note = location.map(|location| {
                 format!(", but has at most {} available in {}", format_size(location.bytes), location.folder.display())
             });
@@ -349,7 +349,7 @@ impl Failbacks {
                 write_state.status.written_percent = percent;
             }
         });
-        if self.node.state().fetches_rounds(vm) { Ok(()) } else { Err(run_ended_error()) }
+        if self.node.state().vm(vm).fetches_rounds() { Ok(()) } else { Err(run_ended_error()) }
     }
 
     /// Finishes writing a staged round or part after an interruption. Does not need the other site.

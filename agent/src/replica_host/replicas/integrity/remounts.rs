@@ -9,7 +9,6 @@ use landfall_proto::model::{Command, Replica};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::opening::folder_identity;
-use landfall_store::state::rebuild::{is_rebuilding, lost_points};
 
 use super::Integrity;
 use crate::node::workers::Wake;
@@ -20,16 +19,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Integrity {
     pub(crate) fn start_remount_worker(&self) {
-        let wake = Wake::every(CHECK_INTERVAL).only_if(|state| !state.replicas.is_empty());
+        let wake = Wake::every(CHECK_INTERVAL).only_if(|state| !state.vms.replicas.is_empty());
         self.node.start_worker("remounts", wake, self, |this, ()| Box::pin(this.follow_remounts()));
     }
 
     async fn follow_remounts(&self) -> Result<(), Refusal> {
         self.close_replaced_stores().await?;
         let state = self.node.state();
-        for replica in state.replicas.values() {
+        for replica in state.vms.replicas.values() {
             // The old points may have reappeared. A failover must be able to use them, even if the primary is gone.
-            if replica.holder == self.node.me && is_rebuilding(&state, replica) && self.lists_points(replica).await {
+            if replica.holder == self.node.me
+                && state.vm_records().is_rebuilding(replica)
+                && self.lists_points(replica).await
+            {
                 self.node.proposer.commit(Command::Acknowledged { vm: replica.vm.id, epoch: replica.epoch }).await?;
             }
         }
@@ -49,7 +51,7 @@ impl Integrity {
         let state = self.node.state();
         let mut stores = Vec::new();
         for (vm, store) in self.stores.open.lock().await.iter() {
-            let is_kept_here = state.replicas.get(vm).is_some_and(|replica| replica.is_kept_at(self.node.me));
+            let is_kept_here = state.vms.replicas.get(vm).is_some_and(|replica| replica.is_kept_at(self.node.me));
             if is_kept_here && !state.vm(*vm).is_pinned() {
                 let identity = store.try_lock().ok().map(|store| folder_identity(&store));
                 stores.extend(identity.map(|identity| (*vm, Arc::downgrade(store), identity)));
@@ -76,7 +78,7 @@ impl Integrity {
     /// Fails if replacing this host's files of `replica` with the copy `incoming` would delete a reappeared point.
     pub(crate) async fn ensure_replaceable(&self, replica: &Replica, incoming: &Manifest) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        if lost_points(&self.node.state(), vm, self.node.retention_clock.now()).is_empty() {
+        if self.node.state().vm(vm).lost_points(self.node.retention_clock.now()).is_empty() {
             return Ok(());
         }
         let folder = self.stores.folder(&replica.storage, vm)?;

@@ -78,7 +78,7 @@ async fn read_leaf(
     let state = node.state();
     let both_in_sync = |replica: &&Replica| replica.in_sync.contains(&from) && replica.in_sync.contains(&node.me);
     let replica =
-        state.replicas.get(&vm).filter(both_in_sync).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+        state.vm(vm).replica().filter(both_in_sync).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let store = stores.store(replica).await?;
     let pinned = store.lock().await.pin(Some(request.point.sequence))?;
     if pinned.tip() != request.point {
@@ -98,7 +98,7 @@ impl CopyLink {
     async fn open(node: &Node, member: MemberId, vm: VmId) -> Result<Self, Refusal> {
         let state = node.state();
         let target = data_target(&state, member).ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
-        let name = state.members.get(&member).map(|member| member.node.clone());
+        let name = state.cluster.members.get(&member).map(|member| member.node.clone());
         let name = name.ok_or_else(|| Refusal::not_found("node", &member.to_string()))?;
         let mut session = node.calls.open(&target, Alpn::Data, IO_TIMEOUT).await?;
         let sent = frame::send(&mut session.send, &Hello::Leaves { vm }, Alpn::Data.frame_max()).await;
@@ -256,8 +256,8 @@ impl Integrity {
         let state = self.node.state();
         let is_damaged = |vm| self.stores.statistics.has_damaged_points(vm);
         last_attempts.retain(|vm, at| at.elapsed() < RETRY_DELAY && is_damaged(*vm));
-        self.stores.statistics.repair_errors.lock().retain(|vm, _| state.replicas.contains(vm));
-        let local = state.replicas.values().filter(|replica| replica.is_kept_at(self.node.me));
+        self.stores.statistics.repair_errors.lock().retain(|vm, _| state.vms.replicas.contains(vm));
+        let local = state.vms.replicas.values().filter(|replica| replica.is_kept_at(self.node.me));
         let damaged: Vec<Replica> = local.filter(|replica| is_damaged(replica.vm.id)).cloned().collect();
         for replica in &damaged {
             if last_attempts.contains_key(&replica.vm.id) {

@@ -38,7 +38,7 @@ impl Integrity {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         let settings = state.resolved_settings();
         let Some(rate) = settings.scrub_rate else { return false };
-        let local = state.replicas.values().filter(|replica| replica.is_kept_at(self.node.me));
+        let local = state.vms.replicas.values().filter(|replica| replica.is_kept_at(self.node.me));
         let idle = local.filter(|replica| !is_busy(&state, replica.vm.id) && !self.stores.has_readers(replica.vm.id));
         let idle: Vec<_> = idle.collect();
         let status_of = |replica: &Replica| self.stores.statistics.scrub_status(replica.vm.id);
@@ -59,7 +59,7 @@ impl Integrity {
         }
         let ages = idle.iter().map(|(replica, status)| (replica.vm.id, status.verified_at));
         for replica in
-            due_for_verification(ages, now, settings.scrub_interval).iter().filter_map(|vm| state.replicas.get(vm))
+            due_for_verification(ages, now, settings.scrub_interval).iter().filter_map(|vm| state.vms.replicas.get(vm))
         {
             match self.scrub_slice(replica, rate).await {
                 Ok(true) => return true,

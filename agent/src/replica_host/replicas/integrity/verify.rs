@@ -119,7 +119,7 @@ impl Integrity {
     fn when_to_proceed(&self, vm: VmId, pace: Pace) -> Proceed {
         let state = self.node.state();
         let is_here = |replica: &Replica| replica.is_kept_at(self.node.me);
-        if !state.replicas.get(&vm).map_or_else(|| self.stores.locations.is_former(vm), is_here) {
+        if !state.vm(vm).replica().map_or_else(|| self.stores.locations.is_former(vm), is_here) {
             return Proceed::Never;
         }
         let is_throttled = matches!(pace, Pace::Slow(_));
@@ -141,7 +141,7 @@ impl Integrity {
             self.stores.change_store(replica, move |store| store.take_examined(&entry, at, &damage, &known_damage));
         let damaged = recording.await?;
         let vm_runs_from_it =
-            self.node.state().runs_from(vm).is_some_and(|point| point.root == verification.point.root);
+            self.node.state().vm(vm).runs_from().is_some_and(|point| point.root == verification.point.root);
         if ranges.is_empty() {
             if vm_runs_from_it {
                 let message =
@@ -168,7 +168,7 @@ impl Integrity {
 
 /// Returns true if `vm` is in a failover or its replica is moving to another host.
 pub(crate) fn is_busy(state: &State, vm: VmId) -> bool {
-    let is_moving = state.replicas.get(&vm).is_some_and(|replica| replica.handover.is_some());
+    let is_moving = state.vm(vm).replica().is_some_and(|replica| replica.handover.is_some());
     is_moving || state.vm(vm).is_in_failover()
 }
 

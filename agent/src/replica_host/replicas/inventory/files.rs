@@ -83,7 +83,7 @@ impl Inventory {
         });
         leftover::file_status(
             // The epoch of another installation's files says nothing about this site's replica.
-            state.replicas.get(&vm).filter(|_| !stored.is_foreign(state)),
+            state.vm(vm).replica().filter(|_| !stored.is_foreign(state)),
             node.me,
             files,
             FileUses { vms_reported: vms_known, by_vm: used_by_vm, written: stored.has_failover_writes },
@@ -116,8 +116,8 @@ impl Inventory {
         let node = &self.node;
         let vms = node.vms.vms();
         let state = node.state();
-        let replica = state.replicas.get(&vm);
-        let spec = replica.map(|replica| &replica.vm).or(state.primaries.get(&vm).map(|primary| &primary.vm));
+        let replica = state.vm(vm).replica();
+        let spec = replica.map(|replica| &replica.vm).or(state.vm(vm).primary().map(|primary| &primary.vm));
         let disks = spec.map(|spec| spec.disks.clone());
         let replica = replica.filter(|replica| replica.is_kept_at(node.me));
         let replica = replica.and_then(|replica| self.stores.folder(&replica.storage, vm).ok());
@@ -164,7 +164,7 @@ pub fn start(stores: &Arc<Stores>) {
 async fn commit_sizes(stores: &Stores) {
     let node = stores.node();
     let state = node.state();
-    let hosted = state.replicas.values().filter(|replica| replica.receiver() == node.me && replica.acknowledged);
+    let hosted = state.vms.replicas.values().filter(|replica| replica.receiver() == node.me && replica.acknowledged);
     for replica in hosted {
         let (vm, epoch) = (replica.vm.id, replica.epoch);
         let Ok(folder) = stores.folder(&replica.storage, vm) else { continue };

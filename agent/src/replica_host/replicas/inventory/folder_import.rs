@@ -16,7 +16,6 @@ use landfall_replica::folder::record::{read_former_name, read_record};
 use landfall_replica::folder::run::{has_failovers, images_of};
 use landfall_replica::folder::trail::Trail;
 use landfall_store::State;
-use landfall_store::state::imports::is_live;
 use landfall_vm::service::{VmReport, VmRole, VmState};
 
 use super::Inventory;
@@ -146,7 +145,7 @@ impl Inventory {
 
     async fn inspect_folder(&self, vm: VmId, storage: &StorageName) -> Result<FolderFacts, Refusal> {
         let (state, me, folder) = (self.node.state(), self.node.me, self.stores.locations.folder_in(storage, vm)?);
-        if is_live(&state, vm) {
+        if state.vm(vm).is_live() {
             let refusal =
                 Refusal::new(Class::Refused, codes::ALREADY_HERE, "this site already has a replica of the VM");
             return Err(refusal.remedy(format!("run `landfall vm show {vm}` to see it; an import never replaces it")));

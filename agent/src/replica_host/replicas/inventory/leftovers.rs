@@ -58,7 +58,7 @@ async fn sweep(stores: &Stores, superseded: &mut BTreeMap<VmId, Time>) {
     let node = stores.node();
     let (state, now) = (node.state(), node.outside.clock.now());
     let mut previously_superseded = std::mem::take(superseded);
-    for replica in state.replicas.values().filter(|replica| replica.receiver() != node.me) {
+    for replica in state.vms.replicas.values().filter(|replica| replica.receiver() != node.me) {
         let vm = replica.vm.id;
         let Some((manifest, has_branches)) = inspect_folder(stores, replica).await else { continue };
         if leftover::keep_reason(Some(replica), node.me, file_usage(stores, vm, &manifest, has_branches)).is_some() {
@@ -107,14 +107,14 @@ async fn delete_if_unused(stores: &Stores, vm: VmId, manifest: Manifest, has_bra
         return Ok(false);
     }
     let state = node.state();
-    let replica = state.replicas.get(&vm);
+    let replica = state.vm(vm).replica();
     let keep_reason = leftover::keep_reason(replica, node.me, file_usage(stores, vm, &manifest, has_branches));
     let Some(replica) = replica.filter(|_| keep_reason.is_none()) else { return Ok(false) };
     let (epoch, points) = (manifest.epoch, manifest.points.len());
     let folder = stores.folder(&replica.storage, vm)?;
     let Some(trash) = stores.move_for_deletion(vm, folder, manifest).await? else { return Ok(false) };
     let bytes = blocking(move || remove(&trash)).await?;
-    let holder = state.members.get(&replica.holder).map_or_else(String::new, |member| member.node.to_string());
+    let holder = state.cluster.members.get(&replica.holder).map_or_else(String::new, |member| member.node.to_string());
     let hours = leftover::GRACE_PERIOD.as_secs() / 3600;
     let message = format!(
         "outdated replica files of {} were removed from this host ({points} points, {bytes} bytes, epoch \

@@ -47,7 +47,7 @@ async fn update_records(inventory: &Inventory, worker: &mut WorkerState) {
     if !node.consensus.has_caught_up() || (is_unchanged && !is_check_due) {
         return;
     }
-    let hosted = state.replicas.values().filter(|replica| replica.is_kept_at(node.me));
+    let hosted = state.vms.replicas.values().filter(|replica| replica.is_kept_at(node.me));
     let hosted: BTreeSet<VmId> = hosted.map(|replica| replica.vm.id).collect();
     let has_lost_one = inventory.records.lock().keys().any(|vm| !hosted.contains(vm));
     let mut is_complete = true;
@@ -82,7 +82,7 @@ impl Inventory {
         // Read the state under the lock, so that an older record never replaces a newer one.
         let state = self.node.state();
         let record = current_record(&self.node, &state, vm);
-        let Some((replica, record)) = state.replicas.get(&vm).zip(record) else { return Ok(()) };
+        let Some((replica, record)) = state.vm(vm).replica().zip(record) else { return Ok(()) };
         let wanted = (self.stores.folder(&replica.storage, vm)?, record);
         if !rereads && written.as_ref() == Some(&wanted) {
             return Ok(());
@@ -113,7 +113,7 @@ impl Inventory {
     fn mark_stale_folders(&self) {
         let (state, me) = (self.node.state(), self.node.me);
         let folders = self.node.config.storage.iter().flat_map(|location| list_folders(location).unwrap_or_default());
-        for (vm, folder) in folders.filter(|(vm, _)| state.replicas.get(vm).is_none_or(|own| !own.is_kept_at(me))) {
+        for (vm, folder) in folders.filter(|(vm, _)| state.vms.replicas.get(vm).is_none_or(|own| !own.is_kept_at(me))) {
             let Some(record) = read_record(&folder, vm).ok().flatten() else { continue };
             let standing = standing(&state, me, vm, Some(&record));
             if standing != record.standing

@@ -39,7 +39,7 @@ impl PointPair {
             let then = is_small.then_some(PointsDisk { point: &self.target, target: then })?;
             then.overlap(PointsDisk { point: &self.current, target: now }).ok()
         };
-        let history = DiskHistory { site: &state.site, vm, points: &self.disk_lists };
+        let history = DiskHistory { vm: state.vm(vm), points: &self.disk_lists };
         let is_empty =
             |now: &DiskTarget| self.current.entry().disk(now).is_some_and(|disk| is_empty_disk(disk.bytes, disk.root));
         history.same_disks(&disk_list(self.target.entry()), &disk_list(self.current.entry()), &compare, is_empty)

@@ -13,7 +13,6 @@ use landfall_proto::model::{PointName, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::folder::trail::Replay;
-use landfall_store::state::imports::may_have_journal;
 use landfall_vm::aside::wait;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -77,7 +76,7 @@ impl Points {
             let mut store = wait(store.lock());
             this.stores.retention.pins.pin_requested(vm, sequence, Instant::now());
             store.list_replayed(replayed)?;
-            if this.node.state().replicas.contains(&vm) {
+            if this.node.state().vm(vm).replica().is_some() {
                 this.stores.refresh_stats(vm, epoch, &store);
             }
             Ok(())
@@ -108,7 +107,7 @@ impl Points {
     /// If `point` is a rewind point (tick), builds a recovery point from it here. Errors are ignored, and surface when
     /// the point is used.
     pub(crate) async fn materialize_if_tick(&self, vm: VmId, point: PointName) {
-        if may_have_journal(&self.node.state(), vm) {
+        if self.node.state().vm(vm).may_have_journal() {
             let which = Which::Number(point.sequence);
             drop(rewind::build_point(which, |_| self.materialize_point(vm, which)).await);
         }

@@ -1,5 +1,5 @@
 //! Pins and releases the recovery point to which a primary restores its VM, records how far the restore is, and
-//! *relists* the point as the newest. See `store/src/state/restore_targets.rs`.
+//! *relists* the point as the newest. See `store/src/state/vms/history/retention.rs`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Label, PointName, RecoveryStep, ReportedRestore};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
-use landfall_store::state::restore_targets::{is_relisting, pinned_points, reported_restore};
+use landfall_store::state::is_relisting;
 use tokio::time::timeout;
 
 use super::Points;
@@ -33,7 +33,7 @@ impl Points {
         }
         let state = self.node.state();
         if let Some(replica) =
-            state.replicas.get(&vm).filter(|_| pinned_points(&state, vm).all(|pinned| pinned != point))
+            state.vm(vm).replica().filter(|_| state.vm(vm).pinned_points().all(|pinned| pinned != point))
         {
             let message = format!(
                 "{} is downloading recovery point {} of {} for a restore",
@@ -55,10 +55,16 @@ impl Points {
     pub(crate) async fn release_target(&self, vm: VmId, point: PointName, days: Option<u64>) -> Result<(), Refusal> {
         // A finished restore keeps its pin only if its result is not replicated, and must then be remembered too.
         let is_over = |restore: ReportedRestore| days.is_none() || restore.finished_at.is_none();
-        if reported_restore(&self.node.state(), vm).is_some_and(|restore| restore.target == point && is_over(restore)) {
+        if self
+            .node
+            .state()
+            .vm(vm)
+            .reported_restore()
+            .is_some_and(|restore| restore.target == point && is_over(restore))
+        {
             self.record_restore(vm, None).await?;
         }
-        if pinned_points(&self.node.state(), vm).all(|pinned| pinned != point) {
+        if self.node.state().vm(vm).pinned_points().all(|pinned| pinned != point) {
             return Ok(());
         }
         let until = days.map(|days| self.days_from_now(days)).unwrap_or_default();
@@ -67,7 +73,7 @@ impl Points {
 
     async fn record_restore(&self, vm: VmId, restore: Option<ReportedRestore>) -> Result<(), Refusal> {
         let state = self.node.state();
-        if reported_restore(&state, vm) == restore {
+        if state.vm(vm).reported_restore() == restore {
             return Ok(());
         }
         self.node.proposer.commit(RecoveryStep::Restore(restore).command(vm)).await.map(drop)
@@ -76,7 +82,7 @@ impl Points {
     /// Records that the VM's disks contain the restore's `target`.
     pub(crate) async fn record_finished(&self, vm: VmId, target: PointName) -> Result<(), Refusal> {
         let is_open = |restore: &ReportedRestore| restore.target == target && restore.finished_at.is_none();
-        let Some(restore) = reported_restore(&self.node.state(), vm).filter(is_open) else { return Ok(()) };
+        let Some(restore) = self.node.state().vm(vm).reported_restore().filter(is_open) else { return Ok(()) };
         let finished_at = Some(self.node.retention_clock.after(0));
         self.record_restore(vm, Some(ReportedRestore { finished_at, ..restore })).await
     }
@@ -122,7 +128,8 @@ impl Points {
         if self
             .node
             .state()
-            .fork_of(vm)
+            .vm(vm)
+            .fork()
             .is_some_and(|fork| is_relisting(&fork) && (fork.from, fork.number) == (from, previous.sequence))
         {
             return Ok(());

@@ -17,7 +17,6 @@ use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::trail::{Tick, Trail};
 use landfall_store::State;
-use landfall_store::state::imports::rewind_of;
 use tokio::time::sleep;
 
 use super::Points;
@@ -55,10 +54,10 @@ impl Points {
         let (state, intact) = (self.node.state(), intact_tips(&points));
         Ok(TrailListing {
             node: self.node.name.clone(),
-            rewind_seconds: rewind_of(&state, vm, self.node.retention_clock.now()).map(|span| span.as_secs()),
+            rewind_seconds: state.vm(vm).journal_retention(self.node.retention_clock.now()).map(|span| span.as_secs()),
             trail: blocking(move || Ok(Trail::of(&folder)?.figures(window, &intact, gap_ms))).await?,
             points,
-            labels: state.site.labels_of(vm, self.node.retention_clock.now()).cloned().collect(),
+            labels: state.vm(vm).labels(self.node.retention_clock.now()).cloned().collect(),
         })
     }
 
@@ -107,14 +106,14 @@ impl Points {
     /// returns.
     pub(crate) async fn watch_trails(&self) {
         let mut states = self.node.consensus.watch_state();
-        while states.wait_for(|state| state.rewind_span().is_some()).await.is_ok() {
+        while states.wait_for(|state| state.site().rewind_span().is_some()).await.is_ok() {
             loop {
                 sleep(Duration::from_millis(self.node.config.testing.minute_ms() / 6)).await;
                 if !self.node.consensus.has_caught_up() {
                     continue;
                 }
                 let (this, state) = (self.clone(), self.node.state());
-                let is_off = state.rewind_span().is_none();
+                let is_off = state.site().rewind_span().is_none();
                 match blocking(move || this.check_trails(&state)).await {
                     Ok(notes) => *self.node.vms.trail_notes.lock() = notes,
                     Err(refusal) => tracing::warn!(%refusal, "failed to prune a rewind journal; retrying"),
@@ -128,14 +127,14 @@ impl Points {
     }
 
     fn check_trails(&self, state: &State) -> Result<Vec<Note>, Refusal> {
-        let Some(rewind) = state.rewind_span() else {
+        let Some(rewind) = state.site().rewind_span() else {
             // An imported journal has its own retention.
             let (trails, now) = (self.space.scan_trails(|_| true), self.node.retention_clock.now());
-            let mut unwanted = trails.iter().filter(|(vm, _)| rewind_of(state, *vm, now).is_none());
+            let mut unwanted = trails.iter().filter(|(vm, _)| state.vm(*vm).journal_retention(now).is_none());
             return unwanted.try_for_each(|(_, trail)| trail.remove()).map(|()| Vec::new());
         };
         let (mut checked, mut notes) = (BTreeSet::new(), Vec::new());
-        for replica in state.replicas.values().filter(|replica| replica.is_kept_at(self.node.me)) {
+        for replica in state.vms.replicas.values().filter(|replica| replica.is_kept_at(self.node.me)) {
             if checked.insert((&replica.primary, &replica.storage)) {
                 self.space.prune_trails(replica, IfTooSmall::Remove, |limit| {
                     if let Limit::Quota(quota) = limit { quota / QUOTA_HEADROOM_DIVISOR } else { 1 }

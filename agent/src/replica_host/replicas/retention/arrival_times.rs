@@ -35,7 +35,7 @@ impl ArrivalTimes {
         let is_behind =
             now.0.saturating_add(CLOCK_SKEW_MS) < latest_arrival(state, vm, points, before.last.as_slice()).0;
         let is_dated =
-            |point: &Point| state.site.dates_of(vm).into_iter().flatten().any(|(dated, _)| *dated == point_name(point));
+            |point: &Point| state.vm(vm).dates().into_iter().flatten().any(|(dated, _)| *dated == point_name(point));
         let arrival_of = |point: &Point| {
             let recorded_arrival = before.listed.iter().find(|arrival| arrival.point == point_name(point)).copied();
             // Track a point with a committed arrival time even while the clock is behind, or that time would be lost.

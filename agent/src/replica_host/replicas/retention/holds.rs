@@ -10,7 +10,6 @@ use landfall_proto::model::{Hold, HoldReason};
 use landfall_replica::folder::layout::Pulse;
 use landfall_replica::folder::pins::Wants;
 use landfall_store::consensus::Consensus;
-use landfall_store::state::imports::rewind_of;
 use tokio::time::Instant;
 
 use super::Retention;
@@ -74,7 +73,7 @@ impl Wants for StorePolicy {
             let may_be_kept = self.newest_at_open.get().is_none_or(|newest| sequence <= *newest);
             holds.extend((self.node_started_at.elapsed() < STARTUP_GRACE).then_some(HoldReason::Chosen.undated()));
             holds.extend(may_be_kept.then_some(HoldReason::Kept.undated()));
-        } else if !state.replicas.contains(&self.vm) {
+        } else if !state.vm(self.vm).replica().is_some() {
             // Opening a former replica to read it must not prune any of its points.
             holds.push(HoldReason::Former.undated());
         }
@@ -82,7 +81,7 @@ impl Wants for StorePolicy {
     }
 
     fn rewind(&self) -> Option<Duration> {
-        let rewind = || rewind_of(&self.consensus.state(), self.vm, self.clock.now()).unwrap_or_default();
+        let rewind = || self.consensus.state().vm(self.vm).journal_retention(self.clock.now()).unwrap_or_default();
         self.consensus.has_caught_up().then(rewind)
     }
 
@@ -91,7 +90,7 @@ impl Wants for StorePolicy {
     }
 
     fn level(&self) -> Level {
-        self.consensus.state().level
+        self.consensus.state().cluster.level
     }
 
     fn pulse(&self) -> Pulse {

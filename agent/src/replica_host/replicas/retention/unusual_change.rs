@@ -16,9 +16,7 @@ use landfall_proto::unusual_change::{ChangeStep, Replacement, UnusualChange};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::zeroes::is_empty_disk;
 use landfall_store::State;
-use landfall_store::state::extension::forwarding::forwarding_site;
-use landfall_store::state::replaced_points::LATEST_HOLDS;
-use landfall_store::state::unusual_change::change_history;
+use landfall_store::state::LATEST_HOLDS;
 use landfall_vm::aside::wait;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -104,14 +102,14 @@ impl ChangeDetector {
         let rule = change_rule(&self.node, &state);
         // After a restart, the silence began with the newest point. The committed times bound what its sender claims.
         let last_heard = || {
-            let dates = state.site.dates_of(vm).unwrap_or_default().iter().map(|(_, at)| *at);
+            let dates = state.vm(vm).dates().unwrap_or_default().iter().map(|(_, at)| *at);
             let newest = self.arrival_times.get(vm).last().map(|seen| seen.taken_at);
             dates.chain(newest).max().unwrap_or(now)
         };
         let mut by_vm = self.meters.0.lock();
         let metered = by_vm.entry(vm).or_default();
         let ended = metered.meter.get_or_insert_with(|| ChangeMeter::new(last_heard())).hear(rule, now);
-        metered.queue_window(ended.and_then(|window| rule.measure(change_history(&state, vm), window, now)));
+        metered.queue_window(ended.and_then(|window| rule.measure(state.vm(vm).change_history(), window, now)));
     }
 
     /// Counts the staged change set of `store`. Call this before applying it, because that may prune the point to hold.
@@ -127,7 +125,7 @@ impl ChangeDetector {
         };
         self.hear_data(vm);
         let (state, now) = (self.node.state(), self.node.retention_clock.now());
-        let history = change_history(&state, vm);
+        let history = state.vm(vm).change_history();
         let mut by_vm = self.meters.0.lock();
         let metered = by_vm.entry(vm).or_default();
         let is_new = metered.counted.replace(tip) != Some(tip);
@@ -147,13 +145,13 @@ impl ChangeDetector {
     /// R26). Blocks the thread.
     pub(crate) fn hold_replaced_point(&self, vm: VmId, store: &ReplicaStore, set: &ChangeSet) {
         let state = self.node.state();
-        let newest = store.manifest().newest().filter(|_| state.level >= feature::DESCENT);
+        let newest = store.manifest().newest().filter(|_| state.cluster.level >= feature::DESCENT);
         let Some(newest) = newest.filter(|newest| newest.sequence < set.tip.point_number()) else { return };
         let emptied = emptied_disks(&newest.specs(), set, |disk, root| is_empty_disk(disk.bytes, root));
         let Some(mut emptied) = emptied else { return };
-        let is_receiver = state.replicas.get(&vm).is_some_and(|replica| replica.receiver() == self.node.me);
+        let is_receiver = state.vm(vm).replica().is_some_and(|replica| replica.receiver() == self.node.me);
         // A second copy only pins the point until it hears of the hold. At a third site, the forwarding site warns.
-        if !is_receiver || forwarding_site(&state, vm).is_some() {
+        if !is_receiver || state.vm(vm).forwarding_site().is_some() {
             emptied.clear();
         }
         let point = PointName { sequence: newest.sequence, root: newest.root };
@@ -201,7 +199,7 @@ impl ChangeDetector {
             let mut by_vm = self.meters.0.lock();
             by_vm.retain(|vm, metered| {
                 let receives = |replica: &Replica| replica.receiver() == self.node.me;
-                state.replicas.get(vm).is_some_and(|replica| receives(replica) || !metered.uncommitted.is_empty())
+                state.vms.replicas.get(vm).is_some_and(|replica| receives(replica) || !metered.uncommitted.is_empty())
             });
             by_vm.iter().filter(|(_, metered)| !metered.uncommitted.is_empty()).map(|(vm, _)| *vm).collect()
         };

@@ -28,7 +28,7 @@ impl Space {
         let state = self.node.state();
         folders
             .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
-            .filter(|(vm, folder)| state.replicas.contains(vm) || is_own_folder(&state, folder, *vm))
+            .filter(|(vm, folder)| state.vms.replicas.contains(vm) || is_own_folder(&state, folder, *vm))
             .filter_map(|(vm, folder)| Some((vm, Trail::of(&folder).ok()?)))
             .collect()
     }
@@ -46,9 +46,9 @@ impl Space {
     ) {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         let may_prune = |vm: VmId| {
-            let is_of_primary = state.replicas.get(&vm).is_some_and(|other| other.primary == replica.primary);
+            let is_of_primary = state.vm(vm).replica().is_some_and(|other| other.primary == replica.primary);
             // Skip a journal that is being replayed, or from which a failover may be about to choose a rewind point.
-            let is_needed = state.site.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
+            let is_needed = state.runs.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
                 || self.stores.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.latest().is_none());
             (is_of_primary || matches!(limit, Limit::Reserve(_))) && !is_needed
         };
@@ -57,8 +57,8 @@ impl Space {
         let mut legs: Vec<(VmId, &Leg)> =
             legs.flat_map(|(vm, trail)| trail.legs_that_take_room().iter().map(|leg| (*vm, leg))).collect();
         // Prune rewind points from after a failover first. The earlier points may be the only clean history.
-        let is_after_failover = |vm: VmId, leg: &Leg| state.is_own_point(vm, leg.base);
-        if state.makes_own_points(replica.vm.id) {
+        let is_after_failover = |vm: VmId, leg: &Leg| state.vm(vm).is_own_point(leg.base);
+        if state.vm(replica.vm.id).makes_own_points() {
             legs.retain(|(vm, leg)| is_after_failover(*vm, leg) || !state.vm(*vm).is_failed_over());
         }
         if if_too_small == IfTooSmall::Spare && legs.iter().map(|(_, leg)| leg.stored_bytes()).sum::<u64>() < bytes {

@@ -30,9 +30,9 @@ impl Space {
     /// Returns the oldest kept point among those that take the space which a replica on this host lacks.
     pub(crate) async fn next_prunable_point(&self) -> Result<Option<PrunablePoint>, Refusal> {
         let state = self.node.state();
-        let has_kept = |replica: &Replica| state.site.kept_of(replica.vm.id).next().is_some();
+        let has_kept = |replica: &Replica| state.vm(replica.vm.id).kept_points().next().is_some();
         let is_local = |replica: &&Replica| replica.is_kept_at(self.node.me);
-        if !self.node.consensus.has_caught_up() || !state.replicas.values().filter(is_local).any(has_kept) {
+        if !self.node.consensus.has_caught_up() || !state.vms.replicas.values().filter(is_local).any(has_kept) {
             return Ok(None);
         }
         let this = self.clone();
@@ -53,11 +53,12 @@ impl Space {
     /// blocking I/O.
     fn crowded_replicas(&self) -> Vec<(Replica, bool)> {
         let (state, me, now) = (self.node.state(), self.node.me, self.node.retention_clock.now());
-        let local = || state.replicas.values().filter(|replica| replica.is_kept_at(me));
+        let local = || state.vms.replicas.values().filter(|replica| replica.is_kept_at(me));
         let (mut measured, mut crowded) = (BTreeSet::new(), Vec::new());
-        for replica in local().filter(|replica| !state.site.ended.contains(&replica.vm.id)) {
+        for replica in local().filter(|replica| !state.vm(replica.vm.id).ended_at().is_some()) {
             let refused = self.shortages().get(&replica.vm.id).map(|shortage| shortage.needed);
-            let is_first = measured.insert((&replica.primary, &replica.storage, state.makes_own_points(replica.vm.id)));
+            let is_first =
+                measured.insert((&replica.primary, &replica.storage, state.vm(replica.vm.id).makes_own_points()));
             let limit = if self.is_merge_at_risk(replica) {
                 self.space_above_reserve(&state, replica).map(|room| room.limit)
             } else if is_first || refused.is_some() {

@@ -93,7 +93,7 @@ impl Space {
             return Ok(store);
         }
         let store = blocking(move || expire_points(&mut store).map(|()| store)).await?;
-        if let Some(replica) = self.node.state().replicas.get(&vm) {
+        if let Some(replica) = self.node.state().vm(vm).replica() {
             self.stores.refresh_stats(vm, replica.epoch, &store);
         }
         Ok(store)
@@ -103,7 +103,7 @@ impl Space {
     /// while a failed-over VM runs on this host, because a guest cannot wait for a merge. Performs blocking I/O.
     pub(super) fn bytes_being_merged(&self, filter: impl Fn(&Replica) -> bool) -> u64 {
         let state = self.node.state();
-        if state.failovers().any(|vm| vm.promotion.is_some_and(|promotion| promotion.holder == self.node.me)) {
+        if state.failovers().any(|vm| vm.failover().is_some_and(|promotion| promotion.holder == self.node.me)) {
             return 0;
         }
         let now = self.node.retention_clock.now();
@@ -114,7 +114,12 @@ impl Space {
             Some(mergeable_bytes(&self.stores.folder(&replica.storage, vm).ok()?, vm, is_held))
         };
         let active = self.queue().active.lock().clone();
-        active.iter().filter_map(|vm| state.replicas.get(vm)).filter(|replica| filter(replica)).filter_map(bytes).sum()
+        active
+            .iter()
+            .filter_map(|vm| state.vms.replicas.get(vm))
+            .filter(|replica| filter(replica))
+            .filter_map(bytes)
+            .sum()
     }
 }
 

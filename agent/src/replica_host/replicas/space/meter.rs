@@ -99,7 +99,7 @@ impl SpaceMeter {
         if bytes > self.unused {
             self.end_step();
             let state = self.space.node.state();
-            let step = match state.replicas.get(&self.vm) {
+            let step = match state.vm(self.vm).replica() {
                 Some(replica) => self.reserve_step(replica, bytes)?,
                 // The replica was removed, so the session will fail its next check.
                 None => bytes,

@@ -54,17 +54,17 @@ impl Space {
 
     fn prunable_replicas(&self, state: &State) -> Vec<Replica> {
         let prunable = state.failovers().filter(|vm| self.prunable_points(state, vm.id).is_some());
-        prunable.filter_map(|vm| vm.replica.cloned()).collect()
+        prunable.filter_map(|vm| vm.replica().cloned()).collect()
     }
 
     /// Returns the post-failover points of `vm` that may be pruned here. Returns `None` while a site operation or a
     /// restart may be about to use one of them.
     fn prunable_points(&self, state: &State, vm: VmId) -> Option<OwnPoints> {
-        let is_here = state.replicas.get(&vm)?.holder == self.node.me && state.makes_own_points(vm);
+        let is_here = state.vm(vm).replica()?.holder == self.node.me && state.vm(vm).makes_own_points();
         // Pruning is allowed during failback rounds, which may take days and can restart from any point.
-        let is_in_rounds = state.outbound(vm).is_some() && state.stops_for_failback(vm).is_none();
-        let is_moving = (state.site.run_of(vm).is_some() && !is_in_rounds) || state.planned_restart(vm).is_some();
-        let fork = state.fork_of(vm).filter(|_| is_here && !is_moving)?;
+        let is_in_rounds = state.vm(vm).outbound().is_some() && state.vm(vm).stops_for_failback().is_none();
+        let is_moving = (state.runs.run_of(vm).is_some() && !is_in_rounds) || state.vm(vm).planned_restart().is_some();
+        let fork = state.vm(vm).fork().filter(|_| is_here && !is_moving)?;
         Some(OwnPoints { first: fork.first, fork: fork.number, start: fork.from })
     }
 

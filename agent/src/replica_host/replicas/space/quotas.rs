@@ -14,7 +14,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::room::{self, Balance};
 use landfall_store::State;
-use landfall_store::state::imports::may_have_journal;
 use landfall_vm::config::StorageConfig;
 use parking_lot::MutexGuard;
 
@@ -44,13 +43,13 @@ impl Space {
     pub(crate) fn check_shortage(&self, vm: VmId) -> Result<(), Refusal> {
         let Some(shortage) = self.shortages().get(&vm).cloned() else { return Ok(()) };
         let state = self.node.state();
-        if let Some(replica) = state.replicas.get(&vm).filter(|_| shortage.pruned_fork.is_none()) {
+        if let Some(replica) = state.vm(vm).replica().filter(|_| shortage.pruned_fork.is_none()) {
             // Journals were already pruned at the rejection. On a retry, prune newer segments only if that frees
             // enough.
             self.prune_trails(replica, IfTooSmall::Spare, |_| shortage.needed);
         }
         let still_applies = match shortage.pruned_fork {
-            Some(number) => state.fork_of(vm).is_some_and(|fork| fork.number == number),
+            Some(number) => state.vm(vm).fork().is_some_and(|fork| fork.number == number),
             None => self.node.outside.clock.now().since(shortage.since) < SHORTAGE_TTL,
         };
         let Some(space) = self
@@ -89,7 +88,7 @@ impl Space {
 
     fn no_space_error(&self, vm: VmId, needed: u64, room: &SpaceAllowance) -> Refusal {
         let state = self.node.state();
-        match state.replicas.get(&vm).zip(state.cap()) {
+        match state.vm(vm).replica().zip(state.cap()) {
             Some((replica, site)) => quota::space_limit_error(replica, site.as_str(), needed, room),
             None => Refusal::not_found("replica", &vm.to_string()),
         }
@@ -99,8 +98,8 @@ impl Space {
     /// size of previously rejected changes.
     pub(crate) fn available_space(&self, vm: VmId, needed: Option<u64>) -> Option<SpaceAllowance> {
         let state = self.node.state();
-        let replica = state.replicas.get(&vm)?;
-        if state.makes_own_points(vm) {
+        let replica = state.vm(vm).replica()?;
+        if state.vm(vm).makes_own_points() {
             // Quotas limit a primary, so they do not apply to the points that this site creates for a failed-over VM.
             return self.space_above_reserve(&state, replica);
         }
@@ -117,7 +116,7 @@ impl Space {
         bytes_needed: impl Fn(&Limit) -> u64,
     ) {
         let state = self.node.state();
-        if !may_have_journal(&state, replica.vm.id) {
+        if !state.vm(replica.vm.id).may_have_journal() {
             return;
         }
         let _guard = self.prune_lock.lock();
@@ -126,7 +125,7 @@ impl Space {
                 self.prune_trail_segments(replica, &limit, shortage.saturating_add(overdrawn), if_too_small);
             }
         };
-        let quota_subject = (!state.makes_own_points(replica.vm.id)).then_some(replica);
+        let quota_subject = (!state.vm(replica.vm.id).makes_own_points()).then_some(replica);
         if let Some(SpaceAllowance { bytes, used_bytes, limit: Limit::Quota(quota), .. }) =
             quota_subject.and_then(|replica| self.remaining_quota(&state, replica))
         {
@@ -180,7 +179,7 @@ impl Space {
     /// the replica host, a second copy cannot wait for merges, so it would otherwise have to delete rewind history.
     pub(super) fn borrowable_reserve(&self, replica: &Replica) -> u64 {
         let state = self.node.state();
-        let is_copy = replica.holder != self.node.me && state.rewind_span().is_some();
+        let is_copy = replica.holder != self.node.me && state.site().rewind_span().is_some();
         let Some(balance) = is_copy.then(|| self.space_balance(replica)).flatten() else { return 0 };
         self.bytes_being_merged(|other| other.storage == replica.storage)
             .min(reserve::reserve_bytes(&state.resolved_settings(), balance.total) / 2)
@@ -233,16 +232,16 @@ impl Space {
     /// Returns the remaining quota on the fullest node that stores `replica`. The replica host enforces the quota on
     /// behalf of the second copies.
     fn remaining_quota(&self, state: &State, replica: &Replica) -> Option<SpaceAllowance> {
-        let quota = state.allowance(&replica.primary).quota.0?;
+        let quota = state.trust.allowance(&replica.primary).quota.0?;
         let mut usage: BTreeMap<MemberId, u64> = storing_nodes(replica).map(|member| (member, 0)).collect();
-        for other in state.replicas.values().filter(|other| other.primary == replica.primary) {
+        for other in state.vms.replicas.values().filter(|other| other.primary == replica.primary) {
             let bytes = self.used_bytes(other);
             for (_, sum) in usage.iter_mut().filter(|(member, _)| storing_nodes(other).any(|host| host == **member)) {
                 *sum = sum.saturating_add(bytes);
             }
         }
         let (member, usage) = usage.into_iter().max_by_key(|(_, usage)| *usage)?;
-        let node = state.members.get(&member).map_or(&self.node.name, |member| &member.node).clone();
+        let node = state.cluster.members.get(&member).map_or(&self.node.name, |member| &member.node).clone();
         Some(SpaceAllowance { bytes: quota.saturating_sub(usage), node, used_bytes: usage, limit: Limit::Quota(quota) })
     }
 
@@ -272,7 +271,7 @@ impl Space {
     }
 
     fn colocated<'a>(&'a self, state: &'a State, replica: &'a Replica) -> impl Iterator<Item = &'a Replica> {
-        state.replicas.values().filter(|other| other.storage == replica.storage && other.is_kept_at(self.node.me))
+        state.vms.replicas.values().filter(|other| other.storage == replica.storage && other.is_kept_at(self.node.me))
     }
 
     /// Returns the bytes that the primary of `replica` uses at its storage location, and those of each other primary.

@@ -101,7 +101,7 @@ impl DirectReadPass {
         if !disks.files.is_empty() {
             let bytes: u64 = disks.images.iter().map(|image| image.bytes).sum();
             let join = || {
-                source.queues.resync_queue.join(vm, node.state().site.boot(vm).order, bytes, node.outside.clock.now())
+                source.queues.resync_queue.join(vm, node.state().vm(vm).boot().order, bytes, node.outside.clock.now())
             };
             let ticket = takes_turns.then(join);
             monitor.spawn(
@@ -145,7 +145,7 @@ impl GuestMonitor {
         while !self.is_bitmap_lost(throttle.is_some()) {
             let (has_read, now) = (self.has_read.swap(false, Ordering::Relaxed), self.node.outside.clock.now());
             // A VM that is about to fail over skips the queue.
-            let is_leaving = self.node.state().vm(self.vm).is_locked();
+            let is_leaving = self.node.state().vm(self.vm).is_right_in_doubt();
             let has_turn = self.ticket.as_ref().is_none_or(|ticket| ticket.has_turn(has_read, now)) || is_leaving;
             // If libvirt does not respond, the VM is still running, so keep reading at the current speed.
             match if has_turn { service.disk_waits(self.vm).await.ok() } else { None } {

@@ -279,7 +279,7 @@ impl SliceReader {
         let requested_at = Mutex::new(clock.now());
         let (standstill, instant) = self.wait(busy.retry_while_busy(|| async {
             // Check for a pause here, because this thread outlives its sender and a pause must free the VM.
-            if states.latest().paused_since(*vm).is_some() {
+            if states.latest().vm(*vm).paused_since().is_some() {
                 return Err(Refusal::new(Class::Refused, codes::PAUSED, "the VM's replication is paused")
                     .remedy(format!("run `landfall vm resume {vm}` first")));
             }

@@ -217,7 +217,7 @@ impl SourceReader {
     /// that this sender tracked last (`tracked_root`), which guarantees that the disk sizes match their indexes.
     async fn may_skip_unchanged(&self, tracked_root: Option<Root>, backlog: &Backlog) -> Result<bool, Refusal> {
         let follows_tracked = !backlog.is_saved && backlog.base.is_some_and(|newest| Some(newest.root) == tracked_root);
-        if !follows_tracked || self.node.state().vm(self.primary.vm.id).is_locked() {
+        if !follows_tracked || self.node.state().vm(self.primary.vm.id).is_right_in_doubt() {
             return Ok(false);
         }
         let (folder, now) = (self.sender_folder.path.clone(), self.node.outside.clock.wall());
@@ -280,7 +280,7 @@ impl SourceReader {
         let is_tracked =
             |disk: &&DiskSpec| instant.views.iter().any(|view| view.target == disk.target && view.is_tracked());
         let tracked: Vec<&DiskSpec> = self.primary.vm.disks.iter().filter(is_tracked).collect();
-        if tracked.is_empty() || self.node.state().vm(self.primary.vm.id).is_locked() {
+        if tracked.is_empty() || self.node.state().vm(self.primary.vm.id).is_right_in_doubt() {
             return Ok(None);
         }
         let (folder, now) = (self.sender_folder.path.clone(), self.node.outside.clock.wall());

@@ -5,7 +5,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::message::rewind::RewindRequest;
 use landfall_proto::model::{ImageName, Primary, SeenDisk, StayStep};
-use landfall_store::state::disks::append_excluded_disks;
+use landfall_store::state::append_excluded_disks;
 use landfall_vm::instant::Instant;
 use landfall_vm::launching::is_disk_of_guest;
 
@@ -95,7 +95,7 @@ pub(crate) async fn announce_disks(
     if Destination::from_primary(&state, primary).is_peer() {
         return rewind::ask_replica_site(node, primary, RewindRequest::Disks(point, disks)).await.map(drop);
     }
-    if state.are_new_disks(vm, point, &disks) {
+    if state.vm(vm).are_new_disks(point, &disks) {
         node.proposer.commit(stay_command(vm, StayStep::Disks { point, seen: disks })).await?;
     }
     Ok(())

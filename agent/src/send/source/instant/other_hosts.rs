@@ -66,7 +66,7 @@ impl SourceReader {
         let state = self.node.state();
         let mut other_hosts = OtherHosts::Reachable;
         let mut hosts_changed_at = None;
-        if state.members.values().any(|member| !member.witness && member.id != self.node.me) {
+        if state.cluster.members.values().any(|member| !member.witness && member.id != self.node.me) {
             let reports = vm_locations::recent_survey(&self.node, MAX_REPORT_AGE).await;
             hosts_changed_at = Some(vm_locations::last_change_of_hosts(&self.node));
             if reports.unreachable.iter().any(|host| *host != self.node.me) {
@@ -76,7 +76,7 @@ impl SourceReader {
         Observation {
             run: instant.frozen.run,
             sender_epoch: self.primary.sender_epoch,
-            departure: state.vm(vm).departure.map(|departure| departure.id),
+            departure: state.vm(vm).departure().map(|departure| departure.id),
             other_hosts,
             hosts_changed_at,
         }
@@ -91,8 +91,8 @@ impl SourceReader {
         }
         let state = self.node.state();
         // An operator has explicitly chosen these disks, by enabling replication or starting a failover or restore.
-        let is_requested = state.is_locked(vm)
-            || state.site.run_of(vm).is_some_and(|(run, _)| run.goal != Goal::Drill)
+        let is_requested = state.vm(vm).is_locked()
+            || state.runs.run_of(vm).is_some_and(|(run, _)| run.goal != Goal::Drill)
             || (spool.record.points.is_empty()
                 && spool.record.told.iter().all(|point| point.taken_at < self.primary.created_at));
         if is_requested

@@ -6,7 +6,6 @@ use landfall_proto::message::control::PointState;
 use landfall_proto::model::{FailoverStep, HistoryStep, PromotionState, Replica, Rewind};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::VmRecord;
 
 use super::{PreparedAction, empty_plan, intact_point, plan_verification, point_not_found_error, select_point};
 use crate::codes;
@@ -22,11 +21,11 @@ use crate::vms::status::history::former_replica_with;
 /// Except for tests, returns false while a failover is not final (it must be cancelled instead), and for the point that
 /// the failover started from, so that a repeated command does not restart the VM.
 pub(super) fn targets_older_point(state: &State, vm: VmId, request: &FailoverRequest) -> bool {
-    let Some(point) = request.point.filter(|_| state.has_vm_itself(vm)) else { return false };
+    let Some(point) = request.point.filter(|_| state.vm(vm).has_vm_itself()) else { return false };
     request.action == FailoverAction::Test
         || state
             .vm(vm)
-            .promotion
+            .failover()
             .is_none_or(|promotion| promotion.state != PromotionState::Running && promotion.point.sequence != point)
 }
 
@@ -37,7 +36,7 @@ pub(super) async fn prepare(
     request: &FailoverRequest,
     prepared: &mut PreparedAction,
 ) -> Result<(), Refusal> {
-    let (replica, points) = match state.replicas.get(&vm) {
+    let (replica, points) = match state.vm(vm).replica() {
         Some(replica) => (replica.clone(), readable_report(context, state, replica).await?.points),
         None => former_replica_with(context, vm, request.point).await?,
     };
@@ -87,8 +86,8 @@ pub(super) fn build_step(
     prepared: &PreparedAction,
 ) -> Result<(FailoverStep, Option<HistoryStep>), Refusal> {
     let record = state.vm(vm);
-    let record = VmRecord { replica: prepared.former_replica.as_ref().or(record.replica), ..record };
-    let step = verb::failover_step(&record, action, &prepared.choice)?;
+    let replica = prepared.former_replica.as_ref().or(record.replica());
+    let step = verb::failover_step(&record, replica, action, &prepared.choice)?;
     let history_step = match (&step, prepared.former_replica.clone()) {
         (&FailoverStep::Test { id, point, .. }, Some(older)) => {
             Some(HistoryStep::Test { id, point, node: older.holder })

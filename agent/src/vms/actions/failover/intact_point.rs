@@ -145,12 +145,12 @@ pub(super) async fn ensure_intact(
             Err(refusal) => refusal,
         },
     };
-    if Code::of(&refusal) != Some(Code::Damaged) || context.node.state().has_vm_itself(vm) {
+    if Code::of(&refusal) != Some(Code::Damaged) || context.node.state().vm(vm).has_vm_itself() {
         return Err(refusal);
     }
     let state = context.node.state();
-    let replica = state.replicas.get(&vm).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
-    if state.vm(vm).test.is_some() {
+    let replica = state.vm(vm).replica().ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
+    if state.vm(vm).test().is_some() {
         let message = format!("{}; the point cannot be repaired while a test failover is using it", refusal.message);
         return Err(Refusal::new(Class::Refused, codes::TEST_RUNNING, message)
             .field("point")

@@ -5,7 +5,6 @@ use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{ROWS_MAX, RewindAnswer, RewindRequest, Window};
 use landfall_proto::model::{PointName, Replica};
 use landfall_proto::planted::{self, Bug};
-use landfall_store::state::imports::may_have_journal;
 
 use super::PreparedAction;
 use crate::decide::failover::{bytes_after, estimate_loss};
@@ -39,7 +38,7 @@ pub(super) async fn select_point(
 
 /// Returns the number of bytes changed after `point`, if the rewind journal covers that whole period.
 async fn journal_bytes_after(context: &AgentContext, replica: &Replica, point: &Point) -> Option<u64> {
-    may_have_journal(&context.node.state(), replica.vm.id).then_some(())?;
+    context.node.state().vm(replica.vm.id).may_have_journal().then_some(())?;
     let window = Window { from: point.taken_at, to: UnixMillis(u64::MAX), rows: ROWS_MAX };
     match rewind_points::send_to_member(context, replica.holder, replica.vm.id, RewindRequest::List(window)).await {
         Ok(RewindAnswer::Listing(listing)) => bytes_after(&listing.trail, point),

@@ -6,8 +6,6 @@ use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_store::State;
-use landfall_store::state::behind::behind_report;
-use landfall_store::state::restore_targets::reported_restore;
 use tokio::time::timeout;
 
 use crate::decide::replica_host::reported_restores::preferred_point;
@@ -28,8 +26,8 @@ pub(crate) async fn pin_newest_point(
 ) -> Option<u64> {
     let primary_may_send = action == FailoverAction::Test || (action == FailoverAction::Unplanned && force);
     let state = context.node.state();
-    let is_receiving = !state.vm(vm).is_pinned() || (action == FailoverAction::Test && state.makes_own_points(vm));
-    let holder = state.replicas.get(&vm).filter(|_| primary_may_send && is_receiving)?.holder;
+    let is_receiving = !state.vm(vm).is_pinned() || (action == FailoverAction::Test && state.vm(vm).makes_own_points());
+    let holder = state.vm(vm).replica().filter(|_| primary_may_send && is_receiving)?.holder;
     // The default is then the restore's target, which is pinned already.
     if is_restored(context, &state, vm).await {
         return None;
@@ -45,8 +43,8 @@ pub(crate) async fn pin_newest_point(
 
 /// Returns true if `vm` starts from the target of a restore by default, instead of from its newest point.
 async fn is_restored(context: &AgentContext, state: &State, vm: VmId) -> bool {
-    let is_reported = reported_restore(state, vm).is_some() || behind_report(state, vm).is_some();
-    let Some(replica) = state.replicas.get(&vm).filter(|_| is_reported) else { return false };
+    let is_reported = state.vm(vm).reported_restore().is_some() || state.vm(vm).behind_report().is_some();
+    let Some(replica) = state.vm(vm).replica().filter(|_| is_reported) else { return false };
     let report = release::holder_report(context, state, replica).await;
     report.is_ok_and(|holder| preferred_point(state, vm, &holder.points, None).is_some())
 }

@@ -58,7 +58,7 @@ pub(super) async fn wait_for_step(
             FailoverStep::Test { id, .. } if record.is_failed_over() || record.is_leaving_or_branched() => {
                 is_test_vm_ready(context, *id, is_runnable).await
             }
-            FailoverStep::Promote { .. } if state.rewinds_to(vm).is_some() => false,
+            FailoverStep::Promote { .. } if state.vm(vm).rewinds_to().is_some() => false,
             FailoverStep::Test { .. } | FailoverStep::Promote { .. } => {
                 current_step == Some(if is_runnable { Step::Running } else { Step::Stopped })
             }
@@ -70,16 +70,16 @@ pub(super) async fn wait_for_step(
                 waiting_for = departure_wait_reason(context, &state, vm, *id).await?;
                 waiting_for.is_none()
             }
-            FailoverStep::Recall { .. } => record.departure.is_none(),
+            FailoverStep::Recall { .. } => record.departure().is_none(),
             FailoverStep::Withdraw { .. } | FailoverStep::Abandon { .. } | FailoverStep::GiveUp { .. } => {
                 // Also wait until the primary's last point is the newest again, unless the replica host is lost.
                 let is_given_up = matches!(step, FailoverStep::GiveUp { .. });
-                !record.is_failed_over() && (is_given_up || !state.must_fork_back(vm))
+                !record.is_failed_over() && (is_given_up || !state.vm(vm).must_fork_back())
             }
-            FailoverStep::Reverse { .. } => record.primary.is_some_and(|primary| primary.sender.is_some()),
-            FailoverStep::Decide { .. } => !record.is_right_unknown() || record.primary.is_some(),
-            FailoverStep::Resolve { keep: Side::Here, .. } => record.rival.is_none(),
-            FailoverStep::Resolve { .. } => record.rival.is_none_or(|rival| rival.yielded),
+            FailoverStep::Reverse { .. } => record.primary().is_some_and(|primary| primary.sender.is_some()),
+            FailoverStep::Decide { .. } => !record.is_right_unknown() || record.primary().is_some(),
+            FailoverStep::Resolve { keep: Side::Here, .. } => record.rival().is_none(),
+            FailoverStep::Resolve { .. } => record.rival().is_none_or(|rival| rival.yielded),
             // This site's version was kept. Replication cannot be reversed until the other site's VM is off.
             FailoverStep::Start { .. } => {
                 waiting_for = Some("the VM is still running at the other site".to_owned());
@@ -136,7 +136,7 @@ fn test_not_started_error(vm: VmId, error: &ErrorBody) -> Refusal {
 }
 
 async fn runs_at_primary(context: &AgentContext, state: &State, vm: VmId) -> bool {
-    let Some(peer) = state.replicas.get(&vm).and_then(|replica| state.peers.get(&replica.primary)) else {
+    let Some(peer) = state.vm(vm).replica().and_then(|replica| state.peers.get(&replica.primary)) else {
         return false;
     };
     matches!(ask_peer(&context.node, peer, &rpc::runs(vm)).await, Ok(Ok(Some(true))))
@@ -151,9 +151,9 @@ async fn departure_wait_reason(
     id: PromotionId,
 ) -> Result<Option<String>, Refusal> {
     // Replication may already be reversed, which implies that the VM runs at the other site.
-    let Some(primary) = state.primaries.get(&vm) else { return Ok(None) };
+    let Some(primary) = state.vm(vm).primary() else { return Ok(None) };
     let remote_state = || query_remote_state(&context.node, state, primary);
-    let departure = state.vm(vm).departure.filter(|departure| departure.id == id);
+    let departure = state.vm(vm).departure().filter(|departure| departure.id == id);
     let Some(departure) = departure else {
         let message =
             format!("{} did not take over {}, so the VM is running at this site again", primary.to, primary.vm.name);

@@ -1,0 +1,481 @@
+//! The failover state machine, which tracks the site that has the right to run each VM.
+//!
+//! The replica site records a [`Promotion`], during which the replica stays on the VM's host and receives nothing from
+//! its primary. For a planned failover the primary site records a [`Departure`], and may not run the VM after releasing
+//! it. The replica site stores the position of the last release that it answered (the *floor*), so a release that was
+//! declined or rolled back is never accepted later.
+//!
+//! A *pending start* records that a VM was shut down for a move, failback or restore. It outlives its site run, because a
+//! guest may finish shutting down after the run was cancelled. It is deleted when the other site takes over the VM, the
+//! VM starts again, or an operator stops the VM.
+
+use landfall_proto::id::{Epoch, Fqdn, MemberId, Position, VmId};
+use landfall_proto::model::{
+    Answer, Departure, DepartureState, FailoverKind, FailoverStep, HandOff, Loss, Outcome, PointName, Promotion,
+    PromotionId, PromotionState, Replica, RunStep, TestRun,
+};
+use landfall_proto::planted::{self, Bug};
+use landfall_proto::{Class, Code, Refusal};
+
+use crate::state::table::check_limit;
+use crate::state::vms::errors::{reassigned_error, unreplicated_error, vm_error};
+use crate::state::vms::facts::Lifetime;
+use crate::state::vms::record::{VmEditor, VmRecord, Vms};
+use crate::state::vms::values::{Debt, RunEnd};
+use crate::{codes, limits};
+
+/// The advice shown when a replica is unavailable because it is being rebuilt.
+pub const FILLED_BY: &str = "wait for the copy to finish; if the primary site is lost, start the previous replica host, which then takes \
+     over the replica with its recovery points";
+
+/// The advice shown when a command is rejected because the VM is failed over.
+pub const KEEP_OR_CANCEL: &str = "at the site where the VM runs, run `landfall site failback VM` to fail back with its changes, `landfall \
+     site adopt` to keep it there permanently, or `landfall failover cancel VM` to stop it and set its changes \
+     aside";
+
+/// The parameters of a new promotion.
+#[derive(Clone, Copy)]
+pub(crate) struct NewPromotion {
+    pub(crate) id: PromotionId,
+    pub(crate) kind: FailoverKind,
+    pub(crate) point: PointName,
+    pub(crate) order: Option<Position>,
+    pub(crate) loss: Loss,
+}
+
+impl Vms {
+    /// Returns a VM that is failed over to `member`, if any.
+    pub(crate) fn failed_over_vm_on(&self, member: MemberId) -> Option<VmId> {
+        self.failovers.iter().find(|(_, promotion)| promotion.holder == member).map(|(vm, _)| *vm)
+    }
+}
+
+impl<'a> VmRecord<'a> {
+    /// Returns the outcome of handover `id`, which site `from` committed at position `order` of its own log.
+    pub fn hand_off(self, from: &Fqdn, id: PromotionId, order: Position) -> HandOff {
+        if self.failover().is_some_and(|promotion| promotion.id == id) {
+            HandOff::Taken
+        } else if self.vms.hand_off_floors.get(&(self.id, from.clone())).is_some_and(|floor| order <= *floor)
+            && !planted::is(Bug::DeclinedIsTaken)
+        {
+            HandOff::Declined
+        } else {
+            HandOff::Open
+        }
+    }
+
+    /// Fails if the VM is failed over here, or is about to be by a rewind.
+    pub(crate) fn refuse_promoted(self) -> Result<(), Refusal> {
+        let vm = self.id;
+        let rewinding = self.rewinds_to().and(self.replica()).map(|replica| replica.holder);
+        match self.failover().map(|promotion| promotion.holder).or(rewinding) {
+            None => Ok(()),
+            Some(holder) => {
+                let node = self.site.cluster.node_name(holder);
+                let message = format!("VM {vm} is failed over to {node}, so its replica cannot be changed");
+                Err(Refusal::new(Class::Refused, Code::FailedOver.word(), message).field("vm").remedy(KEEP_OR_CANCEL))
+            }
+        }
+    }
+
+    /// Fails if the VM is failed over and does not create recovery points yet. Once it does, they need second copies.
+    pub(crate) fn refuse_unforked(self) -> Result<(), Refusal> {
+        if self.has_forked() { Ok(()) } else { self.refuse_promoted() }
+    }
+
+    /// Fails if the VM is in a planned failover away from this site, or is being restored.
+    pub(crate) fn refuse_departing(self) -> Result<(), Refusal> {
+        let vm = self.id;
+        match self.departure() {
+            None => self.runs.refuse_restoring(vm),
+            Some(_) => Err(Refusal::new(
+                Class::Refused,
+                codes::FAILING_OVER,
+                format!("VM {vm} is in a planned failover"),
+            )
+            .field("vm")
+            .remedy(format!(
+                "run `landfall failover status {vm}` to see the progress, or `landfall failover cancel {vm}` to \
+                 cancel the failover"
+            ))),
+        }
+    }
+
+    /// Returns the replica of the VM if it has a recovery point, is not being moved or rebuilt, and is at `epoch`.
+    fn require_startable(self, epoch: Epoch) -> Result<&'a Replica, Refusal> {
+        let replica = self.require_replica()?;
+        let name = &replica.vm.name;
+        let refuse =
+            |code, why: &str, remedy: &str| Err(vm_error(code, format!("the replica of {name} {why}"), remedy));
+        if replica.epoch != epoch {
+            return Err(reassigned_error(replica, epoch).field("vm"));
+        }
+        if !replica.acknowledged {
+            let remedy = "wait for the initial replication to finish; run `landfall vm show VM` to see the progress";
+            return refuse(codes::NO_POINT, "has no complete recovery point yet", remedy);
+        }
+        if replica.seeding.is_some() {
+            return refuse(codes::SEEDING, "is being rebuilt from the primary site", FILLED_BY);
+        }
+        if replica.handover.is_some() {
+            return refuse(codes::MOVING, "is being moved to another host", "try again when the move has finished");
+        }
+        Ok(replica)
+    }
+
+    pub(crate) fn refuse_tested(self) -> Result<(), Refusal> {
+        let vm = self.id;
+        if !self.test().is_some() {
+            return Ok(());
+        }
+        Err(Refusal::new(Class::Refused, codes::TEST_RUNNING, format!("a test failover of VM {vm} is already running"))
+            .field("vm")
+            .remedy("stop the test first with `landfall failover test VM --stop`"))
+    }
+
+    pub(crate) fn require_promotion(self, id: PromotionId) -> Result<&'a Promotion, Refusal> {
+        let vm = self.id;
+        self.failover().filter(|promotion| promotion.id == id).ok_or_else(|| {
+            Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no failover {id} of VM {vm}"))
+                .field("vm")
+                .remedy(format!("run `landfall failover status {vm}` to see the VM's current failover"))
+        })
+    }
+
+    pub(crate) fn check_may_start(self, id: PromotionId) -> Answer {
+        let vm = self.id;
+        match self.require_promotion(id)?.state {
+            PromotionState::Running | PromotionState::Completed | PromotionState::Reversing => Ok(Outcome::Done),
+            PromotionState::Withdrawing | PromotionState::Abandoning => Err(Refusal::new(
+                Class::Refused,
+                codes::WITHDRAWN,
+                format!("the failover of VM {vm} is being cancelled"),
+            )),
+        }
+    }
+
+    pub(crate) fn check_handover_record_limit(self, from: &Fqdn) -> Result<(), Refusal> {
+        if self.vms.hand_off_floors.contains(&(self.id, from.clone())) {
+            return Ok(());
+        }
+        check_limit(self.vms.hand_off_floors.len(), limits::HAND_OFF_FLOORS, "records of planned failovers")
+    }
+
+    fn require_departure(self, id: PromotionId) -> Result<&'a Departure, Refusal> {
+        let vm = self.id;
+        self.departure().filter(|departure| departure.id == id).ok_or_else(|| {
+            Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no planned failover {id} of VM {vm}"))
+                .field("vm")
+                .remedy(format!("run `landfall failover status {vm}` to see the VM's current failover"))
+        })
+    }
+
+    /// Returns the move, failback or restore that is waiting for the VM to shut down and can still be cancelled.
+    pub fn awaits_shutdown(self) -> Option<PromotionId> {
+        let departure = self.departure().filter(|departure| departure.state == DepartureState::Preparing);
+        let restore = self.runs.restore_of(self.id).filter(|(.., row)| row.progress.step == RunStep::Stopping);
+        departure
+            .map(|departure| departure.id)
+            .or(restore.map(|(_, run, _)| run.token))
+            .or_else(|| self.moves_in_as())
+            .or_else(|| Some(self.planned_restart()?.id))
+            .or_else(|| Some(self.stops_for_failback()?.token))
+    }
+
+    /// Whether a move or a restore is about to stop the VM, or has stopped it and waits for its last point.
+    pub fn awaits_last_point(self) -> bool {
+        self.departure().is_some()
+            || self.planned_restart().is_some()
+            || self.stops_for_failback().is_some()
+            || self.runs.restore_of(self.id).is_some()
+    }
+}
+
+impl VmEditor<'_> {
+    pub(crate) fn apply_failover_step(&mut self, vm: VmId, step: &FailoverStep) -> Answer {
+        self.vm(vm).check_right(step)?;
+        match step {
+            FailoverStep::Test { epoch, id, point } => self.begin_test(vm, *epoch, *id, *point),
+            FailoverStep::EndTest { id } => self.end_test(vm, *id),
+            FailoverStep::Promote { epoch, id, point, loss, if_died } => {
+                let new =
+                    NewPromotion { id: *id, kind: FailoverKind::Unplanned, point: *point, order: None, loss: *loss };
+                self.promote(vm, *epoch, new)?;
+                if let Some(loss) = if_died.0 {
+                    self.vms.losses_if_died.put(vm, loss);
+                }
+                Ok(Outcome::Done)
+            }
+            FailoverStep::Start { id } => self.vm(vm).check_may_start(*id),
+            FailoverStep::Complete { id } => self.complete_failover(vm, *id),
+            FailoverStep::Withdraw { id } => self.begin_withdrawal(vm, *id),
+            FailoverStep::Withdrawn { id } => self.finish_withdrawal(vm, *id),
+            FailoverStep::Depart { id } => self.begin_departure(vm, *id),
+            FailoverStep::Release { id, point } => self.release_departure(vm, *id, *point),
+            FailoverStep::Recall { id } => self.recall_departure(vm, *id),
+            FailoverStep::Departed { id } => self.confirm_departure(vm, *id),
+            FailoverStep::Reinstate { id } => self.remove_departure(vm, *id),
+            FailoverStep::Take { epoch, id, order, from, point } => {
+                let loss = Loss::default();
+                let new =
+                    NewPromotion { id: *id, kind: FailoverKind::Planned, point: *point, order: Some(*order), loss };
+                self.accept_handover(vm, *epoch, from, new)
+            }
+            FailoverStep::Decline { id, order, from } => self.decline_handover(vm, *id, *order, from),
+            FailoverStep::Reverse { id } => self.begin_reversal(vm, *id),
+            FailoverStep::Reversed { id } => self.finish_reversal(vm, *id),
+            FailoverStep::Return { back, parent, from } => self.begin_demotion(vm, from, *back, *parent),
+            FailoverStep::Returned { id } => self.finish_demotion(vm, *id),
+            FailoverStep::Branch(rival) => self.record_rival(vm, rival),
+            FailoverStep::Resolve { id, keep } => self.resolve_split_brain(vm, *id, *keep),
+            FailoverStep::Yielded { id } => self.yield_to_rival(vm, *id),
+            FailoverStep::Merged { id } => self.drop_rival(vm, *id),
+            FailoverStep::Detach { id } => self.detach_vm(vm, *id),
+            FailoverStep::Abandon { id, decided_there } => self.abandon_failover(vm, *id, *decided_there),
+            FailoverStep::Account { before, from, contested } => self.answer_right_query(vm, *before, from, *contested),
+            FailoverStep::Learn { right } => self.apply_right_answer(vm, right),
+            FailoverStep::Decide { keep, right, begin } => self.decide_right(vm, *keep, right, *begin),
+            FailoverStep::GiveUp { id } => self.force_end_failover(vm, *id),
+        }
+    }
+
+    fn begin_test(&mut self, vm: VmId, epoch: Epoch, id: PromotionId, point: PointName) -> Answer {
+        if self.vms.tests.get(&vm).is_some_and(|test| test.id == id) {
+            return Ok(Outcome::Done);
+        }
+        let node = self.vm(vm).require_startable(epoch)?.holder;
+        self.vm(vm).refuse_promoted()?;
+        self.vm(vm).refuse_tested()?;
+        self.vms.tests.put(vm, TestRun { id, point, node, started_at: self.entry.wall });
+        self.edit_replica(vm)?.tested_at = Some(self.entry.wall);
+        Ok(Outcome::Done)
+    }
+
+    fn end_test(&mut self, vm: VmId, id: PromotionId) -> Answer {
+        self.vms.tests.take_if(&vm, |test| test.id == id);
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn promote(&mut self, vm: VmId, epoch: Epoch, new: NewPromotion) -> Result<(), Refusal> {
+        if self.vms.failovers.get(&vm).is_some_and(|existing| existing.id == new.id) {
+            return Ok(());
+        }
+        self.vm(vm).refuse_promoted()?;
+        let holder = self.vm(vm).require_startable(epoch)?.holder;
+        let NewPromotion { id, kind, point, order, loss } = new;
+        let point = self.resume_last_images(vm, id, point);
+        if order.is_some() {
+            self.vms.rewinds.take(&vm);
+        }
+        // The right to run a VM that was rewound has never left this site.
+        let order = order.or(self.vm(vm).rewound_under().map(|_| self.entry.position));
+        let (parent, state) = (self.vm(vm).lineage(), PromotionState::Running);
+        let promotion = Promotion { id, parent, kind, point, holder, order, state, started_at: self.entry.wall, loss };
+        self.vms.failovers.put(vm, promotion);
+        self.note_failover(vm, id);
+        self.begin_stay(vm, point.sequence);
+        self.reset_failed_over(vm, false);
+        self.forget_undecided_run(vm);
+        Ok(())
+    }
+
+    /// Deletes the records of a cancelled failover.
+    fn drop_promotion(&mut self, vm: VmId) {
+        self.vms.forget(vm, Lifetime::Failover);
+        self.cancel_stay(vm);
+        self.vms.pending_starts.take(&vm);
+    }
+
+    pub(crate) fn set_promotion(&mut self, vm: VmId, state: PromotionState) -> Answer {
+        if let Some(promotion) = self.vms.failovers.edit(&vm) {
+            promotion.state = state;
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn complete_failover(&mut self, vm: VmId, id: PromotionId) -> Answer {
+        match self.vm(vm).require_promotion(id)?.state {
+            PromotionState::Running | PromotionState::Completed => self.set_promotion(vm, PromotionState::Completed),
+            // A failover that is being reversed is already final.
+            PromotionState::Reversing => Ok(Outcome::Done),
+            PromotionState::Withdrawing | PromotionState::Abandoning => self.vm(vm).check_may_start(id),
+        }
+    }
+
+    fn begin_withdrawal(&mut self, vm: VmId, id: PromotionId) -> Answer {
+        self.vm(vm).refuse_overwritten()?;
+        match self.vm(vm).require_promotion(id)?.state {
+            PromotionState::Running | PromotionState::Withdrawing => {
+                self.set_promotion(vm, PromotionState::Withdrawing)
+            }
+            PromotionState::Abandoning => Ok(Outcome::Done),
+            PromotionState::Reversing => Err(Refusal::new(
+                Class::Refused,
+                codes::REVERSING,
+                format!("the replication of VM {vm} is being reversed"),
+            )
+            .field("vm")
+            .remedy(
+                "wait for the reversal to finish; then, to move the VM back, run `landfall failover planned VM` \
+                 at the site where it is running",
+            )),
+            PromotionState::Completed => Err(Refusal::new(
+                Class::Refused,
+                codes::COMPLETED,
+                format!("the failover of VM {vm} is complete and can no longer be cancelled"),
+            )
+            .field("vm")
+            .remedy(
+                "to move the VM back, run `landfall failover reverse VM`, then `landfall failover planned VM`, \
+                 both at the site where it is running",
+            )),
+        }
+    }
+
+    fn finish_withdrawal(&mut self, vm: VmId, id: PromotionId) -> Answer {
+        let Some(promotion) = self.vms.failovers.get(&vm).filter(|promotion| promotion.id == id) else {
+            return Ok(Outcome::Done);
+        };
+        if !promotion.state.is_over() {
+            let message = format!("the failover of VM {vm} is not being cancelled");
+            return Err(Refusal::new(Class::Refused, codes::NOT_WITHDRAWING, message).field("vm"));
+        }
+        self.drop_promotion(vm);
+        self.resume_rewind(vm);
+        self.remove_failed_over(vm);
+        Ok(Outcome::Done)
+    }
+
+    /// Ends a failover in any state, when no host is left to report that the VM has stopped.
+    fn force_end_failover(&mut self, vm: VmId, id: PromotionId) -> Answer {
+        if self.vms.failovers.get(&vm).is_some_and(|promotion| promotion.id == id) {
+            self.end_run_on_host(vm, RunEnd::Lost, self.entry.wall);
+            self.drop_promotion(vm);
+            self.drop_rewind(vm);
+            self.remove_failed_over(vm);
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn accept_handover(&mut self, vm: VmId, epoch: Epoch, from: &Fqdn, new: NewPromotion) -> Answer {
+        let order = new.order.unwrap_or_default();
+        match self.vm(vm).hand_off(from, new.id, order) {
+            HandOff::Open => {}
+            settled => return Ok(Outcome::HandOff(settled)),
+        }
+        let replica = self.vm(vm).require_replica()?;
+        if replica.primary != *from {
+            let message = format!("the replica of {vm} does not belong to {from}");
+            return Err(Refusal::new(Class::Refused, codes::WRONG_PRIMARY, message).field("vm"));
+        }
+        self.vm(vm).check_handover_record_limit(from)?;
+        self.promote(vm, epoch, new)?;
+        self.vms.hand_off_floors.put((vm, from.clone()), order);
+        Ok(Outcome::HandOff(HandOff::Taken))
+    }
+
+    fn decline_handover(&mut self, vm: VmId, id: PromotionId, order: Position, from: &Fqdn) -> Answer {
+        match self.vm(vm).hand_off(from, id, order) {
+            HandOff::Open => {
+                self.vm(vm).check_handover_record_limit(from)?;
+                self.vms.hand_off_floors.put((vm, from.clone()), order);
+                Ok(Outcome::HandOff(HandOff::Declined))
+            }
+            settled => Ok(Outcome::HandOff(settled)),
+        }
+    }
+
+    fn begin_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
+        if self.vms.departures.get(&vm).is_some_and(|departure| departure.id == id) {
+            return Ok(Outcome::Done);
+        }
+        self.vm(vm).refuse_departing()?;
+        self.vm(vm).refuse_branched()?;
+        let primary = self.vms.primaries.get(&vm).ok_or_else(|| {
+            unreplicated_error(vm).remedy("first enable its replication with `landfall vm enable VM --to SITE`")
+        })?;
+        if !self.vm(vm).is_sent() || self.vms.inbound.contains(&vm) {
+            let message = format!("{} is not being replicated now", primary.vm.name);
+            return Err(Refusal::new(Class::Refused, codes::NOT_REPLICATING, message)
+                .field("vm")
+                .remedy(format!("run `landfall vm show {vm}` to see why")));
+        }
+        let state = DepartureState::Preparing;
+        self.vms.departures.put(vm, Departure { id, order: self.entry.position, state, started_at: self.entry.wall });
+        self.note_bar(vm, id);
+        Ok(Outcome::Done)
+    }
+
+    fn set_departure(&mut self, vm: VmId, state: DepartureState) -> Answer {
+        if let Some(departure) = self.vms.departures.edit(&vm) {
+            departure.state = state;
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn release_departure(&mut self, vm: VmId, id: PromotionId, point: PointName) -> Answer {
+        match self.vm(vm).require_departure(id)?.state {
+            DepartureState::Preparing => self.set_departure(vm, DepartureState::Released(point)),
+            // A retry after a lost response. The departure may have advanced since.
+            _ => Ok(Outcome::Done),
+        }
+    }
+
+    fn recall_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
+        match self.vm(vm).require_departure(id)?.state {
+            DepartureState::Preparing => {
+                self.vms.departures.take(&vm);
+                Ok(Outcome::Done)
+            }
+            DepartureState::Released(point) | DepartureState::Recalling(point) => {
+                self.set_departure(vm, DepartureState::Recalling(point))
+            }
+            DepartureState::Departed(_) => Err(Refusal::new(
+                Class::Refused,
+                codes::DEPARTED,
+                format!("the other site has already taken over VM {vm}"),
+            )
+            .field("vm")
+            .remedy(
+                "at that site: to move the VM back with all its changes, run `landfall failover reverse VM`, \
+                 then `landfall failover planned VM`; to set its changes aside, run `landfall failover cancel VM`",
+            )),
+        }
+    }
+
+    fn confirm_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
+        match self.vm(vm).require_departure(id)?.state.released() {
+            Some(point) => self.set_departure(vm, DepartureState::Departed(point)),
+            None => Err(Refusal::new(
+                Class::Refused,
+                codes::NOT_RELEASED,
+                format!("VM {vm} was not handed over to the other site"),
+            )
+            .field("vm")),
+        }
+    }
+
+    fn remove_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
+        if self.vms.departures.take_if(&vm, |departure| departure.id == id).is_some() {
+            self.vms.consents.take(&vm);
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn record_pending_start(&mut self, host: MemberId, vm: VmId, by: PromotionId) -> Result<(), Refusal> {
+        if self.vm(vm).awaits_shutdown() != Some(by) {
+            let message = format!("no move, failback or restore is waiting for VM {vm} to shut down");
+            return Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, message)
+                .remedy("run `landfall site status` to see whether the operation finished or was cancelled"));
+        }
+        if self.vms.pending_starts.get(&vm).is_none_or(|debt| debt.by != by) {
+            self.vms.pending_starts.put(vm, Debt { by, host, since: self.entry.wall });
+        }
+        Ok(())
+    }
+
+    /// Clears the pending start of `vm` if it belongs to operation `by`, so a late report cannot clear a newer one.
+    pub(crate) fn clear_pending_start(&mut self, vm: VmId, by: PromotionId) {
+        self.vms.pending_starts.take_if(&vm, |debt| debt.by == by);
+    }
+}
