@@ -42,12 +42,7 @@ fn revive(node: &Node) {
 
 fn is_barred(node: &Node) {
     until(node, &["vm", "show", "db"], "the old copy to be known as one", |shown| shown["phase"] == "branched");
-    node.cli(["vm", "stop", "db"]);
-    eventually(LONG, "its start to be refused", || {
-        let is_refused = node.try_cli(["vm", "start", "db"]).is_err();
-        node.cli(["vm", "stop", "db"]);
-        is_refused
-    });
+    assert_eq!(node.try_cli(["vm", "start", "db"]).unwrap_err().code, "vm_locked");
 }
 
 fn failback(node: &Node, more: &[&str]) -> Value {

@@ -134,9 +134,9 @@ fn whole_site_goes_through_replication_dr_drill_failover_and_failback_to_its_ori
     assert_eq!(["20001", "20002", "20003", "20004"].map(|pause| running(&r, pause)), [1, 1, 1, 0]);
     assert_eq!(r1.try_cli(["site", "failback", "--yes"]).unwrap_err().code, "peer_unreachable");
 
-    // One old copy runs again, and writes data that never reaches the other site.
+    // The old copies have writes that never reached the other site.
     p1.start_and_wait();
-    drop(p1.try_cli(["vm", "start", "db"]));
+
     until(p1, &["site", "failback", "--dry-run"], "a failback to be possible", |plan| plan["blockers"] == json!([]));
     let home = p1.cli(["site", "failback", "--name", "Home"]);
     started_in_order(&home);

@@ -92,6 +92,8 @@ pub struct Host {
     pub holds_file_searches: bool,
     /// Whether a search for the files in use fails, as it does while libvirt restarts.
     pub fails_file_searches: bool,
+    /// Whether it cannot bar or unbar a VM, as when its system disk is full.
+    pub fails_locks: bool,
     /// Whether a search has had to wait.
     pub has_held_file_search: bool,
     /// While true, its guests do not finish shutting down.

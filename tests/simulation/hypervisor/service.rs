@@ -270,6 +270,9 @@ impl VmService for Service {
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         sleep(CALL).await;
         let starts_again = self.with(|host| {
+            if host.fails_locks {
+                return Err(failed("libvirt", "no space left on device".to_owned()));
+            }
             _ = if locked { host.locked.insert(vm) } else { host.locked.remove(&vm) };
             let is_own = host.domains.get(&vm).is_some_and(|domain| domain.role == VmRole::Primary);
             let has_migrated = host.domains.get(&vm).is_some_and(|domain| domain.has_migrated);

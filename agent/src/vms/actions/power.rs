@@ -11,6 +11,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_vm::service::STOP_DEADLINE;
 
 use crate::codes;
+use crate::decide::failover::hosts::is_barred;
 use crate::failover::end_pending_start;
 use crate::failover::set_stays_off;
 use crate::node::Node;
@@ -55,6 +56,10 @@ pub(crate) async fn set_power(
         [(member, local)] => {
             if !on {
                 end_pending_start(node, id).await?;
+            } else if !local.running && is_barred(&state, id, member.id) {
+                // The host sets its bar only after the commit, and may fail to.
+                let remedy = "the VM may be running at the other site; see `landfall failover status`".to_owned();
+                return refused(codes::VM_LOCKED, &format!("is blocked from starting on {}", member.node), remedy);
             } else if !local.running && start.is_some_and(|start| !start.force) {
                 Box::pin(refuse_second_instance(context, vm, local)).await?;
             }

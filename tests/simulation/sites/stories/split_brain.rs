@@ -92,6 +92,26 @@ fn either_site_can_resolve_split_brain_in_favor_of_the_original_site_while_the_l
 }
 
 #[test]
+fn old_copy_cannot_be_started_before_its_host_has_barred_it() {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, ONE_HOST), async |history| {
+            history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);
+            history.lose_and_fail_over(0, 1).await;
+            history.hypervisors().hosts[0].fails_locks = true;
+            history.return_before_link().await;
+            assert_eq!(history.world.read(0, "vm show db").await["phase"], "branched");
+
+            for command in ["vm start db", "vm start db --force"] {
+                assert_eq!(history.run_command(0, command, false).await.failure()["code"], "vm_locked");
+            }
+            assert_eq!(history.sites_running(DB), [1]);
+            history.hypervisors().hosts[0].fails_locks = false;
+        })
+        .await
+    });
+}
+
+#[test]
 fn split_brain_is_remembered_across_shutdown_and_resolved_per_vm() {
     run_scenario(1, |seed| async move {
         run_history(two_sites(seed, ONE_HOST), async |history| {
