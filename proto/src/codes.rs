@@ -26,7 +26,7 @@ pub struct Declared {
 
 /// Declares a constant for each code, and a `DECLARED` list of all codes.
 ///
-/// A variant of `code::Alert` after the description makes the code alert even as a warning.
+/// A variant of `refusal::Alert` after the description makes the code alert even as a warning.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! declare_codes {
@@ -39,7 +39,7 @@ macro_rules! declare_codes {
 
         /// The codes of this crate that alert even as warnings.
         #[doc(hidden)]
-        pub const ALERTS: &[(&str, $crate::code::Alert)] = &[$($(($word, $crate::code::Alert::$alert),)?)*];
+        pub const ALERTS: &[(&str, $crate::refusal::Alert)] = &[$($(($word, $crate::refusal::Alert::$alert),)?)*];
     };
 }
 

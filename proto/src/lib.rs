@@ -2,17 +2,13 @@
 //!
 //! This crate contains no policy: the store decides what is committed, and the agent decides what to do.
 
-pub mod allowance;
 pub mod alpn;
 #[doc(hidden)]
 pub mod atomic_file;
 pub mod authority;
 pub mod calls;
 pub mod certificate;
-mod chain;
 pub mod client;
-pub mod close;
-pub mod code;
 pub mod codec;
 #[doc(hidden)]
 pub mod codes;
@@ -31,20 +27,12 @@ pub mod message;
 pub mod model;
 pub mod planted;
 mod received_text;
-pub mod redirects;
 pub mod refusal;
 pub mod replica_record;
-mod resolver;
-pub mod routes;
 pub mod seam;
 pub mod selftest;
-pub mod succession;
-pub mod tls;
-mod transport;
 pub mod trust;
 pub mod unusual_change;
 pub mod verb;
-mod verification_errors;
 
-pub use code::Code;
-pub use refusal::{Class, Refusal};
+pub use refusal::{Class, Code, Refusal};

@@ -1,6 +1,10 @@
 //! The real clock, random source and network that the daemon uses, and a seeded random source for reproducible tests.
+//!
+//! A statically linked program cannot load the modules in nsswitch.conf, so the resolver runs `getent`. If `getent` is
+//! missing, it falls back to the linked C library.
 
 use std::net::{IpAddr, SocketAddr};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,6 +17,7 @@ use rustix::net::sockopt;
 use rustix::time::{ClockId, clock_gettime};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::process::Command;
 
 use crate::id::UnixMillis;
 use crate::limits::{GREETINGS_MAX, SOCKET_BUFFER, STREAM_UNSENT};
@@ -137,7 +142,7 @@ impl Net for MachineNet {
     }
 
     fn resolve(&self, name: &str) -> futures_util::future::BoxFuture<'static, Vec<IpAddr>> {
-        Box::pin(crate::resolver::resolve(name.to_owned()))
+        Box::pin(resolve(name.to_owned()))
     }
 }
 
@@ -158,6 +163,22 @@ pub fn interface_addresses() -> Vec<(String, IpAddr)> {
         Some((entry.interface_name, ip))
     };
     nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(with_name).collect()
+}
+
+/// Returns the addresses of `name` in the system's order of preference, or an empty list if it does not resolve.
+pub(crate) async fn resolve(name: String) -> Vec<IpAddr> {
+    let mut getent = Command::new("getent");
+    getent.args(["ahosts", &name]).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
+    let mut addresses: Vec<IpAddr> = match getent.output().await {
+        Ok(output) => {
+            let text = String::from_utf8_lossy(&output.stdout);
+            text.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()
+        }
+        Err(_) => tokio::net::lookup_host((name, 0)).await.into_iter().flatten().map(|address| address.ip()).collect(),
+    };
+    // `getent` repeats each address for every socket type.
+    addresses.dedup();
+    addresses
 }
 
 #[cfg(test)]
@@ -200,5 +221,11 @@ mod tests {
         let first = MachineClock.now();
         assert!(MachineClock.now() >= first);
         assert!(MachineClock.wall().0 > 1_700_000_000_000);
+    }
+
+    #[tokio::test]
+    async fn localhost_resolves_to_loopback_addresses_without_duplicates() {
+        let found = resolve("localhost".to_owned()).await;
+        assert!((1..=2).contains(&found.len()) && found.iter().all(IpAddr::is_loopback), "{found:?}");
     }
 }

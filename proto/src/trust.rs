@@ -9,21 +9,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use thiserror::Error;
 use tokio::sync::watch;
-use webpki::EndEntityCert;
+use webpki::{EndEntityCert, KeyUsage};
 
 use crate::alpn::Alpn;
-use crate::authority::ca_fingerprint;
+use crate::authority::{self, ca_fingerprint};
 use crate::certificate::{self, Leaf};
-pub use crate::chain::{expires_at, prove_invited};
-use crate::chain::{read_pinned_leaf, verify_leaf};
+use crate::codes;
 use crate::id::{Fingerprint, Fqdn, MemberId, UnixMillis};
 use crate::model::{Member, MemberList};
 use crate::planted::{self, Bug};
+use crate::refusal::{Class, Refusal};
 use crate::seam::{Clock, Time};
-use crate::succession;
-pub use crate::verification_errors::Distrust;
 
 /// A trusted cluster: its CA, pinned to the name of its client access point (CAP), and its members. During a rotation
 /// there are two CAs.
@@ -315,8 +314,8 @@ impl TrustView {
     ) -> Result<Option<Proven>, Distrust> {
         let unverified_leaf = (!chain.is_empty()).then(|| Leaf::read(der).ok()).flatten();
         let Some(cluster) = unverified_leaf.as_ref().and_then(|leaf| self.cluster(&leaf.cap)) else { return Ok(None) };
-        let successions = succession::parse_successions(chain, &cluster.cap);
-        for ca in succession::verified_successors(cluster.newest_ca(), &successions, &cluster.cap, now) {
+        let successions = authority::parse_successions(chain, &cluster.cap);
+        for ca in authority::verified_successors(cluster.newest_ca(), &successions, &cluster.cap, now) {
             match verify_leaf(leaf, ca, side, now) {
                 Err(Distrust::UnknownIssuer) => {}
                 Err(distrust) => return Err(distrust),
@@ -391,4 +390,195 @@ impl TrustView {
 fn unlisted_caller(leaf: &Leaf) -> Caller {
     let Leaf { fqdn, cap, member, key } = leaf.clone();
     Caller::Unlisted { cap, fqdn, key, member_id: member }
+}
+
+/// Verifies a server's certificate on a node that only has an invitation (a join token or pairing code) to the cluster
+/// `cap`.
+///
+/// `chain` holds the oldest CA that the server's cluster retains, followed by its successors. `ca` is the fingerprint
+/// from the invitation and must match one of these CAs. That CA or a successor of it must have signed `leaf`.
+pub fn prove_invited(
+    leaf: &[u8],
+    chain: &[CertificateDer<'_>],
+    cap: &Fqdn,
+    ca: &Fingerprint,
+    now: UnixMillis,
+) -> Result<Proven, Distrust> {
+    let invited_ca = chain.iter().take(1 + 2 * authority::CHAIN_MAX).find(|cert| ca_fingerprint(cert) == *ca);
+    let authority = invited_ca.ok_or(Distrust::UnknownIssuer)?;
+    let leaf = CertificateDer::from(leaf);
+    let parsed_leaf = EndEntityCert::try_from(&leaf).map_err(|error| Distrust::Malformed(error.to_string()))?;
+    let successions = authority::parse_successions(chain, cap);
+    for ca in
+        std::iter::once(authority.as_ref()).chain(authority::verified_successors(authority, &successions, cap, now))
+    {
+        match verify_leaf(&parsed_leaf, ca, Side::Server, now) {
+            Err(Distrust::UnknownIssuer) => {}
+            Err(distrust) => return Err(distrust),
+            Ok(()) => return Ok(Proven::Invited { leaf: read_pinned_leaf(&leaf, cap)? }),
+        }
+    }
+    Err(Distrust::UnknownIssuer)
+}
+
+pub(crate) fn read_pinned_leaf(der: &[u8], pinned_cap: &Fqdn) -> Result<Leaf, Distrust> {
+    let leaf = Leaf::read(der).map_err(Distrust::Malformed)?;
+    match leaf.cap == *pinned_cap {
+        true => Ok(leaf),
+        false => Err(Distrust::WrongCap { pinned: pinned_cap.clone(), claimed: leaf.cap }),
+    }
+}
+
+/// Returns the expiry time of the certificate `der`, or `None` if `ca` (DER) did not sign it.
+///
+/// The time is taken from the error of a verification in the far future. That error precedes the signature check, so a
+/// second verification checks the signature.
+pub fn expires_at(der: &[u8], ca: &[u8]) -> Option<UnixMillis> {
+    let (der, ca) = (CertificateDer::from(der), CertificateDer::from(ca));
+    let leaf = EndEntityCert::try_from(&der).ok()?;
+    let anchor = [webpki::anchor_from_trusted_cert(&ca).ok()?];
+    let verify_at = |now| {
+        let usage = KeyUsage::server_auth();
+        leaf.verify_for_usage(&[webpki::ring::ED25519], &anchor, &[], now, usage, None, None).map(drop)
+    };
+    let far_future = UnixTime::since_unix_epoch(std::time::Duration::from_secs(u64::from(u32::MAX) * 50));
+    let Err(webpki::Error::CertExpired { not_after, .. }) = verify_at(far_future) else { return None };
+    verify_at(not_after).is_ok().then(|| UnixMillis(not_after.as_secs().saturating_mul(1000)))
+}
+
+/// Verifies that `ca` signed `leaf` directly, and that `leaf` is valid for `side` at `now`.
+pub(crate) fn verify_leaf(leaf: &EndEntityCert<'_>, ca: &[u8], side: Side, now: UnixMillis) -> Result<(), Distrust> {
+    let ca = CertificateDer::from(ca);
+    let anchor: TrustAnchor<'_> = webpki::anchor_from_trusted_cert(&ca).map_err(|_| Distrust::UnknownIssuer)?;
+    let usage = match side {
+        Side::Server => KeyUsage::server_auth(),
+        Side::Client => KeyUsage::client_auth(),
+    };
+    let now = UnixTime::since_unix_epoch(std::time::Duration::from_millis(now.0));
+    match leaf.verify_for_usage(&[webpki::ring::ED25519], &[anchor], &[], now, usage, None, None) {
+        Ok(_) => Ok(()),
+        Err(webpki::Error::CertExpired { .. }) => Err(Distrust::Expired),
+        Err(webpki::Error::CertNotValidYet { .. }) => Err(Distrust::NotValidYet),
+        Err(webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey) => Err(Distrust::UnknownIssuer),
+        Err(error) => Err(Distrust::Malformed(error.to_string())),
+    }
+}
+
+/// The reason that this node rejects a certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum Distrust {
+    /// The certificate does not have the form that Landfall issues.
+    #[error("the certificate is malformed: {0}")]
+    Malformed(String),
+    /// The certificate is not signed by any known CA.
+    #[error("no site that this host knows has signed the certificate")]
+    UnknownIssuer,
+    /// The certificate has expired.
+    #[error("the certificate has expired, or this host's clock is wrong")]
+    Expired,
+    /// The certificate is not valid yet.
+    #[error("the certificate is not valid yet, or this host's clock is wrong")]
+    NotValidYet,
+    /// A CA has signed a certificate for the name of another cluster's client access point (CAP).
+    #[error("the CA of {pinned} has signed a certificate for {claimed}, which is another site's name")]
+    WrongCap {
+        /// The CAP that the CA is pinned to.
+        pinned: Fqdn,
+        /// The CAP that the certificate names.
+        claimed: Fqdn,
+    },
+    /// The certificate differs from the member list.
+    #[error("the certificate of {fqdn} (member {member} of {cap}) does not match the member list: {what} differs")]
+    Mismatch {
+        /// The cluster.
+        cap: Fqdn,
+        /// The name in the certificate.
+        fqdn: Fqdn,
+        /// The id in the certificate.
+        member: MemberId,
+        /// The property that differs.
+        what: &'static str,
+    },
+    /// The member was removed.
+    #[error("{fqdn} (member {member} of {cap}) was removed from its site")]
+    Removed {
+        /// The cluster.
+        cap: Fqdn,
+        /// The name in the certificate.
+        fqdn: Fqdn,
+        /// The id in the certificate.
+        member: MemberId,
+    },
+    /// The certificate's cluster is not paired with this cluster.
+    #[error("{cap} is not, or no longer, paired with this site")]
+    Unpaired {
+        /// The cluster.
+        cap: Fqdn,
+    },
+    /// The signing CA was replaced and retired.
+    #[error("the certificate is signed by a CA of {cap} that has been retired")]
+    Retired {
+        /// The cluster.
+        cap: Fqdn,
+    },
+    /// The node that sent the certificate does not have its key.
+    #[error("the other host does not have the key of the certificate that it sent")]
+    OtherKey,
+    /// The certificate belongs to a different node than was dialled.
+    #[error("the certificate belongs to a different host than the one that was called")]
+    OtherNode,
+}
+
+impl Distrust {
+    /// Returns advice for the operator of the node that rejected the certificate.
+    pub fn remedy(&self) -> String {
+        match self {
+            Self::Malformed(_) => {
+                "upgrade the older of the two agents; if both have the same version, log in to the other host \
+                 and run `landfall cluster leave --force` there, then `landfall cluster join TOKEN`"
+                    .into()
+            }
+            Self::UnknownIssuer => {
+                "pair the two sites (`landfall peer invite` here, `landfall peer accept CODE` on the other \
+                 host), or add that host to this site (`landfall token create` here, `landfall cluster join \
+                 TOKEN` on that host)"
+                    .into()
+            }
+            Self::Expired => {
+                "compare the clocks of both hosts; a member that was off for a week gets a new certificate automatically"
+                    .into()
+            }
+            Self::NotValidYet => "compare the clocks of both hosts".into(),
+            Self::WrongCap { pinned, .. } => format!(
+                "run `landfall peer remove {pinned}` to lock its hosts out, then find out who has the CA key of \
+                 {pinned}"
+            ),
+            Self::Mismatch { .. } | Self::OtherKey => {
+                "the other host's data directory may have been cloned from another host; run `landfall cluster \
+                 leave --force` there, then `landfall cluster join TOKEN`"
+                    .into()
+            }
+            Self::Removed { .. } => {
+                "to add the removed host again, run `landfall cluster leave --force` there, then `landfall \
+                 cluster join TOKEN` with a new token from its site"
+                    .into()
+            }
+            Self::Unpaired { cap } => {
+                format!("to pair again, run `landfall peer invite` here and `landfall peer accept CODE` at {cap}")
+            }
+            Self::Retired { cap } => {
+                format!(
+                    "the host gets a new certificate automatically; run `landfall cluster status` at {cap} to \
+                     see which hosts are still waiting for one"
+                )
+            }
+            Self::OtherNode => "run `landfall node list` at the called host's site to check which host has that address now".into(),
+        }
+    }
+}
+
+impl From<&Distrust> for Refusal {
+    fn from(distrust: &Distrust) -> Self {
+        Self::new(Class::Refused, codes::UNTRUSTED, distrust.to_string()).field("certificate").remedy(distrust.remedy())
+    }
 }

@@ -8,6 +8,7 @@ use landfall_agent::cluster::membership::enrolment::{Enrolment, IdentityFiles};
 use landfall_kit::process::{Node, VmFolder};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Calls;
+use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::endpoint::{Endpoint, Role, Target};
 use landfall_proto::frame;
 use landfall_proto::id::{Epoch, Fqdn, SenderEpoch, VmId};
@@ -17,7 +18,6 @@ use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::data::{Hello, Welcome};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::Outside;
-use landfall_proto::tls::Identity;
 use landfall_proto::trust::{ClusterTrust, Trust, TrustView};
 use landfall_store::files::DiskFiles;
 

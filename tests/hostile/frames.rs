@@ -2,8 +2,8 @@
 
 use landfall_kit::process::{Node, entry, eventually};
 use landfall_proto::alpn::Alpn;
-use landfall_proto::close::Close;
 use landfall_proto::endpoint::Target;
+use landfall_proto::endpoint::close::Close;
 
 use crate::impostor::Double;
 use crate::{SOON, cluster};

@@ -8,11 +8,11 @@ use landfall_kit::process::Node;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Calls;
 use landfall_proto::certificate::NodeKey;
+use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::endpoint::{Endpoint, Role, Target};
 use landfall_proto::id::{Fqdn, MemberId};
 use landfall_proto::model::MemberList;
 use landfall_proto::seam::Outside;
-use landfall_proto::tls::Identity;
 use landfall_proto::trust::{ClusterTrust, Trust, TrustView};
 use landfall_store::files::DiskFiles;
 

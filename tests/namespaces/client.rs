@@ -14,14 +14,14 @@ use landfall_proto::authority::Authority;
 use landfall_proto::calls::Calls;
 use landfall_proto::certificate::NodeKey;
 use landfall_proto::client::BrokerClient;
-use landfall_proto::close::Close;
+use landfall_proto::endpoint::close::Close;
+use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::endpoint::{Endpoint, Role, Target};
 use landfall_proto::id::{Fqdn, MemberId, Position};
 use landfall_proto::invitation::{Purpose, from_text};
 use landfall_proto::message::join::{Ask, JoinAnswer};
 use landfall_proto::model::{CaLine, Member, MemberList, Peer};
 use landfall_proto::seam::Outside;
-use landfall_proto::tls::Identity;
 use landfall_proto::trust::{Caller, ClusterTrust, Trust, TrustView};
 use tokio::time::{sleep, timeout};
 

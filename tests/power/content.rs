@@ -9,8 +9,8 @@ use landfall_proto::message::data::{ChangeSet, Extent, Tip};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::{Clock, Time};
 use landfall_replica::folder::ReplicaStore;
-use landfall_replica::image::align::{Alignment, Holder};
 use landfall_replica::image::extent::Proof;
+use landfall_replica::image::index::align::{Alignment, Holder};
 use landfall_replica::image::{
     BLOCK_BYTES, Baseline, Budget, Hash, HashIndex, IndexFolder, IndexForm, Proven, Question, Readable, Stretch,
     content_root, scan, scan_part,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::cluster::TokenCreate;
 use landfall_api::shapes::operations::Operations;
-use landfall_api::shapes::token::TokenCreate;
 use landfall_kit::rounds;
 use landfall_kit::sim::Weather;
 use tokio::time::Instant;

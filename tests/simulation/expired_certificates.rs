@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use landfall_agent::cluster::membership::renewal::has_expired;
-use landfall_api::shapes::ca::ClusterRotateCa;
+use landfall_api::shapes::cluster::ClusterRotateCa;
 use landfall_api::shapes::operations::Operations;
 use landfall_kit::sim::Weather;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use landfall_agent::cluster::owner;
 use landfall_agent::decide::cluster::leader_transfer;
 use landfall_agent::node::members::member_view;
-use landfall_api::shapes::broker::BrokerMove;
+use landfall_api::shapes::cluster::BrokerMove;
 use landfall_api::shapes::operations::Operations;
 use landfall_kit::sim::Weather;
 use landfall_proto::id::{MemberId, VmId};

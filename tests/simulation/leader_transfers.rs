@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use landfall_agent::node::lease::LeaderResource;
-use landfall_api::shapes::broker::{BrokerMove, BrokerMoved};
+use landfall_api::shapes::cluster::{BrokerMove, BrokerMoved};
 use landfall_api::shapes::operations::Operations;
 use landfall_kit::sim::Weather;
 use landfall_proto::Refusal;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::cluster::TokenCreate;
 use landfall_api::shapes::operations::Operations;
-use landfall_api::shapes::token::TokenCreate;
 use landfall_kit::sim::Weather;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landfall_proto::code::Alert;
 use landfall_proto::codes::{Course, Declared};
+use landfall_proto::refusal::Alert;
 
 use super::rules::is_test;
 use super::tree::{Tree, Trespass, code_lines, without_tests};

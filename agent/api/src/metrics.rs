@@ -18,12 +18,11 @@ use procfs_core::process::Status;
 use tokio::net::TcpListener;
 
 use crate::shapes::cluster::ClusterStatus;
-use crate::shapes::delivery::{Channel, DeliveryStatus};
-use crate::shapes::hops::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
 use crate::shapes::node::NodeState;
-use crate::shapes::readiness::{Readiness, Verdict};
+use crate::shapes::notice::{Channel, DeliveryStatus};
 use crate::shapes::run::RunState;
-use crate::shapes::site::{SitePeer, SiteStatus};
+use crate::shapes::site::{Readiness, SitePeer, SiteStatus, Verdict};
+use crate::shapes::third_site::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
 use crate::shapes::vm::{Health, VmRole, VmStatus};
 use crate::shapes::{Operations, Utc};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use landfall_proto::seam::Time;
 
-use landfall_proto::allowance::{Allowance, Quota};
+use landfall_proto::limits::{Allowance, Quota};
 
 /// The rate limit for each combination of peer and kind.
 pub const QUOTA_PER_PEER: Quota = Quota { at_once: 3, every: Duration::from_secs(60) };

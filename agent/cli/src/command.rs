@@ -49,7 +49,7 @@ pub(super) struct Cli {
 #[derive(Debug, Args)]
 pub(super) struct ConfigFileArg {
     /// Path to the host's configuration file (TOML). Example: --config /etc/landfall/r1.toml
-    #[arg(long, value_name = "FILE", default_value = noun::config_new::DEFAULT_FILE)]
+    #[arg(long, value_name = "FILE", default_value = noun::config::DEFAULT_FILE)]
     pub(super) config: PathBuf,
 }
 

@@ -105,7 +105,7 @@ fn dispatch(cli: Cli, console: &mut Console, hooks: &dyn Hooks) -> Result<(), Ea
         Command::Demo(demo) => Ok(hooks.demo(&demo)?),
         Command::Guest { arguments } => Ok(hooks.guest(&arguments)?),
         Command::Config(verb) => noun::config::run(&verb, output, console, hooks),
-        Command::Cluster(noun::cluster::Verb::Reset(args)) => noun::cluster_reset::run(&args, output, console, hooks),
+        Command::Cluster(noun::cluster::Verb::Reset(args)) => noun::cluster::reset(&args, output, console, hooks),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut self::command(hooks), "landfall", &mut script);

@@ -1,7 +1,7 @@
 //! Error and finding codes of this crate, with re-exports of those of its dependencies.
 
 pub use landfall_api::codes::*;
-use landfall_proto::code::Alert;
+use landfall_proto::refusal::Alert;
 pub use landfall_store::codes::*;
 
 /// Returns true if this crate or a dependency declares the code `word` as a condition that clears by itself.

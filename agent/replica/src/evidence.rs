@@ -12,7 +12,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use crate::codes;
-use crate::image::hung_mounts::hung_paths;
+use crate::image::file_system::hung_mounts::hung_paths;
 use crate::image::links;
 
 /// Error code for a file that is in use.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
-use landfall_proto::tls::Identity;
+use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::trust::{self, Trust};
 use landfall_vm::config::NodeFile;
 use tokio::time::{Instant, sleep};

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use landfall_proto::alpn::Alpn;
-use landfall_proto::close::Close;
-use landfall_proto::tls::Identity;
+use landfall_proto::endpoint::close::Close;
+use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::trust::TrustView;
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::Survivor;

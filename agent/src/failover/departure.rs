@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
 use landfall_proto::planted::{self, Bug};

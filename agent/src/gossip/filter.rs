@@ -20,7 +20,7 @@ use landfall_proto::seam::Time;
 use super::FACTS_KEY;
 use super::facts::FACTS_MAX_BYTES;
 use super::wire::{Message, MessageKind, NodeDelta, NodeDigest, Value};
-use landfall_proto::allowance::{Allowance, Quota};
+use landfall_proto::limits::{Allowance, Quota};
 
 /// The message rate limit per member. It allows for two concurrent rounds, and for a suspended node catching up.
 const MESSAGE_QUOTA: Quota = Quota { at_once: 64, every: Duration::from_millis(25) };

@@ -14,7 +14,7 @@ use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Calls;
-use landfall_proto::close::Close;
+use landfall_proto::endpoint::close::Close;
 use landfall_proto::endpoint::{Link, Target};
 use landfall_proto::seam::Clock;
 use parking_lot::MutexGuard;

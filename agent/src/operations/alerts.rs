@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
-use landfall_api::shapes::delivery::{Channel, DeliveryReport, DeliveryStatus, HeartbeatDue};
 use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
-use landfall_api::shapes::notice::{INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail};
+use landfall_api::shapes::notice::{
+    Channel, DeliveryReport, DeliveryStatus, HeartbeatDue, INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail,
+};
 use landfall_proto::Refusal;
 use landfall_proto::model::Command;
 use landfall_proto::model::notified::Notified;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::broker::{BrokerMove, BrokerMoved};
+use landfall_api::shapes::cluster::{BrokerMove, BrokerMoved};
 use landfall_proto::Refusal;
 use landfall_proto::id::{MemberId, Term};
 use tokio::time::{Instant, timeout};

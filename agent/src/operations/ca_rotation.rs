@@ -16,8 +16,8 @@ use crate::node::quorum::confirm;
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::quorum::propose::COMMIT_DEADLINE;
 use crate::vms::context::AgentContext;
-use landfall_api::shapes::ca::{CaRotation, CaStatus, ClusterRotateCa, ClusterRotation};
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+use landfall_api::shapes::cluster::{CaRotation, CaStatus, ClusterRotateCa, ClusterRotation};
+use landfall_api::shapes::values::{WaitSeconds, timed_out};
 
 /// How long the leader may take to create a CA, distribute its key and commit it.
 const BEGIN_DEADLINE: Duration = Duration::from_secs(20);

@@ -13,7 +13,7 @@ use crate::gossip::CapAddressFacts;
 use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::network::connectivity::{self, AgentPort};
-use landfall_api::shapes::cap_address::CapAddressStatus;
+use landfall_api::shapes::cluster::CapAddressStatus;
 
 /// Returns the address's state on `member`: read directly for this host, or from gossip for another live host.
 pub fn member_facts(node: &Node, member: MemberId) -> Option<CapAddressFacts> {

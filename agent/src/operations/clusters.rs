@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::broker::BrokerStatus;
-use landfall_api::shapes::cluster::{ClusterStatus, MemberStatus};
+use landfall_api::shapes::cluster::{
+    BrokerStatus, ClusterStatus, MemberStatus, TokenCreate, TokenCreated, TokenId, TokenKind, TokenRevoked,
+    TokenStatus, ttl,
+};
 use landfall_api::shapes::node::{
     MemberRole, NodeDetail, NodeQuarantine, NodeRemoved, NodeState, NodeStatus, StorageRoom, VmServiceState,
 };
-use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenKind, TokenRevoked, TokenStatus, ttl};
 use landfall_proto::id::{Fqdn, MemberId, NodeName};
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::model::{Command, HostAddress, Member, TicketKind};

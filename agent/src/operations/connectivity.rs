@@ -6,11 +6,11 @@ use futures_util::stream::{self, StreamExt};
 use landfall_api::shapes::doctor::{self, RouteInUse};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::CallError;
+use landfall_proto::calls::routes::Route;
 use landfall_proto::endpoint::{Link, Target};
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::message::control::Reach;
 use landfall_proto::model::{Member, MemberList};
-use landfall_proto::routes::Route;
 use landfall_store::State;
 use tokio::time::{Instant, timeout_at};
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::node::{NodeDrained, RemainingReplica};
+use landfall_api::shapes::values::{WaitSeconds, timed_out};
 use landfall_api::shapes::vm::NamedVm;
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::model::{Command, Member};
 use landfall_proto::{Class, Refusal};

@@ -28,12 +28,11 @@ use futures_util::stream::{self, StreamExt};
 use landfall_api::shapes::authorization::{
     Authorization, AuthorizationChange, AuthorizationRemoved, AuthorizationStatus,
 };
-use landfall_api::shapes::broker::{BrokerMove, BrokerMoved, BrokerStatus};
-use landfall_api::shapes::ca::{ClusterRotateCa, ClusterRotation};
 use landfall_api::shapes::cluster::{
-    ClusterInit, ClusterJoin, ClusterLeave, ClusterLeft, ClusterRecover, ClusterRecovered, ClusterStatus,
+    BrokerMove, BrokerMoved, BrokerStatus, ClusterInit, ClusterJoin, ClusterLeave, ClusterLeft, ClusterRecover,
+    ClusterRecovered, ClusterRotateCa, ClusterRotation, ClusterStatus, TokenCreate, TokenCreated, TokenId,
+    TokenRevoked, TokenStatus,
 };
-use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::doctor::DoctorReport;
 use landfall_api::shapes::event::{Event, EventQuery};
 use landfall_api::shapes::failover::{FailoverAnswer, FailoverRequest, FailoverStatus};
@@ -45,15 +44,14 @@ use landfall_api::shapes::notice::{NoticeDue, NoticePoll};
 use landfall_api::shapes::operations::{Caller, Operations, Stream};
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerRemoved, PeerStatus};
 use landfall_api::shapes::point::{
-    PointDiff, PointDifference, PointExport, PointExported, PointProof, PointStatus, PointVerify,
+    PointDiff, PointDifference, PointExport, PointExported, PointProof, PointStatus, PointVerify, SeedRequest, Seeded,
 };
-use landfall_api::shapes::seed::{SeedRequest, Seeded};
 use landfall_api::shapes::settings::{Settings, SettingsEvent, SettingsRevision, SettingsSet};
 use landfall_api::shapes::storage::{StorageList, StorageRemoved};
-use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus};
-use landfall_api::shapes::vm::{VmDetail, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmStart, VmStatus};
-use landfall_api::shapes::vm_set::VmSet;
-use landfall_api::shapes::wait::WaitSeconds;
+use landfall_api::shapes::values::WaitSeconds;
+use landfall_api::shapes::vm::{
+    VmDetail, VmDisabled, VmEnable, VmLocation, VmMove, VmPower, VmSelector, VmSet, VmStart, VmStatus,
+};
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, Revision};
 use landfall_proto::level::Level;
@@ -66,7 +64,7 @@ use crate::Agent;
 use crate::node::vm_service::disk_formats;
 use crate::replica_host::replicas::inventory::{files, records};
 use crate::vms::actions::{
-    failover, network, options, points, port_check, power, relationships, replication_control, seeds, verification,
+    failover, network, points, port_check, power, relationships, replication_control, seeds, verification,
 };
 use crate::vms::context::AgentContext;
 use crate::vms::status::{self, failover_status};
@@ -298,7 +296,7 @@ impl Operations for Agent {
     }
 
     async fn vm_set(&self, vm: VmSelector, request: VmSet) -> Result<VmDetail, Refusal> {
-        Box::pin(options::set_options(&self.context()?, &vm, request)).await
+        Box::pin(replication_control::set_options(&self.context()?, &vm, request)).await
     }
 
     async fn vm_resync(&self, vm: VmSelector) -> Result<VmDetail, Refusal> {

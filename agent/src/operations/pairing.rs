@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::select_ok;
 use landfall_api::events::Happening;
+use landfall_api::shapes::cluster::ttl;
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerStatus};
-use landfall_api::shapes::token::ttl;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Endpoint;
 use landfall_proto::id::Fingerprint;

@@ -29,8 +29,8 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::operations::{Caller, Stream};
 use landfall_api::shapes::peer::{PeerMember, PeerRemoved, PeerStatus};
 use landfall_api::shapes::settings::{SettingChange, Settings, SettingsEvent, SettingsRevision, SettingsSet};
+use landfall_api::shapes::values::{WaitSeconds, timed_out};
 use landfall_api::shapes::vm::{Health, NamedVm};
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_vm::service::SettingsView;
 
 /// Timeout for one request that waits for a host's VM service to apply a settings revision.

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::alpn::Alpn;
+use landfall_proto::calls::routes::Route;
 use landfall_proto::endpoint::Direction;
 use landfall_proto::id::Fqdn;
 use landfall_proto::message::control::Reach;
 use landfall_proto::model::Peer;
-use landfall_proto::routes::Route;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 

@@ -5,42 +5,31 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use landfall_api::shapes::adoption::{SiteAdopt, SiteAdopted};
-use landfall_api::shapes::branch::{BranchExport, BranchExported, BranchStatus};
-use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus};
-use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
-use landfall_api::shapes::delivery::{DeliveryReport, DeliveryStatus, HeartbeatDue};
-use landfall_api::shapes::disks::DiskSelection;
-use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
-use landfall_api::shapes::hops::VmHops;
-use landfall_api::shapes::pause::VmPause;
+use landfall_api::shapes::failover::{
+    BranchExport, BranchExported, BranchStatus, FailbackAllow, FailbackAllowed, LostHost, Restart, RestartedVm,
+};
+use landfall_api::shapes::notice::{DeliveryReport, DeliveryStatus, HeartbeatDue};
 use landfall_api::shapes::peer::PeerLevel;
-use landfall_api::shapes::point::{PointRemove, PointStatus, PointsRemoved};
-use landfall_api::shapes::rebuild::{StorageRebuild, StorageRebuilt};
-use landfall_api::shapes::recovery::{FailbackStart, RestoreStart};
-use landfall_api::shapes::resolution::{SiteResolve, SiteResolved};
-use landfall_api::shapes::restart::{LostHost, Restart, RestartedVm};
-use landfall_api::shapes::retention::{RetentionLoss, RetentionPreview};
-use landfall_api::shapes::rewind::{
-    PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus, VmRestore, VmUnbar, VmUnbarred,
+use landfall_api::shapes::point::{
+    PointChoice, PointCreate, PointHolds, PointRemove, PointStatus, PointsRemoved, TrailQuery, TrailStatus, VmExports,
+    VmRestore, VmUnbar, VmUnbarred,
 };
-use landfall_api::shapes::run::RunRequest;
+use landfall_api::shapes::run::{
+    ConnectionRequest, ConnectionStatus, RunRequest, SiteAdopt, SiteAdopted, SiteResolve, SiteResolved,
+};
 use landfall_api::shapes::run::{RunCancel, RunReport, RunSelector, RunStatus, RunSummary};
-use landfall_api::shapes::seed::VmExports;
-use landfall_api::shapes::settings::SettingDeclaration;
+use landfall_api::shapes::settings::{RetentionLoss, RetentionPreview, SettingDeclaration};
 use landfall_api::shapes::site::{
-    BootSet, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteOperations, SiteProtect,
-    SiteProtected, SiteStatus, VmBoot,
+    BootSet, EstimateRequest, GuestFiles, GuestStatus, HistorySample, PointFiles, Screenshot, SiteEstimate,
+    SiteOperations, SiteProtect, SiteProtected, SiteStatus, VmBoot,
 };
-use landfall_api::shapes::storage::StorageRemoved;
+use landfall_api::shapes::storage::{
+    StorageImport, StorageImported, StorageRebuild, StorageRebuilt, StorageRemoved, VmStorageMove, VmStorageMoved,
+};
 use landfall_api::shapes::storage::{StoragePurge, StorageSpace};
-use landfall_api::shapes::storage_import::{StorageImport, StorageImported};
-use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
-use landfall_api::shapes::third_site::{ReplicaSites, VmExtend, VmExtended};
-use landfall_api::shapes::unusual_change::VmAcknowledged;
-use landfall_api::shapes::vm::{VmDetail, VmSelector};
-use landfall_api::shapes::vm_summary::VmSummary;
-use landfall_api::shapes::{Caller, WaitSeconds};
+use landfall_api::shapes::third_site::{ReplicaSites, VmExtend, VmExtended, VmHops};
+use landfall_api::shapes::vm::{DiskSelection, VmAcknowledged, VmDetail, VmPause, VmSelector, VmSummary};
+use landfall_api::shapes::{Caller, WaitSeconds, point::RestoreStart, run::FailbackStart};
 use landfall_proto::id::Fqdn;
 use landfall_proto::message::site::{FilesRequest, GuestSigns, MemberAnswer, MemberRequest};
 use landfall_proto::model::{RunChoices, SiteChange};
@@ -60,7 +49,7 @@ use crate::site::report::{free_space, overview, runs};
 use crate::site::run::screenshots;
 use crate::site::{ask_node, commands};
 use crate::vms::actions::points::with_point;
-use crate::vms::actions::{options, rewind_points, storage_move};
+use crate::vms::actions::{replication_control, rewind_points, storage_move};
 use crate::vms::status::census::{member_name, resolve};
 use crate::vms::status::{history, hops, summaries};
 use crate::{Agent, codes, site};
@@ -217,7 +206,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_select_disks(&self, vm: VmSelector, request: DiskSelection) -> Result<VmDetail, Refusal> {
-        Box::pin(options::select_disks(&self.context()?, &vm, request)).await
+        Box::pin(replication_control::select_disks(&self.context()?, &vm, request)).await
     }
 
     async fn vm_boot(&self, vm: VmSelector, request: BootSet) -> Result<VmBoot, Refusal> {
@@ -342,7 +331,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_acknowledge(&self, vm: VmSelector) -> Result<VmAcknowledged, Refusal> {
-        crate::vms::actions::acknowledge::acknowledge(&self.context()?, &vm).await
+        replication_control::acknowledge(&self.context()?, &vm).await
     }
 
     async fn vm_unbar(&self, vm: VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {

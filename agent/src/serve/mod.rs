@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::alpn::Alpn;
-use landfall_proto::close::Close;
+use landfall_proto::endpoint::close::Close;
 use landfall_proto::endpoint::{Endpoint, Gone, Link};
 use landfall_proto::frame::{self, FrameError};
 use landfall_proto::level::Level;

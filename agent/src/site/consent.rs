@@ -1,7 +1,7 @@
 //! Implements `failover allow`, which records an operator's consent to a risky failback. Other sites cannot call it.
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::consent::{FailbackAllow, FailbackAllowed};
+use landfall_api::shapes::failover::{FailbackAllow, FailbackAllowed};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
 use landfall_proto::model::{Consent, SiteChange};

@@ -3,7 +3,7 @@
 mod three_sites;
 
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
-use landfall_api::shapes::resolution::{ResolvedVm, SiteResolve, SiteResolved};
+use landfall_api::shapes::run::{ResolvedVm, SiteResolve, SiteResolved};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{Promotion, Side};

@@ -14,10 +14,7 @@ pub mod codes;
 pub mod config;
 pub mod directory;
 pub mod disk_origin;
-mod domain_disks;
-pub mod faults;
 mod foreign_writers;
-mod freeze_types;
 pub mod guest;
 mod guest_files;
 pub mod instant;
@@ -35,7 +32,6 @@ mod shared_scan;
 pub mod site;
 pub mod standstill;
 pub mod steps;
-mod terms;
 pub(crate) mod vm_path;
 mod xml;
 

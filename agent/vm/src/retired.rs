@@ -10,8 +10,8 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::PromotionId;
 use landfall_replica::image::durable::fault;
 
-use crate::domain_disks::{self, Disk, Source};
 use crate::vm_path::owner::PRIVATE_FOLDER;
+use crate::xml::{self, Disk, Source};
 
 /// The subdirectory of the service's private directory that holds its state for replicas.
 pub(crate) const REPLICAS_FOLDER: &str = "replicas";
@@ -43,9 +43,7 @@ pub(crate) fn newest_definitions(replicas: &Path) -> Result<Vec<String>, Refusal
 }
 
 pub(crate) fn definition_disks(definition: &str) -> Vec<Disk> {
-    crate::xml::parse_domain(definition)
-        .map(|domain| domain_disks::parse_disks(domain.root_element()))
-        .unwrap_or_default()
+    xml::parse_domain(definition).map(|domain| xml::parse_disks(domain.root_element())).unwrap_or_default()
 }
 
 /// Returns true if `definition` has the disk `target` and, for a file or device, its path exists on this host. Performs

@@ -10,23 +10,22 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use landfall_proto::id::{DiskTarget, Epoch, Fqdn, Revision, StorageName, VmId};
+use landfall_proto::message::control::Consistency;
 use landfall_proto::model::{GuestNetwork, PromotionId, StepOutcome, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
-pub use landfall_replica::image::{Image, ImageFormat};
 use serde::{Deserialize, Serialize};
 
 use crate::admission::{self, Candidate, Verdict};
-#[doc(inline)]
-pub use crate::codes::{MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
-pub use crate::faults::{fault_beside_untracked, fault_without};
-pub use crate::freeze_types::{FreezeId, FreezeMethod, Frozen, Thawed};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
 use crate::run_events::RunEvent;
 use crate::site::{
     Addressed, Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Opening, Reservation, Resources,
 };
 use crate::steps::StepCall;
-pub use crate::terms::Terms;
+
+#[doc(inline)]
+pub use crate::codes::{MIGRATED_AWAY, MISSING_AT_REPLICA, PACEMAKER, PACEMAKER_GROUP, TRIAL_FAILED};
+pub use landfall_replica::image::{Image, ImageFormat};
 
 /// The code of the note that lists the host files that are replicated with a VM.
 pub const BOOT_FILES: &str = crate::codes::BOOT_FILES;
@@ -439,4 +438,128 @@ pub struct StorageReport {
     pub free_bytes: u64,
     /// The error that currently prevents writes, if any.
     pub fault: Option<String>,
+}
+
+/// The ID of a freeze.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct FreezeId(pub u64);
+
+/// How a point-in-time view is preserved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FreezeMethod {
+    /// The VM keeps running, and reflink copies (`FICLONE`) or a backup job preserve the view.
+    Cloned,
+    /// The VM is paused until it is thawed.
+    Stopped,
+    /// The VM was off and is kept off.
+    Off,
+}
+
+/// A point-in-time view of a VM's disks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Frozen {
+    /// The ID to pass to [`VmService::thaw`](crate::VmService::thaw).
+    pub freeze: FreezeId,
+    /// How the view is preserved.
+    pub method: FreezeMethod,
+    /// The consistency level of the resulting recovery point.
+    pub consistency: Consistency,
+    /// The images or clones to read, in the order of the VM's disks.
+    pub images: Vec<Image>,
+    /// The value of [`VmReport::run`] at the time of the freeze.
+    pub run: u64,
+}
+
+/// How a freeze ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Thawed {
+    /// Whether the view stayed valid until the thaw. False if the freeze expired or the VM was changed.
+    pub held: bool,
+    /// How long the VM was paused, in microseconds.
+    pub stood_still_micros: u64,
+}
+
+/// Controls which parts of another site's VM definition are honored on this host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Terms {
+    /// The site that sends the VM.
+    pub primary: Option<Fqdn>,
+    /// Whether the sending site may refer to paths, programs and devices of this host.
+    pub trusted: bool,
+    /// The networks of this host that the sending site's VMs may join.
+    pub networks: landfall_proto::model::Networks,
+    /// The VM's definition from before its failover, if this is the VM's original site.
+    pub retired: Option<String>,
+    /// Whether the VM failed over from this host, so that the devices in `retired` exist here.
+    pub left_from_here: bool,
+    /// If this is the VM's original site, the ID of the failover that moved the VM away, as 32 hex digits.
+    pub left_by: Option<String>,
+    /// The disks whose original images on this host already contain the recovery point. The VM uses these images, so
+    /// the failover supplies none for these disks.
+    pub own_disks: Vec<DiskTarget>,
+    /// Whether each adapter of a test VM gets a [cable](crate::cable). An adapter without a cable is disconnected.
+    pub in_drill: bool,
+    /// The loopback port on which the service listens for each adapter's cable.
+    #[serde(skip)]
+    pub(crate) cable_ports: BTreeMap<String, u16>,
+    /// In a reservation of images: whether another host overwrites them, and this host only blocks their use.
+    pub for_other_node: bool,
+    /// In a reservation of images: whether they are the VM's current images on this host, which a restore overwrites.
+    pub in_place: bool,
+    /// Whether Pacemaker managed the VM here. Set by the service, not by the agent.
+    #[serde(skip)]
+    pub(crate) was_pacemakers: bool,
+    /// This host's USB devices as `vendor:product`, once the service has enumerated them.
+    #[serde(skip)]
+    pub(crate) usb_products: Option<Vec<String>>,
+}
+
+/// The suffix after a disk's name in an error's field, if the only problem is that the replica would be unencrypted.
+pub(crate) const ENCRYPTION_SUFFIX: &str = ".encryption";
+
+/// Returns a VM's [`fault`](VmReport::fault), unless it concerns only `excluded` disks. The error's
+/// field lists the affected disks, such as `disk.vda, disk.vdb`.
+pub fn fault_without(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<Refusal> {
+    fault_beside_encrypted(fault, excluded, None)
+}
+
+/// Like [`fault_without`], but also ignores the error that a disk's replica would be unencrypted, if that disk belongs
+/// to `decrypted`.
+pub fn fault_beside_encrypted(
+    fault: Option<Refusal>,
+    excluded: &[DiskTarget],
+    decrypted: Option<&VmSpec>,
+) -> Option<Refusal> {
+    let is_waived = |field: &str| {
+        let Some(disk) = field.strip_prefix("disk.") else { return false };
+        let encrypted_disk = disk.strip_suffix(ENCRYPTION_SUFFIX);
+        let mut accepted = decrypted.iter().flat_map(|vm| &vm.disks);
+        excluded.iter().any(|target| target.as_str() == encrypted_disk.unwrap_or(disk))
+            || accepted.any(|accepted| Some(accepted.target.as_str()) == encrypted_disk)
+    };
+    fault.filter(|fault| !fault.field.as_ref().is_some_and(|fields| fields.split(", ").all(is_waived)))
+}
+
+/// Returns true if `fault` names `disk`.
+pub fn concerns(fault: &Refusal, disk: &DiskTarget) -> bool {
+    let mut disks =
+        fault.field.iter().flat_map(|fields| fields.split(", ")).filter_map(|field| field.strip_prefix("disk."));
+    disks.any(|name| name.strip_suffix(ENCRYPTION_SUFFIX).unwrap_or(name) == disk.as_str())
+}
+
+/// Like [`fault_without`], but also ignores the error about a large disk without change tracking, which is read in full
+/// for each recovery point.
+pub fn fault_beside_untracked(fault: Option<Refusal>, excluded: &[DiskTarget]) -> Option<Refusal> {
+    fault_without(fault, excluded).filter(|fault| Code::of(fault) != Some(Code::UntrackedDisk))
+}
+
+/// Filters the error of a VM that is already being replicated with the disks in `sent`. Ignores the error about disks
+/// without change tracking, because slow recovery points are better than none. Only newly added encrypted disks still
+/// need the operator's consent.
+pub fn fault_of_sent(fault: Option<Refusal>, excluded: &[DiskTarget], sent: &VmSpec) -> Option<Refusal> {
+    fault_beside_untracked(fault_beside_encrypted(fault, excluded, Some(sent)), excluded)
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use crate::close::Close;
 use crate::codes;
 use crate::endpoint::DialError;
+use crate::endpoint::close::Close;
 use crate::level::Level;
 use crate::limits::POOL_MAX;
 use crate::refusal::{Class, Refusal};

@@ -16,10 +16,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::certificate::NodeKey;
-use crate::endpoint::Role;
+use crate::endpoint::{Role, tls, transport};
 use crate::limits::DIAL_ANEW_AFTER;
 use crate::seam::Outside;
-use crate::{tls, transport};
 
 /// A quinn endpoint, and a signal for the exit of its task.
 #[derive(Debug)]

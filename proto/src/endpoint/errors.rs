@@ -6,12 +6,12 @@ use quinn::ConnectionError;
 use thiserror::Error;
 
 use crate::alpn::Alpn;
-use crate::close::Close;
 use crate::codes;
 use crate::endpoint::Role;
 use crate::endpoint::alert::Alert;
+use crate::endpoint::close::Close;
+use crate::endpoint::tls::HandshakeDetails;
 use crate::refusal::{Class, Refusal};
-use crate::tls::HandshakeDetails;
 use crate::trust::{Caller, Distrust};
 
 /// An error from dialling a node.

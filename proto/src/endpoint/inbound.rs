@@ -5,13 +5,12 @@ use std::sync::Arc;
 use quinn::ConnectionError;
 use tokio::time::timeout;
 
-use crate::endpoint::Role;
 use crate::endpoint::errors::{AcceptError, busy_error};
+use crate::endpoint::tls::{HandshakeDetails, Listener};
+use crate::endpoint::{Role, transport};
 use crate::limits::HANDSHAKE_TIME;
 use crate::refusal::Refusal;
 use crate::seam::Outside;
-use crate::tls::{HandshakeDetails, Listener};
-use crate::transport;
 
 /// The TLS and QUIC configuration for an endpoint's inbound handshakes.
 #[derive(Debug)]

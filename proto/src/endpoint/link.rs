@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
 use crate::alpn::Alpn;
-use crate::close::Close;
+use crate::endpoint::close::Close;
 use crate::endpoint::errors::{self, TurnedAway};
 use crate::endpoint::socket;
 use crate::id::Fingerprint;

@@ -5,6 +5,7 @@
 //! (R11). Handling the messages on a connection is left to the agent.
 
 mod alert;
+pub mod close;
 mod driver;
 mod errors;
 pub mod framing;
@@ -15,6 +16,8 @@ mod outbound;
 mod socket;
 mod stream;
 mod tcp;
+pub mod tls;
+mod transport;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -29,20 +32,20 @@ pub use errors::{DialError, Gone, TurnedAway};
 pub use link::{Direction, Link};
 
 use crate::alpn::Alpn;
-use crate::close::Close;
 use crate::codes;
 use crate::id::{Fingerprint, Fqdn};
 use crate::limits::{ACCEPT_QUEUE, SHUT_DOWN_TIME, TURNED_AWAY_QUEUE};
 use crate::refusal::{Class, Refusal};
 use crate::seam::Outside;
-use crate::tls::{self, ExpectedServer, Identity};
 use crate::trust::{Caller, Side, Trust};
+use close::Close;
 use driver::Driver;
 use errors::{AcceptError, busy_error};
 use handshake_limits::{Gate, Verdict};
 use inbound::Acceptor;
 use link::{LinkTable, TOO_MANY_STRANGERS};
 use socket::Socket;
+use tls::{ExpectedServer, Identity};
 
 /// Selects one of an agent's two endpoints. They are separate so that bulk data never delays a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

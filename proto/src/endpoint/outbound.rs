@@ -7,11 +7,10 @@ use quinn::ConnectionError;
 use tokio::time::timeout;
 
 use crate::alpn::Alpn;
-use crate::close::Close;
-use crate::endpoint::{Alert, DialError, Direction, Inner, Link, peer_certificates, socket};
+use crate::endpoint::close::Close;
+use crate::endpoint::tls::{self, ExpectedServer};
+use crate::endpoint::{Alert, DialError, Direction, Inner, Link, peer_certificates, socket, transport};
 use crate::limits::HANDSHAKE_TIME;
-use crate::tls::{self, ExpectedServer};
-use crate::transport;
 use crate::trust::{Caller, Distrust, Proven};
 
 impl Inner {

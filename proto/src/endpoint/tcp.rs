@@ -20,11 +20,11 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use crate::certificate::NodeKey;
 use crate::endpoint::framing::{self, GREETING_LEN};
 use crate::endpoint::handshake_limits::Gate;
+use crate::endpoint::tls::config_error;
 use crate::endpoint::{DialError, Direction, Endpoint, Inner, Role, errors};
 use crate::limits::{GREETINGS_MAX, GREETINGS_PER_ADDRESS, HANDSHAKE_TIME, STREAMS_MAX, STREAMS_PER_ADDRESS};
 use crate::refusal::Refusal;
 use crate::seam::{ByteStream, Outside};
-use crate::tls::config_error;
 
 /// The delay after a failed accept, which avoids a busy loop when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

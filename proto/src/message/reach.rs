@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::calls::routes::Route;
 use crate::level::Since;
-use crate::routes::Route;
 
 /// The result of a connectivity check on one port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

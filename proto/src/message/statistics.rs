@@ -90,5 +90,5 @@ pub struct SenderFigures {
     /// Statistics on reading the VM's disks.
     pub reading: Since<3, ReadingFigures>,
     /// The route of the last connection to the replica host.
-    pub route: Since<4, Option<crate::routes::Route>>,
+    pub route: Since<4, Option<crate::calls::routes::Route>>,
 }

@@ -1,10 +1,10 @@
-//! The committed steps of a failback, at the recovery site and at the VM's home site. Each *round* of a failback writes
-//! one recovery point into the VM's disks at the home site.
+//! The committed steps of a failback, at the recovery site and at the VM's home site, and the VM's original definition.
+//! Each *round* of a failback writes one recovery point into the VM's disks at the home site.
 
 use serde::{Deserialize, Serialize};
 
 use super::{PointName, PromotionId, VmSpec};
-use crate::id::{MemberId, UnixMillis};
+use crate::id::{MemberId, NodeName, UnixMillis};
 use crate::refusal::Refusal;
 
 /// The recovery point that one failback round transfers to the home site.
@@ -76,4 +76,18 @@ pub enum HomeStep {
     Arrive(Option<Box<VmSpec>>),
     /// The VM failed to start with this error. It never ran and is now blocked from starting.
     Refuse(Box<Refusal>),
+}
+
+/// The maximum size of a committed definition, chosen so that its command fits into a control frame.
+pub const HOME_DEFINITION_MAX: usize = 48 * 1024;
+
+/// The libvirt definition that a VM had when it left its home site. Committed, so that every node there has it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HomeDefinition {
+    /// The failover that moved the VM away.
+    pub left_by: PromotionId,
+    /// The node that the VM ran on.
+    pub node: NodeName,
+    /// The domain's XML.
+    pub xml: String,
 }

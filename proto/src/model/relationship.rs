@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{
-    DiskFormat, DiskTarget, Epoch, Fqdn, MemberId, Position, SenderEpoch, StorageName, TrustGroup, UnixMillis,
+    DiskFormat, DiskTarget, Epoch, Fqdn, MemberId, Position, SenderEpoch, StorageName, TrustGroup, UnixMillis, VmId,
 };
 use crate::level::Since;
-use crate::model::{Bandwidth, VmSpec};
+use crate::model::{Bandwidth, Command, SiteChange, VmSpec};
 use crate::refusal::Refusal;
 
 /// The interval between change sets, encoded in seconds.
@@ -182,4 +182,38 @@ pub struct Primary {
     /// Each image's format when its disk was first replicated. Later senders use this instead of probing the image
     /// header, which a guest can forge.
     pub formats: Since<2, BTreeMap<DiskTarget, DiskFormat>>,
+}
+
+/// Whether senders compress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    /// Compress if a sample of the data shrinks.
+    Auto,
+    /// Never compress.
+    Off,
+}
+
+/// A step of moving a replica to another storage location.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StorageStep {
+    /// Asks every host with a copy to move it to this location.
+    Request(StorageName),
+    /// This host's files are in this location.
+    Arrived(MemberId, StorageName),
+    /// A host has given up moving its files.
+    Failed {
+        /// The host that reports.
+        host: MemberId,
+        /// The location that it was moving them to.
+        location: StorageName,
+        /// Why it gave up.
+        reason: String,
+    },
+}
+
+impl StorageStep {
+    /// Returns the command that commits this step for `vm`.
+    pub fn command(self, vm: VmId) -> Command {
+        Command::Site(Box::new(SiteChange::Storage(vm, self)))
+    }
 }

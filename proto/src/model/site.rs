@@ -1,16 +1,18 @@
 //! Site runs. A *run* is a committed operation on many VMs, such as a failover or a drill, which the owner (leader)
-//! executes as steps for the individual VMs.
+//! executes as steps for the individual VMs. Includes the operator's choices for a run, and the events and results of
+//! its hook scripts.
 
 use serde::{Deserialize, Serialize};
 
 use super::plan::truncate_text;
+use crate::codes;
 use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
-use crate::level::Form;
+use crate::level::{Form, Since};
 use crate::model::{
-    Boot, Dating, FailoverStep, GuestNetwork, HistoryStep, Label, LaunchImage, Moment, NetworkRule, PointName, Profile,
-    PromotionId, Protection, Proven, Provenance, Rewind, RuleServers, SeenDisk, StepOutcome, VmPlan,
+    Boot, Dating, FailoverStep, GuestNetwork, HistoryStep, Label, LaunchImage, NetworkRule, PointName, Profile,
+    PromotionId, Protection, Proven, Provenance, Rewind, RuleServers, SeenDisk, VmPlan,
 };
-use crate::refusal::Refusal;
+use crate::refusal::{Class, Refusal, quoted};
 
 /// The kind of operation that a site run performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -474,7 +476,7 @@ pub enum SiteChange {
         at: Option<UnixMillis>,
     },
     /// Records an operator's consent for a VM's failback to this site.
-    Allow(VmId, crate::model::Consent),
+    Allow(VmId, Consent),
     /// Like `BeginPart`, with the options of the run.
     BeginWith {
         /// The run, with the rows of this chunk.
@@ -484,7 +486,7 @@ pub enum SiteChange {
         /// The number of rows in all chunks.
         total: u32,
         /// The options.
-        choices: crate::model::RunChoices,
+        choices: RunChoices,
     },
     /// A step of a restore or of a failback, at the site of the replica.
     Recovery(VmId, crate::model::RecoveryStep),
@@ -535,4 +537,111 @@ pub enum SiteChange {
     ExtendAll(Option<Fqdn>),
     /// Removes a replica whose default retention has expired, unless its replication has been enabled again.
     RetentionExpired(Form<10>, VmId),
+}
+
+/// A failback action that requires the consent of an operator at the VM's home site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Consent {
+    /// Store an encrypted disk without encryption.
+    Unencrypted,
+    /// Overwrite the VM's images, although an unreachable host may be using them.
+    Overwrite,
+}
+
+/// The operator's options for a site run, committed together with the run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunChoices {
+    /// A failover may start VMs that still run at their own site.
+    pub may_run_twice: bool,
+    /// A move may begin although memory or disk space is short.
+    pub overcommit: bool,
+    /// Changes too large to log first are written directly to the images, in batches.
+    pub in_place: bool,
+    /// A restore does not save the VM's present state.
+    pub no_undo: bool,
+    /// A restore may delete a damaged image.
+    pub discard_damaged: bool,
+    /// The folder for the images that replace damaged ones.
+    pub image_dir: Option<String>,
+    /// A failback does not save the old copy: the VM's images at its home site, which it overwrites.
+    pub discard_old_copy: bool,
+    /// The plan of a failback has announced that it reads the disks of running VMs.
+    pub reads_live_disks: bool,
+    /// The disks that a restore overwrites although other disks had their names at its point.
+    pub overwrite: Since<10, Vec<DiskTarget>>,
+}
+
+/// An event that triggers the hook scripts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Moment {
+    /// The run has begun.
+    Begin,
+    /// The VM is ready.
+    VmReady(VmId),
+    /// The run is about to end.
+    End,
+}
+
+impl Moment {
+    /// Returns the event's name, which is a hook script's first argument.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Begin => "begin",
+            Self::VmReady(_) => "vm-ready",
+            Self::End => "end",
+        }
+    }
+}
+
+/// The result of one invocation of a hook script.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepOutcome {
+    /// The script's file name.
+    pub name: String,
+    /// The exit code. `None` if the script did not run or was killed, as the last line of `output` explains.
+    pub code: Option<i32>,
+    /// The duration in milliseconds.
+    pub millis: u64,
+    /// The tail of the script's output.
+    pub output: String,
+}
+
+impl StepOutcome {
+    /// The maximum number of hook scripts per node.
+    pub const STEPS_MAX: usize = 32;
+    /// The total bytes of output retained from all scripts for one event.
+    pub const OUTPUT_MAX: usize = 4_000;
+    /// The code of [`StepOutcome::fault`].
+    pub const FAILED: &str = codes::STEP_FAILED;
+
+    /// Keeps the last `bytes` of the output.
+    pub fn shorten(&mut self, bytes: usize) {
+        self.output.drain(..self.output.ceil_char_boundary(self.output.len().saturating_sub(bytes)));
+    }
+
+    /// Returns the error to report in the run if the script failed at `moment`.
+    pub fn fault(&self, moment: Moment) -> Option<Refusal> {
+        let outcome = match self.code {
+            Some(0) => return None,
+            Some(code) => format!("exited with status {code}"),
+            None => "failed".to_owned(),
+        };
+        let last_line = self.output.lines().map(str::trim).rfind(|line| !line.is_empty());
+        let last_line =
+            last_line.map(|line| format!(": {:.200}", line.replace(char::is_control, " "))).unwrap_or_default();
+        let message = format!("the hook script {} {outcome} at {}{last_line}", quoted(&self.name), moment.word());
+        let remedy = "run `landfall site report` at the site where the VMs start to see the script's output";
+        Some(Refusal::new(Class::Failed, codes::STEP_FAILED, message).remedy(remedy))
+    }
+}
+
+/// A hook script in a node's `steps.d` directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepFile {
+    /// The file name.
+    pub name: String,
+    /// The hash of the file's content.
+    pub hash: [u8; 32],
+    /// Why the script cannot be run.
+    pub fault: Option<Refusal>,
 }

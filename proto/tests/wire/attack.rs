@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::Authority;
 use landfall_proto::certificate::NodeKey;
-use landfall_proto::close::Close;
+use landfall_proto::endpoint::close::Close;
 use landfall_proto::endpoint::{DialError, Endpoint};
 use landfall_proto::id::Fqdn;
 use landfall_proto::machine::SeededRandom;

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use landfall_proto::alpn::Alpn;
-use landfall_proto::authority::Authority;
+use landfall_proto::authority::{self, Authority, CHAIN_MAX, Unfit};
+use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::id::{Position, UnixMillis};
 use landfall_proto::model::{CaLine, Succession};
-use landfall_proto::succession::{self, CHAIN_MAX, Unfit};
-use landfall_proto::tls::Identity;
 use landfall_proto::trust::{ClusterTrust, TrustView};
 
 use crate::fixture::{Agent, Cluster, TODAY, outside, soon, until};
@@ -169,8 +168,8 @@ fn endorsement_of_new_ca_is_valid_only_for_its_site_successor_and_purpose() {
     let (r, p) = (Cluster::found("r", 80), Cluster::found("p", 81));
     let next = ca(&r, 82);
     let good = step(&r.authority, &next, 40);
-    assert_eq!(succession::verify(r.authority.certificate(), &good, &r.cap, NOW), Ok(Position::new(0, 40)));
-    let unfit = |step: &Succession| succession::verify(r.authority.certificate(), step, &r.cap, NOW).unwrap_err();
+    assert_eq!(authority::verify(r.authority.certificate(), &good, &r.cap, NOW), Ok(Position::new(0, 40)));
+    let unfit = |step: &Succession| authority::verify(r.authority.certificate(), step, &r.cap, NOW).unwrap_err();
     assert_eq!(unfit(&step(&next, &next, 1)), Unfit::Unsigned);
     assert!(matches!(unfit(&step(&p.authority, &next, 1)), Unfit::OtherCap { .. }));
     assert_eq!(unfit(&Succession { ca: r.authority.certificate().to_vec(), ..good.clone() }), Unfit::OtherCa);
@@ -205,8 +204,8 @@ fn ca_certificates_for_longest_site_name_fit_size_limit() {
     let (first, next) = (found(), found());
     let at = Position::from_number(u64::MAX);
     let step = first.warrant(&next, at, &*outside.random, &*clock).unwrap();
-    assert_eq!(succession::verify(first.certificate(), &step, first.cap(), NOW), Ok(at));
+    assert_eq!(authority::verify(first.certificate(), &step, first.cap(), NOW), Ok(at));
     for der in [&step.ca, &step.warrant] {
-        assert!(der.len() <= succession::SUCCESSION_CERTIFICATE, "{} bytes", der.len());
+        assert!(der.len() <= authority::SUCCESSION_CERTIFICATE, "{} bytes", der.len());
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::process::Command;
 
+use landfall_proto::authority::{CHAIN_MAX, SUCCESSION_CERTIFICATE};
 use landfall_proto::codec::{self, CodecError, FORMAT};
 use landfall_proto::frame;
 use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, StorageName, VmName};
@@ -12,7 +13,6 @@ use landfall_proto::message::control::{ControlAnswer, ControlRequest, News};
 use landfall_proto::message::data::{CopyAnswer, CopyRequest, DataAnswer, DataRequest, Hello, Welcome};
 use landfall_proto::message::join::{Invitation, JoinAnswer, JoinRequest};
 use landfall_proto::model::{Answer, CaLine, Member, MemberList, Proposal, Succession};
-use landfall_proto::succession::{CHAIN_MAX, SUCCESSION_CERTIFICATE};
 use proptest::prelude::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

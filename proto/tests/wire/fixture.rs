@@ -9,14 +9,14 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::Authority;
 use landfall_proto::calls::Calls;
 use landfall_proto::certificate::NodeKey;
-use landfall_proto::close::Close;
+use landfall_proto::endpoint::close::Close;
+use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::endpoint::{Endpoint, Link, Role, Target};
 use landfall_proto::frame;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, UnixMillis};
 use landfall_proto::machine::{MachineClock, SeededRandom};
 use landfall_proto::model::{Member, MemberList};
 use landfall_proto::seam::{Clock, Outside, Time};
-use landfall_proto::tls::Identity;
 use landfall_proto::trust::{Caller, ClusterTrust, Trust, TrustView};
 
 /// How long any step may take before the test fails.

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::CallError;
-use landfall_proto::close::Close;
+use landfall_proto::endpoint::close::Close;
+use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::endpoint::{DialError, Direction, Endpoint, Gone, Role};
 use landfall_proto::machine::MachineNet;
 use landfall_proto::seam::{Net, Outside};
-use landfall_proto::tls::Identity;
 use landfall_proto::trust::{Caller, Distrust};
 
 use crate::fixture::{Agent, Cluster, label, outside, serve, soon, until};

@@ -13,6 +13,7 @@ use landfall_proto::authority::{Authority, ca_fingerprint};
 use landfall_proto::calls::Calls;
 use landfall_proto::certificate::NodeKey;
 use landfall_proto::client::BrokerClient;
+use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::endpoint::{Endpoint, Role};
 use landfall_proto::frame;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position};
@@ -22,7 +23,6 @@ use landfall_proto::message::control::{ControlAnswer, ControlRequest, News};
 use landfall_proto::message::join::{Ask, JoinAnswer};
 use landfall_proto::model::{CaLine, Member, MemberList, Peer};
 use landfall_proto::seam::Outside;
-use landfall_proto::tls::Identity;
 use landfall_proto::trust::{ClusterTrust, Trust, TrustView};
 
 /// The most connections that a row asks over.

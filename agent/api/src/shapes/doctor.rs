@@ -2,8 +2,8 @@
 
 use std::fmt::Display;
 
+use landfall_proto::calls::routes::Route;
 use landfall_proto::id::NodeName;
-use landfall_proto::routes::Route;
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::Utc;

@@ -1,11 +1,14 @@
-//! Types for the failover of a single VM: requests, plans and status.
+//! Types for the failover of a single VM: requests, plans, status, restarts on another host, and retained branches. A
+//! branch is a diverged version of a VM's disks, kept after another version won.
+
+use std::path::PathBuf;
 
 use landfall_proto::id::{Fqdn, NodeName, VmId};
-use landfall_proto::model::Side;
+use landfall_proto::message::site::KeptBranch;
+use landfall_proto::model::{self, Side};
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::failure::ErrorBody;
-use crate::shapes::loss::LossIfDied;
 use crate::shapes::next::{NextStep, Phase};
 use crate::shapes::{Utc, WaitSeconds};
 
@@ -221,4 +224,176 @@ pub enum FailoverAnswer {
     Plan(Box<FailoverPlan>),
     /// The response to any request other than a dry run.
     Status(Box<FailoverStatus>),
+}
+
+/// The data loss if an unreachable site failed at the moment contact was lost. If only the link is down, the VM keeps
+/// writing, and the loss is the full age of the recovery point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LossIfDied {
+    /// When the site became unreachable.
+    pub at: Utc,
+    /// The age of the recovery point at that time, rounded up.
+    pub seconds: u64,
+}
+
+impl From<model::LossIfDied> for LossIfDied {
+    fn from(model::LossIfDied { at, millis }: model::LossIfDied) -> Self {
+        Self { at: at.into(), seconds: millis.div_ceil(1000) }
+    }
+}
+
+/// Describes a data loss of `age` seconds, along with `if_died`, the loss if the VM's unreachable site has failed.
+/// `span` formats a number of seconds. If it gives the same text for both, that is returned alone.
+pub fn text(age: u64, if_died: Option<LossIfDied>, span: impl Fn(u64) -> String) -> String {
+    match if_died.filter(|loss| span(loss.seconds) != span(age)) {
+        Some(LossIfDied { at, seconds }) => {
+            format!("{} if the VM's site failed at {at}; {} if only the link is down", span(seconds), span(age))
+        }
+        None => span(age),
+    }
+}
+
+/// The exceptions to approve for one VM. They apply until the VM has failed back.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct FailbackAllow {
+    /// Allows an encrypted disk to fail back without encryption.
+    pub unencrypted: bool,
+    /// Allows overwriting the VM's images, even though a VM that cannot be checked may be using them.
+    pub overwrite: bool,
+    /// The VM's name, as a confirmation.
+    pub name: Option<String>,
+    /// Confirms the request without `name`.
+    pub yes: bool,
+}
+
+/// The response to `failover allow`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct FailbackAllowed {
+    /// The VM's UUID.
+    pub uuid: VmId,
+    /// A description of what is now allowed.
+    pub summary: String,
+}
+
+impl FailbackAllowed {
+    /// Creates the response for the VM `uuid`.
+    pub fn new(uuid: VmId, summary: String) -> Self {
+        Self { uuid, summary }
+    }
+}
+
+/// The request of `site failover --lost-host`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct LostHost {
+    /// The failed host, which must be powered off.
+    pub host: NodeName,
+    /// The VMs to start, by name or UUID. If empty, all failed-over VMs of `host`.
+    #[serde(default)]
+    pub vms: Vec<String>,
+    /// VMs to exclude.
+    #[serde(default)]
+    pub except: Vec<String>,
+    /// Reports what would be done and what would be lost, without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// The host's name, as confirmation. Required unless `yes` is set.
+    #[serde(default)]
+    pub name: Option<String>,
+    /// Confirms the request without `name`.
+    #[serde(default)]
+    pub yes: bool,
+}
+
+impl LostHost {
+    /// Creates an unconfirmed request for all failed-over VMs of `host`.
+    pub fn new(host: NodeName) -> Self {
+        Self { host, vms: Vec::new(), except: Vec::new(), dry_run: false, name: None, yes: false }
+    }
+}
+
+/// The request of `vm move --restart` and `node drain --restart`, which restart failed-over VMs on another host without
+/// data loss.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct Restart {
+    /// The VM to move, by name or UUID. Specify either this or `from`.
+    pub vm: Option<String>,
+    /// The host from which to move all failed-over VMs.
+    pub from: Option<NodeName>,
+    /// The destination host, which must have the VM's second copy. Defaults to that host.
+    pub to: Option<NodeName>,
+    /// Moves the VMs even if the destination does not have enough memory.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub overcommit: bool,
+    /// How long to wait for the VMs to start on the destination.
+    pub wait_seconds: Option<WaitSeconds>,
+}
+
+/// A failed-over VM that is moving, or has moved, to another host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RestartedVm {
+    /// The VM's UUID.
+    pub uuid: VmId,
+    /// The VM's name, for display only.
+    pub name: String,
+    /// The VM's new host.
+    pub node: NodeName,
+}
+
+/// A retained branch, as listed by `failover status`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BranchStatus {
+    /// The branch ID, as 32 hex digits.
+    pub branch: String,
+    /// The host that stores the branch.
+    pub node: NodeName,
+    /// The recovery point on which the branch's images are based, or null if they are self-contained.
+    pub point: Option<u64>,
+    /// The paths of the branch's images on `node`.
+    pub files: Vec<PathBuf>,
+    /// When the branch will be deleted, or null if it remains until `failover discard`.
+    pub expires_at: Option<Utc>,
+}
+
+impl BranchStatus {
+    /// Creates the status of a branch stored on `node`.
+    pub fn of(KeptBranch { id, point, files, expires_at }: KeptBranch, node: NodeName) -> Self {
+        let files = files.into_iter().map(Into::into).collect();
+        Self { branch: id.to_string(), node, point, files, expires_at: expires_at.map(Into::into) }
+    }
+}
+
+/// The request of `point export --branch`, which writes each disk as a raw image on the branch's host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct BranchExport {
+    /// The branch ID, as 32 hex digits.
+    pub branch: String,
+    /// The absolute path of the output directory, which is created if needed. Existing images are never overwritten.
+    pub dir: PathBuf,
+    /// The maximum time to wait, after which the export continues in the background. Unlimited by default.
+    #[serde(default)]
+    pub wait_seconds: Option<WaitSeconds>,
+}
+
+/// The response to `point export --branch`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BranchExported {
+    /// The branch ID.
+    pub branch: String,
+    /// The host on which the images were written.
+    pub node: NodeName,
+    /// The paths of the exported images.
+    pub files: Vec<PathBuf>,
 }

@@ -10,70 +10,33 @@
 //! This module makes no decisions. An agent implements [`Operations`], [`server`](crate::server) exposes it, and the
 //! command line calls it.
 
-pub mod adoption;
 pub mod authorization;
-pub mod branch;
-pub mod broker;
-pub mod ca;
-pub mod cap_address;
 pub mod cluster;
-pub mod connection;
-pub mod consent;
-pub mod delivery;
-pub mod disabled;
-pub mod disks;
 pub mod doctor;
-pub mod estimate;
 pub mod event;
 pub mod failover;
 pub mod failure;
-pub mod hex;
-pub mod hops;
-pub mod loss;
 pub mod network;
 pub mod next;
 pub mod node;
 pub mod notice;
 pub mod operations;
-pub mod pause;
 pub mod peer;
-pub mod places;
 pub mod point;
-pub mod readiness;
-pub mod reading;
-pub mod rebuild;
-pub mod recovery;
-pub mod recovery_points;
-pub mod resolution;
-pub mod restart;
-pub mod retention;
-pub mod rewind;
 pub mod run;
-pub mod seed;
-mod selector;
 pub mod settings;
 pub mod site;
-pub mod statistics;
 pub mod storage;
-pub mod storage_import;
-pub mod storage_move;
 pub(crate) mod table;
 pub mod third_site;
-pub mod token;
-pub mod unusual_change;
-pub mod utc;
+pub mod values;
 pub mod vm;
-pub mod vm_set;
-pub mod vm_summary;
-pub mod wait;
-pub mod words;
 
 pub use failure::Failure;
 #[doc(inline)]
 pub use landfall_vm::attach::status as vm_service;
 pub use operations::{Caller, Operations, Stream};
-pub use utc::Utc;
-pub use wait::WaitSeconds;
+pub use values::{Utc, WaitSeconds};
 
 #[cfg(any(test, feature = "samples"))]
 pub mod fake;

@@ -7,7 +7,7 @@ use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, Revision, StorageNa
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::Utc;
-use crate::shapes::hex::KeyHex;
+use crate::shapes::values::KeyHex;
 use crate::shapes::vm::NamedVm;
 
 /// A host's role in the site's consensus.

@@ -34,7 +34,7 @@ macro_rules! declare {
         /// The operations that an agent offers to local clients.
         ///
         /// Any agent accepts any operation, and forwards it to the leader or replica host as needed. An error means
-        /// that nothing was changed, except for [`super::wait::timed_out`].
+        /// that nothing was changed, except for [`super::values::timed_out`].
         ///
         /// The server runs each call to completion even if the client disconnects, so implementations need not be
         /// cancel safe. The exceptions are the two streams and the operations that the route table marks as `read`,

@@ -6,7 +6,7 @@ use landfall_proto::id::{ClusterName, Fqdn, NodeName, Position};
 use landfall_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
-use crate::shapes::hex::KeyHex;
+use crate::shapes::values::KeyHex;
 use crate::shapes::vm::{Health, NamedVm};
 use crate::shapes::{Utc, WaitSeconds};
 
@@ -15,7 +15,7 @@ use crate::shapes::{Utc, WaitSeconds};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PeerInvite {
-    /// The lifetime of the code. Defaults to [`crate::shapes::token::TTL_DEFAULT_SECONDS`].
+    /// The lifetime of the code. Defaults to [`crate::shapes::cluster::TTL_DEFAULT_SECONDS`].
     #[serde(default)]
     pub ttl_seconds: Option<u64>,
 }

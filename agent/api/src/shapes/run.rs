@@ -1,16 +1,20 @@
-//! Types for runs. A run is a site-wide operation on many VMs: a failover, move, failback or drill.
+//! Types for runs. A run is a site-wide operation on many VMs: a failover, move, failback or drill. Also has the types
+//! of `site connect`, which reaches a drill's test VMs, and of `site resolve` and `site adopt`, which end a failover.
 
+use std::mem::take;
 use std::str::FromStr;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
-pub use landfall_proto::model::{Goal, RunStep};
 use serde::{Deserialize, Serialize};
 
-use super::Utc;
+use super::failover::LossIfDied;
 use super::failure::ErrorBody;
-use super::hex::RootHex;
-use super::loss::LossIfDied;
+use super::values::RootHex;
+use super::{Utc, WaitSeconds};
+use crate::codes;
+
+pub use landfall_proto::model::{Goal, RunStep};
 
 /// Selects a run by number or, if `None`, the latest run to which the request applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -300,4 +304,233 @@ pub struct RunReport {
     pub id: u64,
     /// The report as a single HTML document without scripts.
     pub html: String,
+}
+
+/// The request of `site failback`, with all options.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct FailbackStart {
+    /// The VMs, the time and the confirmation.
+    pub run: RunRequest,
+    /// Starts VMs even if there is not enough memory.
+    pub overcommit: bool,
+    /// The paired site that becomes the VMs' home.
+    pub to: Option<Fqdn>,
+    /// This site's own VMs to move along with the failback, by name or UUID.
+    pub with: Vec<String>,
+    /// Writes the differences in batches if there is not enough disk space to log them all first.
+    pub in_place: bool,
+    /// Overwrites the old copies without saving them at the other site.
+    pub discard_old_copy: bool,
+}
+
+impl From<RunRequest> for FailbackStart {
+    fn from(mut run: RunRequest) -> Self {
+        Self {
+            overcommit: take(&mut run.overcommit),
+            to: run.to.take(),
+            with: take(&mut run.with),
+            run,
+            ..Self::default()
+        }
+    }
+}
+
+/// The maximum size of one chunk in bytes.
+pub const PIECE_MAX: usize = 32 << 10;
+/// The error code returned when too many connections are open.
+pub const TOO_MANY: &str = codes::TOO_MANY_CONNECTIONS;
+
+/// An operation on a TCP connection to a test VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(tag = "action", rename_all = "snake_case", deny_unknown_fields)]
+pub enum ConnectionRequest {
+    /// Checks whether the port is open.
+    Try {
+        /// The test VM's TCP port.
+        port: u16,
+    },
+    /// Opens a connection, which is closed after two minutes without a request.
+    Open {
+        /// The test VM's TCP port.
+        port: u16,
+    },
+    /// Sends as much data as the test VM accepts within one second.
+    Send {
+        /// The connection ID.
+        connection: u64,
+        /// The number of bytes sent so far.
+        offset: u64,
+        /// At most 32 KiB, in Base64. An empty string shuts down the sending direction.
+        data: String,
+    },
+    /// Waits up to one second for data from the test VM.
+    Receive {
+        /// The connection ID.
+        connection: u64,
+        /// The number of bytes received so far.
+        offset: u64,
+    },
+    /// Closes the connection.
+    Close {
+        /// The connection ID.
+        connection: u64,
+    },
+}
+
+/// The result of an operation on a connection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ConnectionStatus {
+    /// The VM's UUID.
+    pub uuid: VmId,
+    /// The connection ID.
+    pub connection: u64,
+    /// The number of bytes that this request sent.
+    pub sent: u64,
+    /// The received data, in Base64.
+    pub data: String,
+    /// Whether the test VM has closed its side of the connection.
+    pub has_ended: bool,
+}
+
+/// The request of `site resolve`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct SiteResolve {
+    /// The name or CAP of the site whose versions are kept.
+    pub keep: String,
+    /// The VMs to resolve, by name or UUID. By default, all VMs in a split brain, but an old copy that has not become a
+    /// second version is kept only if it is listed here.
+    pub vms: Vec<String>,
+    /// VMs not to resolve, by name or UUID.
+    pub except: Vec<String>,
+    /// Reports what would be done, without changing anything.
+    pub dry_run: bool,
+    /// The name or CAP of the site whose versions are kept, as confirmation. Required unless `yes` is set.
+    pub name: Option<String>,
+    /// Confirms the request without `name`.
+    pub yes: bool,
+    /// How long to wait until the other versions have stopped.
+    pub wait_seconds: Option<WaitSeconds>,
+}
+
+/// The response to `site resolve` or its dry run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SiteResolved {
+    /// The site whose versions are kept.
+    pub keep: Fqdn,
+    /// The resolved VMs.
+    pub vms: Vec<ResolvedVm>,
+    /// What the operator should know before confirming.
+    pub warnings: Vec<String>,
+    /// What to do afterwards.
+    pub next: Vec<String>,
+}
+
+impl SiteResolved {
+    /// Creates a response without VMs.
+    pub fn new(keep: Fqdn) -> Self {
+        Self { keep, vms: Vec::new(), warnings: Vec::new(), next: Vec::new() }
+    }
+}
+
+/// A VM of which one version is kept.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ResolvedVm {
+    /// The VM's UUID.
+    pub uuid: VmId,
+    /// The VM's name, for display only.
+    pub name: String,
+    /// What each version has done since the failover, one sentence for each.
+    pub versions: Vec<String>,
+    /// The figures behind `versions`, for each site that has reported them.
+    #[serde(default)]
+    pub activity: Vec<VersionStatus>,
+}
+
+impl ResolvedVm {
+    /// Creates the entry of the VM `uuid`.
+    pub fn new(uuid: VmId, name: String, versions: Vec<String>) -> Self {
+        Self { uuid, name, versions, activity: Vec::new() }
+    }
+}
+
+/// What the version of a VM at one site has done since the failover.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VersionStatus {
+    /// The site that has this version.
+    pub site: Fqdn,
+    /// Whether this version is kept. The other one is saved as a branch.
+    pub is_kept: bool,
+    /// Whether it is running now.
+    pub is_running: bool,
+    /// Whether it was running when the failover began, and kept running.
+    pub ran_through: bool,
+    /// How long it has run.
+    pub ran_seconds: u64,
+    /// About how much its guest has written, or null if that is unknown.
+    pub written_bytes: Option<u64>,
+    /// Whether it may also have run unobserved, so that the figures are lower bounds.
+    pub has_gaps: bool,
+}
+
+impl VersionStatus {
+    /// Creates the entry of a version that has not run.
+    pub fn new(site: Fqdn, is_kept: bool) -> Self {
+        Self {
+            site,
+            is_kept,
+            is_running: false,
+            ran_through: false,
+            ran_seconds: 0,
+            written_bytes: None,
+            has_gaps: false,
+        }
+    }
+}
+
+/// The request of `site adopt`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct SiteAdopt {
+    /// The name or CAP of the VMs' home site. Required if VMs from several sites run here.
+    pub site: Option<String>,
+    /// VMs not to adopt, by name or UUID.
+    pub except: Vec<String>,
+    /// Reports what would be done, without changing anything.
+    pub dry_run: bool,
+    /// The home site's name or CAP, as confirmation. Required unless `yes` is set.
+    pub name: Option<String>,
+    /// Confirms the request without `name`.
+    pub yes: bool,
+}
+
+/// The response to `site adopt` or its dry run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SiteAdopted {
+    /// The VMs' former home site.
+    pub from: Fqdn,
+    /// The adopted VMs.
+    pub vms: Vec<AdoptedVm>,
+}
+
+/// A VM that has this site as its home.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct AdoptedVm {
+    /// The VM's UUID.
+    pub uuid: VmId,
+    /// The VM's name, for display only.
+    pub name: String,
+    /// The site to which the VM replicates, or null if it has no replica.
+    pub replicates_to: Option<Fqdn>,
 }

@@ -27,21 +27,17 @@ pub use self::network::*;
 pub use self::site::*;
 pub use self::storage::*;
 use super::authorization::*;
-use super::ca::CaStatus;
 use super::cluster::*;
-use super::disabled::*;
 use super::event::*;
 use super::failover::*;
 use super::next::*;
 use super::node::*;
 use super::peer::*;
-use super::places::*;
 use super::point::*;
-use super::seed::*;
 use super::settings::*;
-use super::token::*;
+use super::storage::*;
 use super::vm::*;
-use super::{Utc, hex};
+use super::{Utc, values};
 use landfall_vm::attach::status::*;
 use landfall_vm::service::{Image, ImageFormat, StorageReport, VmReport};
 
@@ -78,7 +74,7 @@ pub fn node_detail() -> NodeDetail {
     NodeDetail {
         status: node_status(),
         fqdn: name("r1.contoso.com"),
-        key: hex::KeyHex(Fingerprint([0xab; 32])),
+        key: values::KeyHex(Fingerprint([0xab; 32])),
         address: "10.0.0.11:7443".parse().unwrap(),
         data_address: "10.0.0.11:7444".parse().unwrap(),
         version: Some("0.1.0".to_owned()),
@@ -150,7 +146,7 @@ pub fn peer_status() -> PeerStatus {
         cluster: name("Cluster-P"),
         health: Health::Normal,
         health_reasons: vec![],
-        ca_key: hex::KeyHex(Fingerprint([0x01; 32])),
+        ca_key: values::KeyHex(Fingerprint([0x01; 32])),
         position: Position::new(0, 7),
         confirmed_at: at(),
         members: vec![PeerMember {
@@ -309,7 +305,7 @@ pub fn point() -> PointStatus {
         taken_at: at(),
         consistency: Consistency::Off,
         bytes: 65536,
-        root: hex::RootHex(Root([0xcd; 32])),
+        root: values::RootHex(Root([0xcd; 32])),
         copies: vec![name("r1"), name("r2")],
         damaged_at: Vec::new(),
         verified_at: None,
@@ -323,7 +319,7 @@ pub fn proof() -> PointProof {
     PointProof {
         uuid: vm(),
         point: 5,
-        root: hex::RootHex(Root([0xcd; 32])),
+        root: values::RootHex(Root([0xcd; 32])),
         bytes: 4 << 30,
         read_bytes: 4 << 30,
         verified_at: Some(at()),
@@ -345,13 +341,13 @@ pub fn exported() -> PointExported {
     PointExported {
         uuid: vm(),
         point: 5,
-        root: hex::RootHex(Root([0xcd; 32])),
+        root: values::RootHex(Root([0xcd; 32])),
         node: Some(name("r2")),
         files: vec![ExportedFile {
             target: name("vda"),
             path: "/tmp/out/vda.raw".into(),
             bytes: 4 << 30,
-            root: hex::RootHex(Root([0xab; 32])),
+            root: values::RootHex(Root([0xab; 32])),
         }],
     }
 }

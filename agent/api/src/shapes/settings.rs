@@ -1,4 +1,5 @@
-//! Types for the site-wide replication settings, which are versioned by revision.
+//! Types for the site-wide replication settings, which are versioned by revision, and for the preview of a lower
+//! retention.
 
 use std::collections::BTreeMap;
 
@@ -8,6 +9,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
+use super::vm::RecoveryPoints;
 use crate::shapes::{Utc, WaitSeconds};
 
 /// A snapshot of all settings that have a value, as text. Sent to VM services and at the start of a watch.
@@ -173,4 +175,33 @@ impl SettingsEvent {
             Self::Change { .. } | Self::Resync { .. } => None,
         }
     }
+}
+
+/// A change of retention that has not been made yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct RetentionPreview {
+    /// New values of settings, as text. Null resets a setting to its default.
+    pub settings: BTreeMap<String, Option<String>>,
+    /// The VM, by name or UUID, to which `recovery_points` applies.
+    pub vm: Option<String>,
+    /// The VM's new number of older recovery points.
+    pub recovery_points: Option<RecoveryPoints>,
+}
+
+/// What a change of retention would delete.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RetentionLoss {
+    /// The number of recovery points.
+    pub points: u64,
+    /// The number of rewind points.
+    pub rewind_points: u64,
+    /// The names of the VMs that lose points.
+    pub vms: Vec<String>,
+    /// The names of the VMs that may lose points, but whose replica host does not answer.
+    pub uncounted: Vec<String>,
+    /// The text that an operator should confirm. Null if nothing is deleted.
+    pub warning: Option<String>,
 }

@@ -1,23 +1,26 @@
 //! Types for the `vm` commands: VMs and their replication.
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::str::FromStr;
 
-use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Epoch, Fqdn, NodeName, SenderEpoch, StorageName, TrustGroup, VmId};
-use landfall_proto::message::control::{Consistency, Point};
+use landfall_proto::message::control::{Compared, Consistency, Point, Statistics};
+use landfall_proto::message::reading::{GuestFreeze, ReadingFigures};
 use landfall_proto::model::{Adapter, Bandwidth, Frequency};
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use super::third_site::VmHops;
+use crate::codes;
 use crate::shapes::failure::ErrorBody;
 use crate::shapes::next::{NextStep, Phase};
-use crate::shapes::places::{NodePath, SilentNode};
-pub use crate::shapes::reading::{Comparison, Reading};
-pub use crate::shapes::recovery_points::RecoveryPoints;
-pub use crate::shapes::selector::{AMBIGUOUS_NAME, VmSelector};
-pub use crate::shapes::statistics::{ReplicationStatistics, SenderTotals};
+use crate::shapes::storage::{NodePath, SilentNode};
 use crate::shapes::{Utc, WaitSeconds};
-pub use landfall_proto::message::reading::CopyProgress;
+
+pub use landfall_proto::message::reading::{CopyProgress, DiskReading};
 pub use landfall_vm::service::{VmRole, VmState};
 
 /// A VM's UUID and name.
@@ -160,7 +163,7 @@ pub struct VmStatus {
     pub last_verified_at: Option<Utc>,
     /// At the replica, while the primary site is unreachable: the data loss if that site has failed.
     #[serde(default)]
-    pub loss_if_died: Option<super::loss::LossIfDied>,
+    pub loss_if_died: Option<super::failover::LossIfDied>,
     /// At the replica: the time since which all data in its copies has been written or read back.
     #[serde(default)]
     pub read_back_at: Option<Utc>,
@@ -276,7 +279,7 @@ pub struct VmDetail {
     pub clock_skew_ms: Option<i64>,
     /// How the sender reaches the replica host: `listed`, `outside`, `heard` or `tcp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub route: Option<landfall_proto::routes::Route>,
+    pub route: Option<landfall_proto::calls::routes::Route>,
     /// The sender's statistics for the current monitoring window.
     pub statistics: Option<ReplicationStatistics>,
     /// At the replica: when the last test failover started.
@@ -444,4 +447,409 @@ pub struct VmMove {
     /// How long to wait for the move. Without a wait, the response may still name the old host.
     #[serde(default)]
     pub wait_seconds: Option<WaitSeconds>,
+}
+
+/// Identifies a VM by its UUID, a unique name, or a UUID prefix of at least eight characters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct VmSelector(String);
+
+/// The error code for a name that matches several VMs.
+pub const AMBIGUOUS_NAME: &str = codes::AMBIGUOUS_NAME;
+
+/// The maximum length of a selector in bytes. A name has at most 100 characters of up to four bytes each.
+const SELECTOR_MAX: usize = 400;
+/// The minimum length of a UUID prefix. A shorter string could be a mistyped name.
+const UUID_PREFIX_MIN: usize = 8;
+
+impl FromStr for VmSelector {
+    type Err = Refusal;
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        if text.is_empty() || text.len() > SELECTOR_MAX {
+            return Err(Refusal::invalid("vm", text, "specify the VM's UUID or name"));
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl From<VmId> for VmSelector {
+    fn from(vm: VmId) -> Self {
+        Self(vm.to_string())
+    }
+}
+
+impl fmt::Display for VmSelector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl VmSelector {
+    /// Finds the selected VM among `(id, name)` pairs. UUIDs take precedence, so a VM named after another VM's UUID
+    /// cannot shadow it. Fails if no VM or several VMs match, listing their UUIDs in the latter case.
+    pub fn resolve<'a>(&self, vms: impl IntoIterator<Item = (VmId, &'a str)>) -> Result<VmId, Refusal> {
+        let vms: Vec<(VmId, &str)> = vms.into_iter().collect();
+        let id = self.0.parse::<VmId>().ok();
+        let mut matching_vms = Vec::new();
+        for &(vm, name) in &vms {
+            if Some(vm) == id {
+                return Ok(vm);
+            }
+            if name == self.0 {
+                matching_vms.push(vm);
+            }
+        }
+        if matching_vms.is_empty() && self.0.len() >= UUID_PREFIX_MIN {
+            matching_vms.extend(vms.iter().map(|(vm, _)| *vm).filter(|vm| self.is_prefix_of(*vm)));
+        }
+        matching_vms.sort_unstable();
+        matching_vms.dedup();
+        match matching_vms.as_slice() {
+            [] => Err(self.not_found_error(&vms)),
+            [only] => Ok(*only),
+            candidates => Err(self.ambiguous_error(candidates)),
+        }
+    }
+
+    fn is_prefix_of(&self, vm: VmId) -> bool {
+        vm.to_string().starts_with(&self.0.to_ascii_lowercase())
+    }
+
+    /// Returns a not-found error that suggests the closest match. Commands never act on such a guess.
+    fn not_found_error(&self, vms: &[(VmId, &str)]) -> Refusal {
+        let selector = self.0.to_lowercase();
+        let distance = |(vm, name): &(VmId, &str)| {
+            let name = name.to_lowercase();
+            let edits = strsim::osa_distance(&selector, &name);
+            let is_substring = selector.len() >= 3 && (name.contains(&selector) || self.is_prefix_of(*vm));
+            (is_substring || edits <= selector.len().div_ceil(3)).then_some(edits)
+        };
+        let nearest = vms.iter().filter_map(|vm| Some((distance(vm)?, vm))).min();
+        let guess = nearest
+            .map(|(_, (vm, name))| format!("did you mean {} ({:.UUID_PREFIX_MIN$})? ", quoted(name), vm.to_string()));
+        let remedy = guess.unwrap_or_default() + "run `landfall vm list` to see the VMs at this site";
+        Refusal::not_found("vm", &self.0).remedy(remedy)
+    }
+
+    fn ambiguous_error(&self, candidates: &[VmId]) -> Refusal {
+        /// The maximum number of UUIDs in the message. `vm list` shows them all.
+        const UUIDS_SHOWN_MAX: usize = 16;
+        let mut uuids = candidates.iter().take(UUIDS_SHOWN_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        if candidates.len() > UUIDS_SHOWN_MAX {
+            uuids.push_str(", ...");
+        }
+        let message = format!("{} VMs have the name {}: {uuids}", candidates.len(), quoted(&self.0));
+        Refusal::new(Class::Usage, AMBIGUOUS_NAME, message)
+            .field("vm")
+            .remedy("specify the VM's UUID instead of its name")
+    }
+}
+
+/// A [`VmStatus`] with the VM's size and protection. In JSON, all fields are in one object.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VmSummary {
+    /// The fields that `vm list` also shows.
+    #[serde(flatten)]
+    pub status: VmStatus,
+    /// Whether the VM's data would survive a failure.
+    pub protection: VmProtection,
+    /// The total size of the VM's disks, as seen by the guest.
+    pub bytes: u64,
+    /// The host of this site that has the VM or receives its replica.
+    pub host: Option<String>,
+    /// Whether the VM is running at this site. Null if no host reports it, as for a replica.
+    pub vm_state: Option<VmState>,
+    /// The warning about an unusual change. Only the site that has measured the change knows of it.
+    pub unusual_change: Option<UnusualChangeStatus>,
+    /// Both hops of a VM that has a third site. Omitted for other VMs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hops: Option<VmHops>,
+}
+
+impl VmSummary {
+    /// Creates a row whose other fields are empty.
+    pub fn new(status: VmStatus, protection: VmProtection) -> Self {
+        Self { status, protection, bytes: 0, host: None, vm_state: None, unusual_change: None, hops: None }
+    }
+}
+
+/// How a VM's data is protected, as far as the responding site knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+#[serde(rename_all = "snake_case")]
+pub enum VmProtection {
+    /// The replica site has a recovery point, and replication continues.
+    Protected,
+    /// The replica site has a recovery point, but replication is paused, late or failing.
+    Stale,
+    /// The VM is failed over to this site, and a second host here has its current recovery points.
+    Local,
+    /// The VM will be protected once its initial replication or its reversal completes.
+    Pending,
+    /// No usable copy has the VM's current data.
+    Unprotected,
+    /// A planned failover or a cancellation is moving the VM between the sites.
+    Moving,
+    /// The other site runs the VM and knows its protection. This site has only the old copy.
+    Elsewhere,
+    /// The VM is temporary: the copy of a test failover, or the VM of a self-test.
+    NotApplicable,
+    /// The host or site that knows does not answer. Values from newer versions also map to this.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The number of recovery points to keep in addition to the newest, 0 to 24 (Hyper-V: RecoveryHistory).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(try_from = "u64", into = "u64")]
+pub struct RecoveryPoints(u8);
+
+impl RecoveryPoints {
+    /// The maximum. A longer chain of overlays is three times slower to read than its base image.
+    pub const MAX: u8 = 24;
+
+    /// The number that `vm enable` and `site protect` keep unless they are given another.
+    pub const STANDARD: Self = Self(12);
+
+    /// Returns the number of points.
+    pub const fn get(self) -> u8 {
+        self.0
+    }
+}
+
+impl TryFrom<u64> for RecoveryPoints {
+    type Error = Refusal;
+    fn try_from(points: u64) -> Result<Self, Refusal> {
+        match u8::try_from(points) {
+            Ok(points @ 0..=Self::MAX) => Ok(Self(points)),
+            _ => Err(Refusal::invalid("recovery_points", &points.to_string(), "specify 0 to 24 older recovery points")),
+        }
+    }
+}
+
+impl From<RecoveryPoints> for u64 {
+    fn from(points: RecoveryPoints) -> Self {
+        points.0.into()
+    }
+}
+
+/// The statistics of one monitoring window, as in Hyper-V. The initial replication does not count as a cycle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ReplicationStatistics {
+    /// When counting started, by the sender's clock. This can be later than the start of the window.
+    pub since: Utc,
+    /// When the window ends and the counters are reset.
+    pub until: Utc,
+    /// The number of acknowledged change sets.
+    pub cycles: u64,
+    /// The number of cycles skipped because the previous cycle was still running.
+    pub missed: u64,
+    /// The number of failed attempts.
+    pub failures: u64,
+    /// The number of failures caused by an unreachable replica host or a lost connection.
+    pub network_failures: u64,
+    /// Bytes of disk content sent.
+    pub sent_bytes: u64,
+    /// The size of the largest change set.
+    pub sent_bytes_max: u64,
+    /// The average size of a change set, or null if there were none.
+    pub sent_bytes_average: Option<u64>,
+    /// The longest time from when a change set was due until it was acknowledged.
+    pub latency_max_ms: u64,
+    /// The average latency of a change set, or null if there were none.
+    pub latency_average_ms: Option<u64>,
+}
+
+impl From<Statistics> for ReplicationStatistics {
+    fn from(stats: Statistics) -> Self {
+        Self {
+            since: stats.since.into(),
+            until: stats.until.into(),
+            cycles: stats.cycles,
+            missed: stats.missed,
+            failures: stats.failures,
+            network_failures: stats.network_failures,
+            sent_bytes: stats.bytes,
+            sent_bytes_max: stats.bytes_max,
+            sent_bytes_average: stats.bytes.checked_div(stats.cycles),
+            latency_max_ms: stats.latency_max_ms,
+            latency_average_ms: stats.latency_ms.checked_div(stats.cycles),
+        }
+    }
+}
+
+/// A sender's counters since it started on its current host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SenderTotals {
+    /// The number of intervals in which no cycle could start.
+    pub missed_cycles: u64,
+    /// The number of failed attempts.
+    pub failures: u64,
+    /// The total time for which the VM or its file systems were frozen.
+    pub frozen_micros: u64,
+    /// The size of the change set that has not been acknowledged yet.
+    pub pending_bytes: u64,
+}
+
+/// Statistics on a sender's disk reads and guest freezes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Reading {
+    /// The reads of each disk in the last replication cycle.
+    pub disks: Vec<DiskReading>,
+    /// The last full read of disks with change tracking. The code is `tracking_lost` or `weekly_check`.
+    pub read_whole: Option<Comparison>,
+    /// The last freezes of the guest's file systems, oldest first.
+    pub guest_freezes: Vec<FreezeStatus>,
+}
+
+/// One request to a guest to freeze its file systems.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct FreezeStatus {
+    /// When the freeze was requested, by the sender's clock.
+    pub at: Utc,
+    /// The time from the freeze request until the guest was thawed, or 0 if the freeze failed.
+    pub micros: u64,
+    /// Why the freeze failed, leaving the point only crash-consistent.
+    pub failure: Option<String>,
+}
+
+impl From<ReadingFigures> for Reading {
+    fn from(stats: ReadingFigures) -> Self {
+        let status = |GuestFreeze { at, micros, failure }| FreezeStatus { at: at.into(), micros, failure };
+        let guest_freezes = stats.guest_freezes.into_iter().map(status).collect();
+        Self { disks: stats.disks, read_whole: stats.read_whole.map(Into::into), guest_freezes }
+    }
+}
+
+/// A resync, which compares a VM's disks with its replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Comparison {
+    /// The cause: `asked`, `new_sender`, `sent_elsewhere`, `unfinished`, `doubted`, `reshaped`, `new_home`,
+    /// `index_lost` or `diverged`.
+    pub code: String,
+    /// A human-readable description of the cause.
+    pub message: String,
+    /// When the resync started, by the sender's clock.
+    pub at: Utc,
+}
+
+impl From<Compared> for Comparison {
+    fn from(compared: Compared) -> Self {
+        Self { code: compared.code, message: compared.message, at: compared.at.into() }
+    }
+}
+
+/// The request of `vm set`, which changes the options of a replicated VM. Omitted fields are left unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct VmSet {
+    /// The replication interval: 5, 15, 30, 300 or 900.
+    #[serde(default)]
+    pub frequency_seconds: Option<Frequency>,
+    /// The number of older recovery points to keep. The replica site prunes any excess.
+    #[serde(default)]
+    pub recovery_points: Option<RecoveryPoints>,
+    /// The VM's bandwidth limit in Mbit/s, optionally with a schedule. `unlimited` removes the limit.
+    #[serde(default)]
+    pub limit: Option<Bandwidth>,
+}
+
+/// Changes which disks of a VM are replicated. Disks that are not named stay as they are.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct DiskSelection {
+    /// The disks that new recovery points no longer contain.
+    pub exclude: Vec<DiskTarget>,
+    /// Excluded disks that are replicated again.
+    pub include: Vec<DiskTarget>,
+}
+
+/// The options of `vm pause`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct VmPause {
+    /// Resumes replication automatically after this time. Never shortens an existing pause.
+    pub for_seconds: Option<WaitSeconds>,
+    /// Removes Landfall's dirty bitmaps from the VM's images, so that the VM can be reverted to an internal snapshot. A
+    /// resync follows.
+    pub drop_bitmaps: bool,
+    /// How long to wait for Landfall to stop reading the VM's disks. Defaults to two minutes with `drop_bitmaps`.
+    pub wait_seconds: Option<WaitSeconds>,
+}
+
+impl VmPause {
+    /// The default wait. libvirt can take a minute to stop a job.
+    pub const WAIT_SECONDS: u64 = 120;
+
+    /// Returns how long the request waits, or `None` if it returns immediately.
+    pub fn wait(&self) -> Option<WaitSeconds> {
+        self.wait_seconds.or(WaitSeconds::try_from(Self::WAIT_SECONDS).ok().filter(|_| self.drop_bitmaps))
+    }
+}
+
+/// A VM whose replication was disabled.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VmDisabled {
+    /// The VM's UUID.
+    pub uuid: VmId,
+    /// The VM's name, for display only.
+    pub name: String,
+    /// Why the other site still has the replica, if it could not be notified or refused the request.
+    pub replica_left: Option<String>,
+    /// Whether the other site is notified automatically when it reconnects. If not, run `vm disable` there too.
+    pub ends_by_itself: bool,
+}
+
+/// A warning that is neither acknowledged nor expired.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct UnusualChangeStatus {
+    /// The start of the period in which the data changed.
+    pub since: Utc,
+    /// The data that had changed when the warning was raised.
+    pub bytes: u64,
+    /// The most that had changed in an earlier period.
+    pub previous_maximum_bytes: u64,
+    /// The recovery point from before the change, or null if none is held.
+    pub point: Option<u64>,
+    /// When the warning expires. One about emptied disks does not, and this is the earliest end of its hold.
+    pub until: Utc,
+    /// The disks that have lost almost all their data. If there are any, both amounts are 0.
+    #[serde(default)]
+    pub emptied_disks: Vec<DiskTarget>,
+}
+
+impl UnusualChangeStatus {
+    /// Creates a warning without a held point.
+    pub fn new(since: Utc, bytes: u64, previous_maximum_bytes: u64, until: Utc) -> Self {
+        Self { since, bytes, previous_maximum_bytes, point: None, until, emptied_disks: Vec::new() }
+    }
+}
+
+/// The response to `vm acknowledge`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VmAcknowledged {
+    /// The VM's UUID.
+    pub uuid: VmId,
+    /// The recovery points that remain held.
+    pub held_points: Vec<u64>,
+}
+
+impl VmAcknowledged {
+    /// Creates the response.
+    pub fn new(uuid: VmId, held_points: Vec<u64>) -> Self {
+        Self { uuid, held_points }
+    }
 }

@@ -14,7 +14,7 @@ use super::scale::Scale;
 use super::until::{step_failed, until};
 use super::vms::{self, WORKLOAD, Workload};
 use landfall_api::client::route;
-use landfall_api::shapes::broker::BrokerStatus;
+use landfall_api::shapes::cluster::BrokerStatus;
 use landfall_api::shapes::node::NodeStatus;
 use landfall_api::shapes::point::PointStatus;
 use landfall_api::shapes::vm::{VmDetail, VmLocation};

@@ -9,8 +9,7 @@ use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Facts, ToText, or_dash};
 use landfall_api::shapes::WaitSeconds;
-use landfall_api::shapes::broker::{BrokerMove, BrokerMoved, BrokerStatus};
-use landfall_api::shapes::cap_address::CapAddressStatus;
+use landfall_api::shapes::cluster::{BrokerMove, BrokerMoved, BrokerStatus, CapAddressStatus};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {

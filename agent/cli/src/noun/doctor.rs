@@ -8,7 +8,7 @@ use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::table::{Table, ToText, json_name, printable};
 use landfall_api::shapes::doctor::{DoctorReport, Level};
-use landfall_api::shapes::wait::WaitSeconds;
+use landfall_api::shapes::values::WaitSeconds;
 
 /// The default time limit for the checks.
 const DEFAULT_TIMEOUT_SECS: u64 = 10;

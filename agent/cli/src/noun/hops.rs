@@ -1,7 +1,7 @@
 //! Shows both hops of the VMs that have a third site, in `status`, `site status` and `vm show`.
 
-use landfall_api::shapes::hops::{ReplicaSiteStatus, VmHops};
 use landfall_api::shapes::site::SiteStatus;
+use landfall_api::shapes::third_site::{ReplicaSiteStatus, VmHops};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::Fqdn;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use clap::Subcommand;
 use hyper::Method;
 use landfall_api::client::route;
+use landfall_api::shapes::failover::Restart;
 use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeState, NodeStatus};
-use landfall_api::shapes::restart::Restart;
 use landfall_proto::display::format_size;
 use landfall_proto::id::NodeName;
 
@@ -74,7 +74,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             if restart {
                 let request =
                     Restart { overcommit, from: Some(node.clone()), wait_seconds: wait, ..Restart::default() };
-                super::restart::move_all(request, session).await?;
+                super::failover::restart::move_all(request, session).await?;
             }
             let path = route(&["nodes", node.as_str(), "drain"]) + &wait_query(wait);
             let answer = session.request(Method::POST, &path, None::<&()>, wait, "moving replicas away").await?;

@@ -11,8 +11,9 @@ use data_encoding::BASE64;
 use futures_util::future::join_all;
 use hyper::Method;
 use landfall_api::client::Patience;
-use landfall_api::shapes::delivery::{Channel, DeliveryAttempt, DeliveryReport, HeartbeatDue};
-use landfall_api::shapes::notice::{INSTALL_SENDMAIL, Notice, NoticeDue, NoticePoll, sendmail};
+use landfall_api::shapes::notice::{
+    Channel, DeliveryAttempt, DeliveryReport, HeartbeatDue, INSTALL_SENDMAIL, Notice, NoticeDue, NoticePoll, sendmail,
+};
 use landfall_proto::display::format_duration;
 use landfall_proto::{Class, Refusal};
 use tokio::io::AsyncWriteExt;

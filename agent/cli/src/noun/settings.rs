@@ -14,8 +14,7 @@ use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
 use crate::table::{Table, ToText, or_dash};
-use landfall_api::shapes::retention::{RetentionLoss, RetentionPreview};
-use landfall_api::shapes::settings::{Settings, SettingsRevision, SettingsSet};
+use landfall_api::shapes::settings::{RetentionLoss, RetentionPreview, Settings, SettingsRevision, SettingsSet};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {

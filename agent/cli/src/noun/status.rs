@@ -2,14 +2,13 @@
 
 use landfall_api::shapes::cluster::ClusterStatus;
 use landfall_api::shapes::doctor::DoctorReport;
-use landfall_api::shapes::hops::{HopState, VmHops};
-use landfall_api::shapes::loss;
+use landfall_api::shapes::failover;
 use landfall_api::shapes::next::{Action, Phase};
 use landfall_api::shapes::node::NodeState;
 use landfall_api::shapes::peer::PeerStatus;
-use landfall_api::shapes::readiness::{Readiness, Verdict};
-use landfall_api::shapes::site::SiteAction;
 use landfall_api::shapes::site::SiteStatus;
+use landfall_api::shapes::site::{Readiness, SiteAction, Verdict};
+use landfall_api::shapes::third_site::{HopState, VmHops};
 use landfall_api::shapes::vm::VmStatus;
 use landfall_api::web::Page;
 use landfall_proto::Refusal;
@@ -17,7 +16,7 @@ use landfall_proto::display::format_duration;
 use serde::Serialize;
 
 use super::hops::{self, with_hops};
-use super::vm_brief::phase_label;
+use super::vm::brief::phase_label;
 use crate::codes;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
@@ -77,7 +76,7 @@ impl Overview {
             Some((_, vm)) if vm.age_unknown => format!("unknown for {}, because a clock is wrong", vm.name),
             Some((u64::MAX, vm)) => format!("this site knows of no recovery point for {}", vm.name),
             Some((age, vm)) if vm.loss_if_died.is_some() => {
-                format!("{} would lose {}", vm.name, loss::text(age, vm.loss_if_died, format_duration))
+                format!("{} would lose {}", vm.name, failover::text(age, vm.loss_if_died, format_duration))
             }
             Some((age, vm)) => format!("at most {} would be lost ({})", format_duration(age), vm.name),
         }

@@ -11,7 +11,7 @@ use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::table::{Table, ToText, json_name, or_dash};
 use landfall_api::client::route;
-use landfall_api::shapes::token::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus};
+use landfall_api::shapes::cluster::{TokenCreate, TokenCreated, TokenId, TokenRevoked, TokenStatus};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {

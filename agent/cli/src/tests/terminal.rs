@@ -1,6 +1,6 @@
 //! Tests the short output on a terminal, and the use of peer names.
 
-use landfall_api::shapes::loss::LossIfDied;
+use landfall_api::shapes::failover::LossIfDied;
 use landfall_api::shapes::next::{Need, NextStep, Phase};
 use landfall_api::shapes::run::{Goal, RunStatus};
 use landfall_api::shapes::vm::ReplicationState;

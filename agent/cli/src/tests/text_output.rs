@@ -7,7 +7,7 @@ use crate::table::ToText;
 
 #[test]
 fn vms_with_the_same_verdicts_share_their_rows_of_hops_which_show_the_longest_lag() {
-    use landfall_api::shapes::hops::{HopRole, ReplicaSiteStatus, VmHops};
+    use landfall_api::shapes::third_site::{HopRole, ReplicaSiteStatus, VmHops};
     let vm = |name: &str, lag_seconds: u64, advice: &str| {
         let [near, far] = ["near.test", "far.test"].map(|site| ReplicaSiteStatus::new(site.parse().unwrap()));
         let mut hops = VmHops::new(samples::vm(), HopRole::Near, "home.test".parse().unwrap(), near, far);

@@ -32,7 +32,7 @@ use landfall_store::state::VmRecord;
 use crate::codes;
 use crate::vms::health_rules::known_age_ms;
 use crate::vms::reason::CHECK_LOG_REMEDY;
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 
 /// Returns the handover request that the primary site sends to the replica site in the given departure state.
 pub fn request_for_state(state: DepartureState) -> Option<HandOffRequest> {

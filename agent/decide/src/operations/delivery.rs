@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::delivery::{Channel, DeliveryAttempt};
 use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::notice::{Channel, DeliveryAttempt};
 use landfall_proto::id::UnixMillis;
 
 use super::notice_text::shorten;

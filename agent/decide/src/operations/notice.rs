@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use landfall_api::shapes::doctor::{Finding, Level};
-use landfall_proto::code::Alert;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::notified::Notified;
+use landfall_proto::refusal::Alert;
 
 use crate::codes;
 

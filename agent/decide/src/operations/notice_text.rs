@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use landfall_api::shapes::delivery::HeartbeatDue;
 use landfall_api::shapes::doctor::{Finding, Level};
-use landfall_api::shapes::notice::Notice;
-use landfall_api::shapes::readiness::{Readiness, Verdict};
+use landfall_api::shapes::notice::{HeartbeatDue, Notice};
+use landfall_api::shapes::site::{Readiness, Verdict};
 use landfall_proto::display::format_duration;
 use landfall_proto::model::notified::Notified;
 

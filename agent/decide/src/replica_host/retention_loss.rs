@@ -1,6 +1,6 @@
 //! Counts the recovery points that a lower retention deletes, so that an operator can confirm it.
 
-use landfall_api::shapes::retention::RetentionLoss;
+use landfall_api::shapes::settings::RetentionLoss;
 use landfall_proto::model::{HeldPoint, HoldReason};
 
 use crate::site::summarize_names;

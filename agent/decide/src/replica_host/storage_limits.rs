@@ -4,7 +4,7 @@
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::id::{NodeName, StorageName};
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::probe::MissingFeatures;
+use landfall_replica::image::file_system::probe::MissingFeatures;
 use serde::{Deserialize, Serialize};
 
 use crate::codes;

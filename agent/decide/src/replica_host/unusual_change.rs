@@ -5,7 +5,7 @@
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Finding, Level};
-use landfall_api::shapes::unusual_change::UnusualChangeStatus;
+use landfall_api::shapes::vm::UnusualChangeStatus;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::PointName;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::Finding;
-use landfall_api::shapes::estimate::{HostEstimate, SiteEstimate, VmEstimate, kept_bytes};
+use landfall_api::shapes::site::{HostEstimate, SiteEstimate, VmEstimate, kept_bytes};
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::room::{SiteRoom, VmUsage};

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::next::Phase;
-use landfall_api::shapes::readiness::{Readiness, Verdict};
 use landfall_api::shapes::run::RunState;
-use landfall_api::shapes::site::{SitePeer, SiteStatus};
+use landfall_api::shapes::site::{Readiness, SitePeer, SiteStatus, Verdict};
 use landfall_api::shapes::vm::{Health, VmStatus};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, UnixMillis};

@@ -1,8 +1,8 @@
 //! The health of a VM that is failed over to this site: whether it runs, and what the loss of its host would cost.
 
 use landfall_api::shapes::Utc;
+use landfall_api::shapes::values::Step;
 use landfall_api::shapes::vm::ReplicationState;
-use landfall_api::shapes::words::Step;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;

@@ -22,8 +22,8 @@ use super::health_rules as rules;
 pub use super::reason::Verdict;
 use super::reason::{Reasons, missing_copy_remedy};
 use crate::codes;
+use landfall_api::shapes::values::{Activity, Step};
 use landfall_api::shapes::vm::{Health, ReplicationState};
-use landfall_api::shapes::words::{Activity, Step};
 
 /// Error codes that indicate a problem with a VM's files, rather than with their current use.
 const BROKEN_VM_CODES: [&str; 3] = [codes::INVALID_FILE, codes::DUPLICATE_VM, codes::IMAGE_UNUSABLE];

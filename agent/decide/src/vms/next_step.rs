@@ -8,9 +8,9 @@ mod remedies;
 mod third_site;
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::hops::VmHops;
 use landfall_api::shapes::next::{Action, Need, NextStep};
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::third_site::VmHops;
+use landfall_api::shapes::values::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis};
 use landfall_proto::model::{DepartureState, PromotionState, Side};

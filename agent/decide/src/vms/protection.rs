@@ -1,8 +1,7 @@
 //! Decides how a VM's data is protected in each phase, so that user interfaces can count protected VMs.
 
 use landfall_api::shapes::next::Phase;
-use landfall_api::shapes::vm::{ReplicationState, VmStatus};
-use landfall_api::shapes::vm_summary::VmProtection;
+use landfall_api::shapes::vm::{ReplicationState, VmProtection, VmStatus};
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 

@@ -1,6 +1,6 @@
 //! Judges and describes the two versions of a VM after an unplanned failover (invariant R23).
 
-use landfall_api::shapes::resolution::VersionStatus;
+use landfall_api::shapes::run::VersionStatus;
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::level::Since;

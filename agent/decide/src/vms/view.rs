@@ -1,10 +1,10 @@
 //! Combines a VM's committed record and the nodes' reports into the phase, health and next step that users see.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::loss::{self, LossIfDied};
+use landfall_api::shapes::failover::{self, LossIfDied};
 use landfall_api::shapes::next::{self, Action, NextStep};
+use landfall_api::shapes::values::Step;
 use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
-use landfall_api::shapes::words::Step;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::RunFigures;
@@ -304,7 +304,8 @@ fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicat
     let silent_since =
         reports.silent_since.filter(|_| third_site.and_then(|sites| hops::other_claimant(state, sites)).is_none());
     if let (Some(since), Some((age, if_died))) = (silent_since, reports.failover_loss) {
-        let loss = age.map_or("an unknown amount of work".to_owned(), |age| loss::text(age, if_died, format_duration));
+        let loss =
+            age.map_or("an unknown amount of work".to_owned(), |age| failover::text(age, if_died, format_duration));
         let (site, since) = (&replica.primary, Utc(since));
         let best_site = third_site.and_then(|sites| sites.fail_over_at.as_ref());
         let is_second_best = best_site.is_some_and(|site| state.cap() != Some(site));

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use landfall_proto::id::{DiskTarget, Root};
 
 use crate::image::qcow2::InspectionCache;
-use crate::image::{durable, hash_log};
+use crate::image::{durable, index::hash_log};
 
 /// Maximum expected number of files in a folder: three for each of 256 disks in 25 points, plus a margin.
 pub const FILES_MAX: usize = 24_576;

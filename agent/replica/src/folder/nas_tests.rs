@@ -16,7 +16,7 @@ use landfall_proto::model::DiskSpec;
 
 use super::test_primary::{VM, epochs};
 use super::{ReplicaStore, leftover};
-use crate::image::probe::{MissingFeatures, missing_features};
+use crate::image::file_system::probe::{MissingFeatures, missing_features};
 use crate::image::{extent, tree};
 
 /// A mounted bindfs, and the directory that it shows.

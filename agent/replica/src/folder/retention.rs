@@ -25,7 +25,7 @@ use super::trail::REPLAY_INFIX;
 use super::trail::recording::reconcile_journal;
 use super::trail::replay::replayed_points;
 use crate::image::durable;
-use crate::image::leaves::hashed_pages;
+use crate::image::index::leaves::hashed_pages;
 
 /// Maximum number of points besides the newest, including those from before a failover or of a cancelled one.
 const OLDER_POINTS_MAX: usize = 40;

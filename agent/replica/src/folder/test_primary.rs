@@ -15,8 +15,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::{Begun, Epochs, ReplicaStore};
-use crate::image::align::{Alignment, Holder};
 use crate::image::durable::faults;
+use crate::image::index::align::{Alignment, Holder};
 use crate::image::test_disk::MemoryDisk;
 use crate::image::tree::content_root_of;
 use crate::image::{

@@ -7,7 +7,7 @@ use landfall_proto::message::rounds::{HASHES, RoundAnswer, RoundRequest};
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::image::regions::SECTION_BYTES;
+use crate::image::index::regions::SECTION_BYTES;
 use crate::image::tree::{self, LEAF_BYTES};
 use crate::image::{HashIndex, zeroes};
 

@@ -15,7 +15,7 @@ use super::leaf_comparison::{Holder, protocol_error};
 use super::rounds::{OpenLog, OutdatedDisk, Scope, leaf_requests};
 use super::sources::index_hashes;
 use super::{HomeDisk, HomeDisks};
-use crate::image::allocation::{UnitCounter, allocation_unit, record_bytes};
+use crate::image::file_system::allocation::{UnitCounter, allocation_unit, record_bytes};
 use crate::image::file_system::shared_bytes;
 use crate::image::indirect::stored_in;
 use crate::image::restore::late_log;

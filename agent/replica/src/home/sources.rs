@@ -11,7 +11,7 @@ use crate::folder::Offer;
 use crate::folder::changes::blocks_to_extents;
 use crate::folder::export::PinnedPoint;
 use crate::image::Blocks;
-use crate::image::entry::Entry;
+use crate::image::index::entry::Entry;
 use crate::image::tree::{Hash, LEAF_BYTES};
 use crate::image::{HashIndex, block_hashes, tree};
 

@@ -6,7 +6,7 @@ use super::sources::differing_leaves;
 use crate::folder::test_primary::{Primary, setup};
 use crate::folder::{Offer, ReplicaStore};
 use crate::image::Blocks;
-use crate::image::leaves::PAGE_LEAVES;
+use crate::image::index::leaves::PAGE_LEAVES;
 use crate::image::tree::LEAF_BYTES;
 
 const PAGE_BYTES: u64 = PAGE_LEAVES * LEAF_BYTES;

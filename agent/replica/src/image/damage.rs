@@ -8,7 +8,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::refusal::Class;
 
 use super::durable::fault;
-use super::hung_mounts::check_responds;
+use super::file_system::hung_mounts::check_responds;
 use super::indirect::is_indirect;
 use super::{Image, ImageFormat, Source, qcow2};
 use crate::codes;

@@ -14,7 +14,7 @@ use landfall_proto::Refusal;
 use serde_json::Value;
 
 use super::durable::{fault, folder_of};
-use super::hung_mounts::{check_responds, inspect_concurrently};
+use super::file_system::hung_mounts::{check_responds, inspect_concurrently};
 use super::indirect::{is_indirect, network_name, stored_in};
 use super::qcow2::{self, CHAIN_MAX, MAGIC, be32, be64};
 use super::qemu::is_device;

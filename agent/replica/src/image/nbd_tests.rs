@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::nbd::{Export, NbdClient};
-use super::nbd_reply::{Payload, ReplyHeader, Request};
+use super::nbd::{Export, NbdClient, Payload, ReplyHeader, Request};
 use super::source::{Readable, Source, Stretch};
 use super::test_disk::read_all;
 use landfall_kit::content::random_bytes;

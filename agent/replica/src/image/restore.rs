@@ -15,12 +15,12 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::allocation::{MIN_UNIT_BYTES, UnitCounter, allocation_unit, record_bytes};
 use super::change_set::ChangeSetReader;
-use super::entry::Entry;
+use super::file_system::allocation::{MIN_UNIT_BYTES, UnitCounter, allocation_unit, record_bytes};
+use super::index::entry::Entry;
+use super::index::regions::{REGION_BLOCKS, REGION_BYTES};
 use super::indirect::stored_in;
 use super::qemu::WritableImage;
-use super::regions::{REGION_BLOCKS, REGION_BYTES};
 use super::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use super::unchanged::{Volumes, uncache};
 use super::{HashIndex, Image, IndexFolder, Readable, block_hashes, extent, links};

@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 use rustix::fs::{Advice, Mode, OFlags, major, minor};
 use rustix::io::Errno;
 
-use super::direct::AlignedBuffer;
 use super::durable::fault;
 use super::indirect::is_indirect;
 use super::nbd::{self, Export, NbdClient};
 use super::qemu::is_device;
+use super::source::direct::AlignedBuffer;
 use super::tree::BLOCK_BYTES;
 use super::{FileStamp, links};
 use crate::codes;

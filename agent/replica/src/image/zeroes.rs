@@ -21,8 +21,8 @@ use landfall_proto::Refusal;
 use parking_lot::{Mutex, RwLock};
 
 use super::durable::{fault, folder_of};
+use super::index::regions::{REGION_BYTES, SECTION_BYTES};
 use super::index::{HASH_BYTES, UNKNOWN};
-use super::regions::{REGION_BYTES, SECTION_BYTES};
 use super::room;
 use super::tree::{self, Hash, LEAF_BYTES, MAX_DISK_BYTES, Merger};
 

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_proto::Refusal;
+use landfall_proto::calls::redirects::NodeAddresses;
 use landfall_proto::endpoint::Target;
 use landfall_proto::level::Since;
 use landfall_proto::model::{Command, External, Member, MemberList};
-use landfall_proto::redirects::NodeAddresses;
 use landfall_store::State;
 use tokio::time::timeout;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::alpn::Alpn;
-use landfall_proto::close::Close;
+use landfall_proto::endpoint::close::Close;
 use landfall_proto::endpoint::{Direction, Link, Target};
 use landfall_proto::id::MemberId;
 use landfall_store::State;

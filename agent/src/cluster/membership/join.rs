@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::ca_fingerprint;
+use landfall_proto::calls::routes::Ways;
 use landfall_proto::certificate;
-use landfall_proto::close::Close;
+use landfall_proto::endpoint::close::Close;
 use landfall_proto::endpoint::{DialError, Endpoint, Link, Role};
 use landfall_proto::id::{Fingerprint, Fqdn, NodeName, UnixMillis};
 use landfall_proto::invitation;
 use landfall_proto::level::{Level, Since};
 use landfall_proto::message::join::{Ask, BY_KEY, INVITATION_AGENTS, Invitation, JoinAnswer, JoinRequest, Welcome};
 use landfall_proto::model::{CapAddress, Command, External, HostPort, Outcome, Peer, Ticket, TicketKind};
-use landfall_proto::routes::Ways;
 use landfall_proto::trust::Distrust;
 use landfall_proto::{Class, Code, Refusal, frame};
 use landfall_store::consensus::OLDER_VERSION;

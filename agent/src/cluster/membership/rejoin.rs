@@ -9,11 +9,11 @@
 
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::ca_fingerprint;
+use landfall_proto::calls::redirects::NodeAddresses;
 use landfall_proto::certificate;
 use landfall_proto::id::Fingerprint;
 use landfall_proto::message::join::{Ask, Invitation, JoinAnswer, Welcome};
 use landfall_proto::model::{MemberList, Peer};
-use landfall_proto::redirects::NodeAddresses;
 use landfall_proto::trust::TrustView;
 use landfall_proto::{Class, Refusal};
 

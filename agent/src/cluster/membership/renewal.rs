@@ -10,11 +10,11 @@ use std::time::Duration;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::authority::{Authority, ca_fingerprint};
 use landfall_proto::certificate;
+use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::id::{Fqdn, MemberId, UnixMillis};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::message::join::Welcome;
 use landfall_proto::model::{CaLine, Command, Member};
-use landfall_proto::tls::Identity;
 use landfall_proto::{Class, Refusal, trust};
 use tokio::time::sleep;
 

@@ -16,7 +16,7 @@ use landfall_proto::certificate::NodeKey;
 use landfall_proto::id::{Fingerprint, MemberId, NodeName, Position, Term};
 use landfall_proto::message::control::{CaKey, ControlAnswer};
 use landfall_proto::model::{Command, Member, Succession};
-use landfall_proto::{Class, Refusal, succession};
+use landfall_proto::{Class, Refusal, authority};
 use landfall_store::State;
 
 use crate::cluster::membership::enrolment::IdentityFiles;
@@ -118,7 +118,7 @@ pub fn handle_new_key(
         }
         let cap = state.cap().ok_or_else(no_quorum_error)?;
         let now = node.trust.time(node.outside.clock.wall());
-        succession::verify(state.trust.ca.line.newest(), step, cap, now)
+        authority::verify(state.trust.ca.line.newest(), step, cap, now)
             .map_err(|error| Refusal::new(Class::Refused, codes::CA_NOT_FOLLOWED, error.to_string()).field("ca"))?;
         Authority::from_parts(&key.0, &step.ca)?;
         identity_files.promote_next_ca_key(state.trust.ca.line.present())?;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailoverStep, Outcome};

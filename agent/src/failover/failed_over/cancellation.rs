@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::Refusal;
 use landfall_proto::model::FailoverStep;
 use landfall_proto::planted::{self, Bug};

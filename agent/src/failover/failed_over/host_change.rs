@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailbackStep, PointName, PromotionId, Replica, StayChange, StayStep};
 use landfall_proto::{Class, Refusal};

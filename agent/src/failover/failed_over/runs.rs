@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::id::{DiskTarget, VM_NAME_MAX, VmId, VmName};
 use landfall_proto::model::{FailoverKind, FailoverStep, PromotionId, TestRun, VmSpec};
 use landfall_proto::{Class, Refusal};

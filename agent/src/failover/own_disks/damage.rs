@@ -7,11 +7,10 @@ use landfall_proto::id::{DiskTarget, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::home::HomeDisks;
 use landfall_replica::image::damage::{check_header, is_damage};
-use landfall_replica::image::hung_mounts::check_responds;
+use landfall_replica::image::file_system::hung_mounts::check_responds;
 use landfall_replica::image::{Image, ImageFormat, qcow2};
-use landfall_vm::faults::concerns;
 use landfall_vm::launching::is_disk_of_guest;
-use landfall_vm::service::{VmReport, VmState};
+use landfall_vm::service::{VmReport, VmState, concerns};
 
 use super::disk_plan::Objections;
 use super::image_selection::excluded_disks;

@@ -10,11 +10,11 @@ use landfall_proto::model::{DiskSpec, RunChoices, RunStep, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{USE_UNKNOWN, Uses};
 use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
+use landfall_replica::image::file_system::hung_mounts::{check_responds, start_probes};
 use landfall_replica::image::file_system::shared_bytes;
-use landfall_replica::image::hung_mounts::{check_responds, start_probes};
 use landfall_replica::image::indirect::{is_encrypted, stored_in};
 use landfall_replica::image::unchanged::Volumes;
-use landfall_replica::image::{Image, durable, links, mounts, room};
+use landfall_replica::image::{Image, durable, file_system::mounts, links, room};
 
 use super::damage::disk_damaged_error;
 use super::encryption::{check_plaintext_disk, encrypted_disks};

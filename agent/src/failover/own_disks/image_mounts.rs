@@ -11,9 +11,9 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::image::durable::{self, fault};
-use landfall_replica::image::hung_mounts::check_responds;
+use landfall_replica::image::file_system::hung_mounts::check_responds;
+use landfall_replica::image::file_system::mounts::mount_point_of;
 use landfall_replica::image::indirect::stored_in;
-use landfall_replica::image::mounts::mount_point_of;
 use landfall_vm::service::{VmRole, VmState};
 
 use crate::node::Node;

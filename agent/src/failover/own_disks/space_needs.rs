@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use landfall_api::shapes::words::Activity;
+use landfall_api::shapes::values::Activity;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::message::control::SenderFigures;

@@ -9,7 +9,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::rounds::OfferedPoint;
 use landfall_replica::home::HomeDisks;
-use landfall_replica::image::hung_mounts::check_responds;
+use landfall_replica::image::file_system::hung_mounts::check_responds;
 use landfall_replica::image::indirect::is_encrypted;
 use landfall_replica::image::{durable, room};
 use landfall_vm::service::Image;

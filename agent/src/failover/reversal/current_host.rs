@@ -2,7 +2,7 @@
 //! point, this site becomes the VM's primary site.
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailoverStep, Promotion, Return};
 use landfall_proto::{Code, Refusal};

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side, UnknownRight};

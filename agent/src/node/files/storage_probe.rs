@@ -10,7 +10,7 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::id::StorageName;
 use landfall_proto::refusal::quoted;
-use landfall_replica::image::probe::{largest_file, missing_features};
+use landfall_replica::image::file_system::probe::{largest_file, missing_features};
 use landfall_replica::image::room::{self, FileSystem};
 use parking_lot::Mutex;
 

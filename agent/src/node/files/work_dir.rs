@@ -7,7 +7,7 @@ use std::path::Path;
 
 use landfall_api::events::{Events, Happening};
 use landfall_proto::Refusal;
-use landfall_replica::image::relocation::Relocation;
+use landfall_replica::image::file_system::relocation::Relocation;
 use landfall_vm::config::NodeConfig;
 
 use crate::node::workers::blocking::blocking;

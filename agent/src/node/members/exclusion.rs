@@ -1,8 +1,8 @@
 //! Detects from rejected connections that the other members have removed this node.
 
 use landfall_proto::calls::CallError;
-use landfall_proto::close::Close;
 use landfall_proto::endpoint::DialError;
+use landfall_proto::endpoint::close::Close;
 use landfall_proto::id::NodeName;
 use tokio::sync::watch;
 

@@ -1,7 +1,7 @@
 //! Authorizes each incoming request by the caller's role, and records rejected requests as events.
 
-use landfall_proto::close::Close;
 use landfall_proto::endpoint::Link;
+use landfall_proto::endpoint::close::Close;
 use landfall_proto::frame::FrameError;
 use landfall_proto::id::VmId;
 use landfall_proto::trust::Caller;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use landfall_api::shapes::storage_import::{ImportOutcome, ImportedVm, StorageImport, StorageImported};
+use landfall_api::shapes::storage::{ImportOutcome, ImportedVm, StorageImport, StorageImported};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::replica_record::{FoundFolder, ImportRequest, ImportStep};

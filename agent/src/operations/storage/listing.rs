@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::shapes::places::SilentNode;
-use landfall_api::shapes::storage::{StorageList, StoredReplica, StoredState};
+use landfall_api::shapes::storage::{SilentNode, StorageList, StoredReplica, StoredState};
 use landfall_proto::Refusal;
 use landfall_proto::id::{NodeName, StorageName, VmId};
 use landfall_proto::message::control::{FilesUse, StoredFiles};

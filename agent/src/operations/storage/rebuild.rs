@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
-use landfall_api::shapes::rebuild::{RebuildAction, RebuiltVm, StorageRebuild, StorageRebuilt};
+use landfall_api::shapes::storage::{RebuildAction, RebuiltVm, StorageRebuild, StorageRebuilt};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};

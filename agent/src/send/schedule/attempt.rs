@@ -1,6 +1,6 @@
 //! One attempt to deliver a change set: connect, fill the spool, send it, and record the acknowledgement.
 
-use landfall_api::shapes::words::Activity;
+use landfall_api::shapes::values::Activity;
 use landfall_proto::Code;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::Tip;

@@ -1,6 +1,6 @@
 //! The schedule of a forwarder, and the step by which Home's sender lets the forwarder start.
 
-use landfall_api::shapes::words::Activity;
+use landfall_api::shapes::values::Activity;
 use landfall_proto::extension::{ChainState, ExtensionStep};
 use tokio::time::sleep;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::words::Activity;
+use landfall_api::shapes::values::Activity;
 use landfall_proto::{Class, Code};
 use tokio::time::sleep;
 

@@ -10,7 +10,7 @@ mod retries;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_api::shapes::words::Activity;
+use landfall_api::shapes::values::Activity;
 use landfall_proto::model::Primary;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::sleep;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::words::Activity;
+use landfall_api::shapes::values::Activity;
 use tokio::time::sleep;
 
 use super::attempt::Delivered;

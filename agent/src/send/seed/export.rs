@@ -19,9 +19,8 @@ use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::fault;
 use landfall_replica::image::{Baseline, ExtentSink, HashIndex, IndexFolder, durable, scan, scan_ranges};
-use landfall_vm::faults::fault_beside_encrypted;
 use landfall_vm::instant::{Asked, Instant, Mark};
-use landfall_vm::service::{VmRole, fault_beside_untracked};
+use landfall_vm::service::{VmRole, fault_beside_encrypted, fault_beside_untracked};
 use landfall_vm::standstill::Standstill;
 
 use super::{MANIFEST_FILE, Seed, SeedDisk, image_path};

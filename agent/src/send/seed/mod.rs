@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::hex::RootHex;
+use landfall_api::shapes::values::RootHex;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis, VmId};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::refusal::quoted;

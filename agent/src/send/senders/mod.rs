@@ -21,8 +21,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
+use landfall_api::shapes::values::Activity;
 use landfall_api::shapes::vm::PassedOver;
-use landfall_api::shapes::words::Activity;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{SenderFigures, Traffic};

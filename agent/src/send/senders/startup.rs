@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::shapes::words::Activity;
+use landfall_api::shapes::values::Activity;
 use landfall_proto::Refusal;
 use landfall_proto::client::BrokerClient;
 use landfall_proto::extension::OutageMark;

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_api::shapes::words::Activity;
+use landfall_api::shapes::values::Activity;
 use landfall_proto::level::Since;
 use landfall_proto::message::data::{ChangeSet, Descent, Tip};
 use landfall_proto::model::{Replica, SeenDisk};

@@ -5,11 +5,11 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use landfall_api::shapes::words::Activity;
+use landfall_api::shapes::values::Activity;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::align::{Alignment, Holder};
 use landfall_replica::image::extent::Proof;
+use landfall_replica::image::index::align::{Alignment, Holder};
 use landfall_replica::image::{Blocks, Budget, Hash, Proven, Question, Readable, scan_part, search_range};
 use landfall_vm::aside::wait;
 use tokio::sync::mpsc;

@@ -4,8 +4,7 @@
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Code, Refusal};
-use landfall_vm::faults::{concerns, fault_of_sent};
-use landfall_vm::service::VmReport;
+use landfall_vm::service::{VmReport, concerns, fault_of_sent};
 
 use crate::codes;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::words::Activity;
+use landfall_api::shapes::values::Activity;
 use landfall_proto::id::{DiskTarget, NodeName};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{Compared, SenderFigures, Traffic};

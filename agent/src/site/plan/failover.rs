@@ -29,7 +29,7 @@ use crate::failover::admission::Start;
 use crate::node::members::member_view;
 use crate::site::ask_node;
 use crate::site::report::free_space;
-use crate::vms::actions::readable_points::{ensure_readable, points_of_copy};
+use crate::vms::actions::failover::readable_points::{ensure_readable, points_of_copy};
 use crate::vms::actions::{failover, rewind_points};
 use crate::vms::context::AgentContext;
 use crate::vms::join_bounded;

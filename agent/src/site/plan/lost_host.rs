@@ -8,8 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
-use landfall_api::shapes::restart::LostHost;
+use landfall_api::shapes::failover::{FailoverAction, FailoverRequest, LostHost};
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Consistency, Point};

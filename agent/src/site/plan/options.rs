@@ -1,7 +1,6 @@
 //! Checks the options of a restore or a failback.
 
-use landfall_api::shapes::recovery::FailbackStart;
-use landfall_api::shapes::run::{RunRequest, RunSelector, RunStatus};
+use landfall_api::shapes::run::{FailbackStart, RunRequest, RunSelector, RunStatus};
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Goal, RunChoices};
 use landfall_proto::{Class, Refusal, feature};

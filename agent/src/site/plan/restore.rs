@@ -6,7 +6,7 @@
 //! | Failed over, or moved here since | At this site | [`Goal::Rewind`]: restarts the VM from the point |
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::rewind::{PointChoice, VmRestore};
+use landfall_api::shapes::point::{PointChoice, VmRestore};
 use landfall_api::shapes::run::{RunSelector, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{UnixMillis, VmId};

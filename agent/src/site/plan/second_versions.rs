@@ -12,7 +12,7 @@ use landfall_store::state::choice_remedy;
 use crate::codes;
 use crate::decide::site::summarize_names;
 use crate::decide::vms::versions::has_run_shorter;
-use crate::vms::actions::split_brain::ask_peer_to_yield;
+use crate::vms::actions::failover::split_brain::ask_peer_to_yield;
 use crate::vms::context::AgentContext;
 use crate::vms::join_bounded;
 use crate::vms::versions::{self, Comparison};

@@ -1,6 +1,6 @@
 //! Finds out what a change of `keep_days`, `rewind` or a VM's number of points would delete. Changes nothing.
 
-use landfall_api::shapes::retention::{RetentionLoss, RetentionPreview};
+use landfall_api::shapes::settings::{RetentionLoss, RetentionPreview};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::adoption::{AdoptedVm, SiteAdopt, SiteAdopted};
+use landfall_api::shapes::run::{AdoptedVm, SiteAdopt, SiteAdopted};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::HistoryStep;
 use landfall_proto::{Class, Refusal};

@@ -18,7 +18,7 @@ use crate::node::network::rpc;
 use crate::site::ask_peer;
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::actions::old_copy::{ReplicaSiteCheck, retry_until_yielded};
-use crate::vms::actions::{initial_placement, split_brain};
+use crate::vms::actions::{failover::split_brain, initial_placement};
 use crate::vms::context::AgentContext;
 use crate::vms::extension::{claims, plan_checks};
 use crate::vms::status::census::member_name;

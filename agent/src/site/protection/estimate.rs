@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use landfall_api::shapes::doctor::Finding;
-use landfall_api::shapes::estimate::{EstimateRequest, SiteEstimate};
+use landfall_api::shapes::site::{EstimateRequest, SiteEstimate};
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, UnixMillis, VmId};
 use landfall_proto::level::Since;

@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::disabled::VmDisabled;
-use landfall_api::shapes::pause::VmPause;
-use landfall_api::shapes::vm::{VmDetail, VmSelector};
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+use landfall_api::shapes::values::{WaitSeconds, timed_out};
+use landfall_api::shapes::vm::{VmDetail, VmDisabled, VmPause, VmSelector};
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::site::MemberRequest;
 use landfall_proto::model::{Command, SiteChange};

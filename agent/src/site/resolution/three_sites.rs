@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::resolution::{ResolvedVm, SiteResolve, SiteResolved};
+use landfall_api::shapes::run::{ResolvedVm, SiteResolve, SiteResolved};
 use landfall_proto::extension::{ClaimReport, ExtensionRequest, ExtensionStep};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::PromotionId;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use data_encoding::BASE64;
-use landfall_api::shapes::connection::{ConnectionRequest, ConnectionStatus, PIECE_MAX};
+use landfall_api::shapes::run::{ConnectionRequest, ConnectionStatus, PIECE_MAX};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::site::{ConnectionNews, ConnectionVerb, MemberAnswer, MemberRequest};

@@ -36,7 +36,7 @@ use crate::site::plan::failover;
 use crate::site::protection::destination;
 use crate::site::{ask_node, ask_peer};
 use crate::vms::VM_CONCURRENCY;
-use crate::vms::actions::{split_brain, verification};
+use crate::vms::actions::{failover::split_brain, verification};
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
 

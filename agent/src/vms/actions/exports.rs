@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::shapes::seed::{ExportStatus, VmExports};
+use landfall_api::shapes::point::{ExportStatus, VmExports};
+use landfall_api::shapes::values::{WaitSeconds, timed_out};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::site::{ExportFigures, MemberAnswer, MemberRequest};
 use landfall_proto::{Class, Refusal};

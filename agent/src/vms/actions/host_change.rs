@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::restart::{Restart, RestartedVm};
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::failover::{Restart, RestartedVm};
+use landfall_api::shapes::values::{Step, WaitSeconds, timed_out};
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::model::{HistoryStep, PromotionId, Replica, StayStep};
 use landfall_proto::{Class, Refusal};

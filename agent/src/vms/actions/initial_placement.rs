@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_api::shapes::values::WaitSeconds;
 use landfall_api::shapes::vm::{PassedOver, RecoveryPoints, VmEnable};
-use landfall_api::shapes::wait::WaitSeconds;
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
 use landfall_proto::extension::Chain;
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, VmId};

@@ -1,9 +1,6 @@
 //! Operator commands for a single VM. Each checks its preconditions, builds a plan and commits the change.
 
-pub(crate) mod acknowledge;
-pub(crate) mod branch_removal;
 pub(crate) mod branches;
-pub(crate) mod cancellation;
 pub(crate) mod destination;
 pub(crate) mod exports;
 pub(crate) mod failover;
@@ -12,19 +9,14 @@ pub(crate) mod initial_placement;
 pub(crate) mod lost_runs;
 pub(crate) mod network;
 pub(crate) mod old_copy;
-pub(crate) mod options;
-pub(crate) mod planned;
 pub(crate) mod points;
 pub(crate) mod port_check;
 pub(crate) mod power;
-pub(crate) mod readable_points;
 pub(crate) mod relationships;
 pub(crate) mod replication_control;
 pub mod rewind_points;
-pub(crate) mod rights;
 pub(crate) mod seeds;
 pub(crate) mod selftest;
-pub(crate) mod split_brain;
 pub(crate) mod storage_checks;
 pub(crate) mod storage_move;
 pub(crate) mod unbar;

@@ -5,11 +5,11 @@
 
 use futures_util::stream::{self, StreamExt};
 use landfall_proto::alpn::Alpn;
-use landfall_proto::close::Close;
+use landfall_proto::calls::routes::Route;
 use landfall_proto::endpoint::DialError;
+use landfall_proto::endpoint::close::Close;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::Member;
-use landfall_proto::routes::Route;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::disabled::VmDisabled;
-use landfall_api::shapes::vm::{RecoveryPoints, VmDetail, VmEnable, VmLocation, VmMove, VmSelector};
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
+use landfall_api::shapes::values::{WaitSeconds, timed_out};
+use landfall_api::shapes::vm::{RecoveryPoints, VmDetail, VmDisabled, VmEnable, VmLocation, VmMove, VmSelector};
 use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::message::broker::Location;
@@ -16,7 +15,7 @@ use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::{FormerOptions, check_start};
-use landfall_vm::faults::{fault_beside_encrypted, fault_beside_untracked, fault_without};
+use landfall_vm::service::{fault_beside_encrypted, fault_beside_untracked, fault_without};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{initial_placement, old_copy};
@@ -289,7 +288,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
             node.events.record(Happening::warning(codes::REPLICA_LEFT, message).vm(id));
             replica_left = Some(refusal.message);
         }
-    } else if let Some(detach) = super::split_brain::detach_step(context, &state, id).await? {
+    } else if let Some(detach) = super::failover::split_brain::detach_step(context, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;
     } else if state.vm(id).replica().is_some() {
         refuse_removal(&state, id, node.retention_clock.now(), node.config.testing.day_ms())?;

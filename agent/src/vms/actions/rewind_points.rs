@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::point::PointStatus;
-use landfall_api::shapes::rewind::{PointChoice, PointCreate, PointHolds, TrailQuery, TrailStatus};
+use landfall_api::shapes::point::{PointChoice, PointCreate, PointHolds, PointStatus, TrailQuery, TrailStatus};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::message::control::Point;

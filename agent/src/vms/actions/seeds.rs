@@ -9,8 +9,7 @@ use crate::node::network::rpc;
 use crate::send::seed;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::{collect_inventory, member_name, not_on_any_host_error, resolve};
-use landfall_api::shapes::point::ExportedFile;
-use landfall_api::shapes::seed::{SeedAction, SeedRequest, Seeded};
+use landfall_api::shapes::point::{ExportedFile, SeedAction, SeedRequest, Seeded};
 use landfall_api::shapes::vm::VmSelector;
 
 /// Exports or imports a seed.

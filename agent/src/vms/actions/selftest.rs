@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::disabled::VmDisabled;
+use landfall_api::shapes::vm::VmDisabled;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Command;
 use landfall_proto::{Class, Refusal};

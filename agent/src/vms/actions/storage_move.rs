@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_api::shapes::storage_move::{VmStorageMove, VmStorageMoved};
+use landfall_api::shapes::storage::{VmStorageMove, VmStorageMoved};
+use landfall_api::shapes::values::{WaitSeconds, timed_out};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 use landfall_proto::id::{StorageName, VmId};
 use landfall_proto::model::{Replica, StorageStep};
 use landfall_proto::{Class, Refusal};

@@ -1,7 +1,7 @@
 //! `vm unbar`: the only way to lift the start block on half-written images whose restore or failback will never finish.
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::rewind::{VmUnbar, VmUnbarred};
+use landfall_api::shapes::point::{VmUnbar, VmUnbarred};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::model::SiteChange;
 use landfall_proto::{Class, Refusal};

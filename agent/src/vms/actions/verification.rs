@@ -15,8 +15,8 @@ use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;
 use landfall_api::shapes::point::{CopyProof, PointProof, PointVerify};
+use landfall_api::shapes::values::{WaitSeconds, timed_out};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
 
 /// How often verification progress is polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

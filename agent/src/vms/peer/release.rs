@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::id::{Fqdn, MemberId, Position, VmId};
 use landfall_proto::message::control::{ControlAnswer, HandOffRequest, HolderFigures, PointState, RunFigures};
 use landfall_proto::model::{Command, FailoverStep, HandOff, Outcome, PointName, Primary, PromotionId, Replica};

@@ -11,7 +11,7 @@ use landfall_proto::model::Member;
 use super::census::query_live_member;
 use crate::node::network::rpc;
 use crate::vms::context::AgentContext;
-use landfall_api::shapes::places::{NodePath, SilentNode};
+use landfall_api::shapes::storage::{NodePath, SilentNode};
 use landfall_api::shapes::vm::VmDetail;
 
 /// How long a node may take to list its files for a VM.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::shapes::branch::BranchStatus;
+use landfall_api::shapes::failover::BranchStatus;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::message::control::{Point, PointState};

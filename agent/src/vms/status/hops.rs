@@ -1,6 +1,6 @@
 //! Collects the status of both hops of the VMs that have a third site.
 
-use landfall_api::shapes::hops::VmHops;
+use landfall_api::shapes::third_site::VmHops;
 use landfall_proto::extension::ClaimReport;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_store::State;

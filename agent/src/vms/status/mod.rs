@@ -11,8 +11,8 @@ pub(crate) mod summaries;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::next::Phase;
+use landfall_api::shapes::values::Activity;
 use landfall_api::shapes::vm::{DiskStatus, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus};
-use landfall_api::shapes::words::Activity;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::control::{Consistency, HolderFigures, LocalVm, Point, PointState, SenderFigures};

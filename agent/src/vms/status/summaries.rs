@@ -1,7 +1,6 @@
 //! Extends each row of `vm list` with what a table of VMs shows. Only a third site adds requests.
 
-use landfall_api::shapes::vm::{VmRole, VmState, VmStatus};
-use landfall_api::shapes::vm_summary::VmSummary;
+use landfall_api::shapes::vm::{VmRole, VmState, VmStatus, VmSummary};
 
 use super::{hops, list_with_inventory};
 use crate::decide::replica_host::unusual_change::warning_status;

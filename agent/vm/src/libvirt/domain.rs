@@ -13,11 +13,11 @@ use super::replicas::addresses;
 use super::replicas::definition::host_devices::HostDevice;
 use super::replicas::role::Role;
 use super::tracking::marks::{self, MarkRecord};
-pub(super) use crate::domain_disks::{Disk, Source};
 use crate::service::VmRole;
 use crate::site::VmResources;
+pub(super) use crate::xml::{Disk, Source};
 use crate::xml::{child, text_content};
-use crate::{codes, domain_disks};
+use crate::{codes, xml};
 
 /// The name of the channel of QEMU's guest agent.
 pub(super) const AGENT_CHANNEL: &str = "org.qemu.guest_agent.0";
@@ -99,7 +99,7 @@ impl Domain {
             name: child_text(root, "name").unwrap_or(uuid),
             run: root.attribute("id").and_then(|id| id.parse().ok()),
             role,
-            disks: domain_disks::parse_disks(root),
+            disks: xml::parse_disks(root),
             graphs: BlockGraph::parse_all(of_kind("disk")),
             adapters: of_kind("interface")
                 .enumerate()

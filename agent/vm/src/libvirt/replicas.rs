@@ -19,12 +19,9 @@ pub(super) mod domains;
 mod guest_state;
 pub(super) mod hook;
 pub mod host;
-mod huge_page_mounts;
 mod huge_pages;
 mod image_reservation;
 pub mod machine_disk;
-pub mod networks;
-pub mod offers;
 pub(super) mod origin;
 mod preflight;
 pub(super) mod qemu_access;
@@ -114,7 +111,7 @@ impl Replicas {
             trials: trial::Trials::new(virsh.clone(), folder.join("trial")),
             domains: Domains { virsh, folder: folder.join("descriptions") },
             hook: Hook::new(&root, folder.join(LOCKS_DIR)),
-            default_page_kib: offers::default_huge_page_kib(&root),
+            default_page_kib: host::default_huge_page_kib(&root),
             folder,
             networks,
             root,

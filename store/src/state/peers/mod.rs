@@ -5,13 +5,13 @@ mod networks;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use landfall_proto::authority::{CHAIN_MAX, SUCCESSION_CERTIFICATE, Unfit};
 use landfall_proto::id::{Fqdn, Position, VmName};
 use landfall_proto::model::{
     Answer, CaLine, CapAddress, MemberList, Outcome, Peer, Protection, RuleServers, SiteRun, Subnet,
 };
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::succession::{CHAIN_MAX, SUCCESSION_CERTIFICATE, Unfit};
-use landfall_proto::{Class, Refusal, succession};
+use landfall_proto::{Class, Refusal, authority};
 
 use crate::state::cluster::{Cluster, Entry};
 use crate::state::introduced;
@@ -133,7 +133,7 @@ impl Peers {
             return Ok(Outcome::Done);
         }
         check_sizes(line)?;
-        succession::check(&peer.line, line, cap, entry.wall).map_err(|why| rejected_ca_error(cap, &why))?;
+        authority::check(&peer.line, line, cap, entry.wall).map_err(|why| rejected_ca_error(cap, &why))?;
         self.check_ca_unused(own_ca, cap, line)?;
         if let Some(peer) = self.by_name.edit(cap) {
             peer.line = line.clone();
@@ -166,14 +166,14 @@ impl Peers {
         self.check_ca_unused(own_ca, cap, line)?;
         let Some(stored_peer) = self.get(cap) else {
             let steps = line.all().zip(&line.after);
-            let results = steps.map(|(before, step)| succession::verify(before, step, cap, entry.wall));
+            let results = steps.map(|(before, step)| authority::verify(before, step, cap, entry.wall));
             results.collect::<Result<Vec<Position>, Unfit>>().map_err(|why| rejected_ca_error(cap, &why))?;
             return Ok(line.clone());
         };
         if line.changed <= stored_peer.line.changed {
             return Ok(stored_peer.line.clone());
         }
-        succession::check(&stored_peer.line, line, cap, entry.wall).map_err(|why| rejected_ca_error(cap, &why))?;
+        authority::check(&stored_peer.line, line, cap, entry.wall).map_err(|why| rejected_ca_error(cap, &why))?;
         Ok(line.clone())
     }
 

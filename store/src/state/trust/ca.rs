@@ -6,12 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use landfall_proto::authority::ca_fingerprint;
+use landfall_proto::authority::{CHAIN_MAX, Unfit, ca_fingerprint};
 use landfall_proto::certificate::LEAF_LIFE;
 use landfall_proto::id::{Fingerprint, Fqdn, MemberId, Position};
 use landfall_proto::model::{Answer, Outcome, Succession};
-use landfall_proto::succession::{CHAIN_MAX, Unfit};
-use landfall_proto::{Class, Refusal, succession};
+use landfall_proto::{Class, Refusal, authority};
 
 use crate::codes;
 use crate::state::cluster::{Cluster, Entry};
@@ -37,7 +36,7 @@ impl Trust {
         let cap = cluster.cap().cloned().ok_or_else(no_rotation_error)?;
         let line = &self.ca.line;
         let at =
-            succession::verify(line.newest(), step, &cap, entry.wall).map_err(|why| rejected_ca_error(&cap, &why))?;
+            authority::verify(line.newest(), step, &cap, entry.wall).map_err(|why| rejected_ca_error(&cap, &why))?;
         if at.incarnation() != cluster.incarnation || at < line.changed {
             let why = Unfit::Stale { told: at, known: line.changed };
             return Err(rejected_ca_error(&cap, &why));

@@ -1,12 +1,11 @@
 //! Rotating a site's CA, and following the rotation of a peer's CA.
 
-use landfall_proto::authority::{Authority, ca_fingerprint};
+use landfall_proto::authority::{Authority, CHAIN_MAX, ca_fingerprint};
 use landfall_proto::certificate::LEAF_LIFE;
 use landfall_proto::id::{Fingerprint, MemberId, Position, UnixMillis};
 use landfall_proto::machine::SeededRandom;
 use landfall_proto::model::{CaLine, Command, Peer, Succession};
 use landfall_proto::seam::{Clock, Time};
-use landfall_proto::succession::CHAIN_MAX;
 
 use crate::state::State;
 use crate::state::fixture::*;

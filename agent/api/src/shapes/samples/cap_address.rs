@@ -3,8 +3,7 @@
 use landfall_proto::id::Term;
 
 use super::{at, name};
-use crate::shapes::broker::BrokerStatus;
-use crate::shapes::cap_address::CapAddressStatus;
+use crate::shapes::cluster::{BrokerStatus, CapAddressStatus};
 
 pub fn cap_address() -> CapAddressStatus {
     CapAddressStatus {

@@ -3,11 +3,9 @@
 use landfall_proto::id::{Fingerprint, MemberId, Term, UnixMillis};
 
 use super::{name, named_vm};
-use crate::shapes::broker::BrokerMoved;
-use crate::shapes::ca::{CaRotation, CaStatus, ClusterRotation};
-use crate::shapes::cluster::{ClusterLeft, ClusterRecovered};
+use crate::shapes::cluster::{BrokerMoved, CaRotation, CaStatus, ClusterLeft, ClusterRecovered, ClusterRotation};
 use crate::shapes::node::{NodeDrained, NodeState, RemainingReplica};
-use crate::shapes::reading::{DiskReading, FreezeStatus, Reading};
+use crate::shapes::vm::{DiskReading, FreezeStatus, Reading};
 
 pub fn cluster_left() -> ClusterLeft {
     ClusterLeft {

@@ -1,8 +1,7 @@
 //! Sample responses to the `storage` commands.
 
 use super::{VM, at, name, vm};
-use crate::shapes::places::SilentNode;
-use crate::shapes::storage::{StorageList, StorageRemoved, StoredReplica, StoredState};
+use crate::shapes::storage::{SilentNode, StorageList, StorageRemoved, StoredReplica, StoredState};
 
 pub fn storage_list() -> StorageList {
     let replica = StoredReplica {

@@ -7,10 +7,9 @@ use landfall_proto::Refusal;
 
 use crate::demo::scenario::{AWAY_CAP, HOME_CAP, Scenario};
 use crate::demo::until::until;
-use landfall_api::shapes::cluster::ClusterStatus;
+use landfall_api::shapes::cluster::{ClusterStatus, TokenCreated};
 use landfall_api::shapes::node::{MemberRole, NodeState, VmServiceState};
 use landfall_api::shapes::peer::{PeerInvited, PeerStatus};
-use landfall_api::shapes::token::TokenCreated;
 
 /// The timeout for all hosts of a site to come up with their VM services.
 const HOSTS_UP_TIMEOUT: Duration = Duration::from_secs(30);

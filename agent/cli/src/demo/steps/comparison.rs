@@ -13,8 +13,8 @@ use crate::demo::processes::{is_stopped, pids_working_in, signal};
 use crate::demo::scenario::Scenario;
 use crate::demo::until::{check, io_error, step_failed, until};
 use crate::demo::vms::{WORKLOAD, digest, disk_digest, qemu_img_compare};
-use landfall_api::shapes::hex::RootHex;
 use landfall_api::shapes::point::PointStatus;
+use landfall_api::shapes::values::RootHex;
 use landfall_replica::image::content_root;
 use landfall_vm::service::{VmReport, VmService};
 

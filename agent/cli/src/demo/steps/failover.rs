@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
 use serde_json::Value;

@@ -9,7 +9,7 @@ use super::placement::{holder, reasons};
 use crate::demo::scenario::{AWAY_CAP, Scenario};
 use crate::demo::until::check;
 use crate::demo::vms::SECOND_VM;
-use landfall_api::shapes::broker::BrokerStatus;
+use landfall_api::shapes::cluster::BrokerStatus;
 use landfall_api::shapes::settings::Settings;
 use landfall_api::shapes::vm::VmDetail;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use landfall_api::shapes::rewind::{TrailRow, TrailStatus};
+use landfall_api::shapes::point::{TrailRow, TrailStatus};
 use landfall_api::shapes::run::RunStatus;
 use landfall_proto::Refusal;
 use landfall_proto::display::format_size;

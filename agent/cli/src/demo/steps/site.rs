@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::readiness::Verdict;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
-use landfall_api::shapes::site::{SiteProtected, SiteStatus};
+use landfall_api::shapes::site::{SiteProtected, SiteStatus, Verdict};
 use landfall_proto::Refusal;
 use serde_json::Value;
 

@@ -10,9 +10,8 @@ use super::placement::holder;
 use crate::demo::scenario::{AWAY_CAP, Scenario};
 use crate::demo::until::{check, until};
 use crate::demo::vms::{SMALL_VM_COUNT, small_vm_name};
-use landfall_api::shapes::disabled::VmDisabled;
 use landfall_api::shapes::node::{NodeStatus, VmServiceState};
-use landfall_api::shapes::vm::VmDetail;
+use landfall_api::shapes::vm::{VmDetail, VmDisabled};
 
 /// The host whose VM service is suspended.
 const SUSPENDED_HOST: &str = "r2";

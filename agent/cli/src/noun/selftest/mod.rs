@@ -28,7 +28,7 @@ use self::plan::Plan;
 use self::report::{Cleaned, Report, StepReport};
 use self::steps::{Step, Tester};
 use self::waiting::Deadline;
-use super::config_new::DEFAULT_FILE;
+use super::config::DEFAULT_FILE;
 use crate::amount::parse_timeout;
 use crate::codes;
 use crate::peer_name::PeerName;

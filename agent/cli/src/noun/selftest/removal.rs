@@ -2,8 +2,7 @@
 
 use hyper::Method;
 use landfall_api::client::route;
-use landfall_api::shapes::disabled::VmDisabled;
-use landfall_api::shapes::vm::{ReplicationState, VmStatus};
+use landfall_api::shapes::vm::{ReplicationState, VmDisabled, VmStatus};
 use landfall_proto::{Class, Refusal};
 use landfall_vm::bars::has_bar;
 use landfall_vm::selftest::remove_selftest_files;

@@ -6,8 +6,7 @@ use hyper::Method;
 use landfall_api::client::route;
 use landfall_api::shapes::doctor::DoctorReport;
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest, FailoverStatus};
-use landfall_api::shapes::point::PointStatus;
-use landfall_api::shapes::rewind::{PointCreate, VmRestore};
+use landfall_api::shapes::point::{PointCreate, PointStatus, VmRestore};
 use landfall_api::shapes::run::{Goal, RunRequest, RunSelector, RunState, RunStatus};
 use landfall_api::shapes::vm::{RecoveryPoints, VmDetail, VmEnable, VmPower};
 use landfall_proto::display::format_size;
@@ -25,8 +24,8 @@ use super::volume::Volume;
 use super::waiting::Deadline;
 use crate::amount::HOUR;
 use crate::codes;
-use crate::noun::site_run::run_path;
-use crate::noun::site_text::to_refusal;
+use crate::noun::site::run::run_path;
+use crate::noun::site::text::to_refusal;
 
 /// A step of the self-test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

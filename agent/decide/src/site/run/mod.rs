@@ -15,7 +15,7 @@ mod rounds;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::message::site::{GuestSigns, Signs};

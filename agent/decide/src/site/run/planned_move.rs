@@ -3,7 +3,7 @@
 //! Until the VMs are released to the other site, any failure cancels the whole run, so a failure never splits a site's
 //! VMs between two sites.
 
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::site::Signs;

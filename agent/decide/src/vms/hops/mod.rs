@@ -11,7 +11,7 @@ mod tests;
 use std::time::Duration;
 
 use landfall_api::shapes::doctor::Finding;
-use landfall_api::shapes::hops::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
+use landfall_api::shapes::third_site::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
 use landfall_proto::Refusal;
 use landfall_proto::display::format_duration;
 use landfall_proto::extension::{Chain, ChainState, ClaimReport};

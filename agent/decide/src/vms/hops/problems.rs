@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::{Finding, Level};
-use landfall_api::shapes::hops::VmHops;
+use landfall_api::shapes::third_site::VmHops;
 use landfall_api::shapes::vm::{Health, HealthDetail};
 use landfall_proto::display::format_duration;
 use landfall_proto::extension::Chain;

@@ -1,9 +1,9 @@
 //! Adapts the advice about a paired site to those of its VMs that have a third site.
 
 use landfall_api::shapes::doctor::Finding;
-use landfall_api::shapes::hops::{HopRole, VmHops};
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::{SiteAction, SiteStatus, SiteStep};
+use landfall_api::shapes::third_site::{HopRole, VmHops};
 use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::selftest::is_selftest;

@@ -13,10 +13,10 @@ use landfall_proto::message::data::{Content, Extent};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::chain::{damaged_error, image_bytes};
-use crate::image::clusters::{ClusterMap, Mapping};
 use crate::image::durable::{self, WriteBack, fault};
+use crate::image::qcow2::clusters::{ClusterMap, Mapping};
 use crate::image::source::{Readable, Stretch};
-use crate::image::{extent, holes, qcow2};
+use crate::image::{extent, file_system::holes, qcow2};
 
 /// A base image, opened for reading and writing its data clusters.
 #[derive(Debug)]

@@ -23,11 +23,11 @@ use roaring::RoaringBitmap;
 use super::fold::Budget;
 use super::job::{Job, Outcome};
 use crate::folder::layout::{Layout, is_plain};
-use crate::image::block_on::block_on;
-use crate::image::clusters::{ClusterMap, Mapping};
 use crate::image::durable::{self, WRITE_BACK_BYTES, fault};
 use crate::image::extent;
 use crate::image::qcow2;
+use crate::image::qcow2::block_on::block_on;
+use crate::image::qcow2::clusters::{ClusterMap, Mapping};
 use crate::image::source::{Layers, Readable, Stretch};
 use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
 

@@ -6,7 +6,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::chain::{self, Overlay, PointDisk};
 use crate::folder::layout::Layout;
-use crate::image::{Readable, probe};
+use crate::image::{Readable, file_system::probe};
 
 const BYTES: u64 = (8 << 40) + 4608;
 const WINDOW: usize = (512 << 10) + 512;

@@ -14,7 +14,7 @@ use landfall_proto::Refusal;
 use crate::folder::branches::branch::{branch_folder, list_branches};
 use crate::folder::branches::run::{list_files, remove_folder};
 use crate::image::durable::{self, fault};
-use crate::image::holes;
+use crate::image::file_system::holes;
 
 /// The bytes that one call copies or compares, in memory.
 const CHUNK_BYTES: u64 = 4 << 20;

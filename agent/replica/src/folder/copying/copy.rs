@@ -26,7 +26,7 @@ use crate::folder::pins::Pin;
 use crate::folder::store::ReplicaStore;
 use crate::folder::trail::{Trail, transfer};
 use crate::image::durable::fault;
-use crate::image::holes;
+use crate::image::file_system::holes;
 
 /// A replica's files, pinned for one copy. Methods perform blocking I/O and may run concurrently with the store.
 #[derive(Debug)]

@@ -38,7 +38,7 @@ use crate::folder::trail::transfer::is_journal_metadata;
 use crate::folder::trail::{Leg, Tick, Trail};
 use crate::folder::{leftover, replacement};
 use crate::image::durable::{self, fault};
-use crate::image::{hash_log, tree};
+use crate::image::{index::hash_log, tree};
 
 /// Maximum number of logs requested per batch.
 const LOGS_PER_BATCH: usize = 1024;

@@ -15,7 +15,7 @@ use crate::folder::chains::chain;
 use crate::folder::layout::{Layout, PROOFS};
 use crate::folder::manifest::{Manifest, PointEntry, hex};
 use crate::image::durable;
-use crate::image::skip::FileStamp;
+use crate::image::scan::skip::FileStamp;
 
 /// Maximum damaged ranges recorded per point: enough for a diagnosis, and to repair a bad sector's damage.
 /// Beyond it, each disk gets one range that covers the rest of its damage.

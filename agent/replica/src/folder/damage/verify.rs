@@ -17,7 +17,7 @@ use crate::folder::layout::Layout;
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::export::PinnedPoint;
 use crate::folder::reading::read_back::{self, BadLeaf, open_leaves, open_valid_leaves};
-use crate::image::pieces::Piece;
+use crate::image::source::pieces::Piece;
 use crate::image::tree::LEAF_BYTES;
 
 type ReadProgress<'a> = &'a mut dyn FnMut(u64, u64) -> Result<(), Refusal>;

@@ -27,7 +27,7 @@ use crate::image::durable::{self, fault};
 use crate::image::indirect::{network_name, stored_in};
 use crate::image::qemu::{self, WritableImage};
 use crate::image::unchanged::{Volumes, uncache};
-use crate::image::{FileStamp, Image, ImageFormat, Source, links, mounts};
+use crate::image::{FileStamp, Image, ImageFormat, Source, file_system::mounts, links};
 
 pub(crate) const RECORD_FILE: &str = "old-images";
 

@@ -9,7 +9,7 @@ use crate::folder::chains::chain::PointDisk;
 use crate::folder::core::Core;
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::read_back::{leaf_byte_range, open_valid_leaves};
-use crate::image::regions::REGION_BYTES;
+use crate::image::index::regions::REGION_BYTES;
 use crate::image::tree::{BLOCK_BYTES, LEAF_BYTES};
 use crate::image::{HashIndex, Readable, block_hashes};
 

@@ -20,7 +20,7 @@ use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::pins::{Pin, Shared};
 use crate::image::Readable;
 use crate::image::durable::{self, fault};
-use crate::image::pieces::Piece;
+use crate::image::source::pieces::Piece;
 use crate::image::tree::{self, LEAF_BYTES};
 
 /// The result of an export.

@@ -13,9 +13,9 @@ use super::read_back::{BadLeaf, compute_root, open_leaves, open_valid_leaves};
 use crate::folder::layout::rebuilt_leaves_name;
 use crate::folder::manifest::DiskEntry;
 use crate::image::durable;
+use crate::image::index::leaves::{LeafWriter, PAGE_LEAVES};
 use crate::image::index::{HashIndex, UNKNOWN};
-use crate::image::leaves::{LeafWriter, PAGE_LEAVES};
-use crate::image::pieces::Piece;
+use crate::image::source::pieces::Piece;
 use crate::image::tree::{self, Hash};
 
 /// How long a reader waits for another one's rebuild. That can take hours, and each retry would occupy a thread.

@@ -12,8 +12,8 @@ use super::export::PinnedPoint;
 use super::read_back::leaf_byte_range;
 use crate::folder::chains::chain::PointDisk;
 use crate::folder::manifest::DiskEntry;
-use crate::image::entry::Entry;
-use crate::image::leaves::{PAGE_LEAVES, SECTION_LEAVES, SummaryHashes};
+use crate::image::index::entry::Entry;
+use crate::image::index::leaves::{PAGE_LEAVES, SECTION_LEAVES, SummaryHashes};
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 use crate::image::{HashIndex, Readable, block_hashes};
 

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 
 use crate::folder::layout::{Layout, hash_log_name};
 use crate::folder::manifest::DiskEntry;
-use crate::image::hash_log::HashFile;
+use crate::image::index::hash_log::HashFile;
+use crate::image::index::regions::{self, REGION_BYTES};
 use crate::image::index::{HashIndex, UNKNOWN};
-use crate::image::pieces::{Piece, process_with_workers};
-use crate::image::regions::{self, REGION_BYTES};
+use crate::image::source::pieces::{Piece, process_with_workers};
 use crate::image::source::{Readable, Stretch};
 use crate::image::tree::{self, Hash, LEAF_BYTES, Merger};
 use crate::image::zeroes;

@@ -17,7 +17,7 @@ use crate::image::change_set::HEADER_BYTES;
 use crate::image::durable::faults;
 use crate::image::extent::data_length;
 use crate::image::test_disk::MemoryDisk;
-use crate::image::{IndexForm, Readable, regions};
+use crate::image::{IndexForm, Readable, index::regions};
 
 const MIB: usize = 1 << 20;
 

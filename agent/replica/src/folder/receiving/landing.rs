@@ -36,7 +36,7 @@ use crate::folder::reading::read_back::open_leaves;
 use crate::folder::store::ReplicaStore;
 use crate::folder::trail::recording::is_log_sufficient;
 use crate::image::change_set::ChangeSetReader;
-use crate::image::digest::Digest;
+use crate::image::change_set::digest::Digest;
 use crate::image::index::HashIndex;
 use crate::image::tree::BLOCK_BYTES;
 use crate::image::{durable, qcow2};

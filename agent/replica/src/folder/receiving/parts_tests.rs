@@ -11,9 +11,9 @@ use rand::{RngExt, SeedableRng};
 
 use crate::folder::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, setup, stage};
-use crate::image::align::{Alignment, Holder};
 use crate::image::durable::faults;
 use crate::image::extent::Proof;
+use crate::image::index::align::{Alignment, Holder};
 use crate::image::test_disk::MemoryDisk;
 use crate::image::tree::content_root_of;
 use crate::image::{Blocks, Budget, Hash, IndexFolder, IndexForm, LEAF_BYTES, Proven, Question, scan_part};

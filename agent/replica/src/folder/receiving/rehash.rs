@@ -19,11 +19,13 @@ use crate::folder::layout::{Pulse, hash_log_name, leaves_name, spare_leaves_name
 use crate::folder::manifest::DiskEntry;
 use crate::folder::reading::read_back::{open_leaves, open_valid_leaves};
 use crate::folder::store::ReplicaStore;
-use crate::image::digest::{Digest, ExtentDigest};
-use crate::image::hash_log::{HashLog, Patches, RECORD_BLOCKS_MAX, Record};
+use crate::image::change_set::digest::{Digest, ExtentDigest};
+use crate::image::index::hash_log::{HashLog, Patches, RECORD_BLOCKS_MAX, Record};
+use crate::image::index::leaves::{
+    LeafWriter, Output, PAGE_LEAVES, SECTION_LEAVES, SECTION_PAGES, SummaryHashes, merge_page,
+};
+use crate::image::index::regions::REGION_BYTES;
 use crate::image::index::{HashIndex, UNKNOWN, all_unknown};
-use crate::image::leaves::{LeafWriter, Output, PAGE_LEAVES, SECTION_LEAVES, SECTION_PAGES, SummaryHashes, merge_page};
-use crate::image::regions::REGION_BYTES;
 use crate::image::tree::{self, BLOCK_BYTES, Hash, LEAF_BYTES, Merger};
 use crate::image::zeroes;
 

@@ -18,7 +18,7 @@ use crate::folder::damage::Verifier;
 use crate::folder::layout::{APPLYING, Layout, REWRITING, point_name};
 use crate::folder::manifest::DiskEntry;
 use crate::folder::store::ReplicaStore;
-use crate::image::digest::Digest;
+use crate::image::change_set::digest::Digest;
 use crate::image::durable;
 
 /// Free space required beyond the changed bytes. A copy-on-write file system only pretends to reserve space.

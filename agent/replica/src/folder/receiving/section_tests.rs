@@ -17,8 +17,8 @@ use super::parts_tests::Asked;
 use crate::folder::ReplicaStore;
 use crate::folder::reading::read_back;
 use crate::folder::test_primary::{VM, epochs, stage};
-use crate::image::align::Alignment;
 use crate::image::extent::Proof;
+use crate::image::index::align::Alignment;
 use crate::image::*;
 
 const GIB: u64 = 1 << 30;
@@ -167,7 +167,7 @@ fn sender_and_replica_agree_on_root_hash_after_random_operations() {
             match drawn {
                 0 | 1 => {
                     let start = random.random_range(0..bytes.div_ceil(GIB)) * GIB;
-                    holes::punch(&pair.file, start, GIB).unwrap();
+                    file_system::holes::punch(&pair.file, start, GIB).unwrap();
                     pair.written.insert(start..bytes.min(start + GIB));
                 }
                 2 => pair.compare(random.random()),

@@ -21,10 +21,14 @@ use crate::folder::intake::{DiskContent, Staging};
 use crate::folder::layout::{STAGED, filling_name, point_name};
 use crate::folder::reading::read_back::open_leaves;
 use crate::folder::store::{Epochs, ReplicaStore};
+use crate::image::change_set::digest::{Digest, DigestWriter, ExtentDigest};
 use crate::image::change_set::{ChangeSetReader, ChangeSetWriter};
-use crate::image::digest::{Digest, DigestWriter, ExtentDigest};
 use crate::image::extent::{self, Order};
-use crate::image::{durable, leaves, regions, tree};
+use crate::image::{
+    durable,
+    index::{leaves, regions},
+    tree,
+};
 
 /// The result of starting a change set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

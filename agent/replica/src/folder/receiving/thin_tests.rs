@@ -10,7 +10,7 @@ use landfall_proto::model::DiskSpec;
 
 use crate::folder::test_primary::{VM, epochs};
 use crate::folder::*;
-use crate::image::{Image, ImageFormat, Ranges, Source, holes};
+use crate::image::{Image, ImageFormat, Ranges, Source, file_system::holes};
 
 /// Dense hashes of it would take 34 MiB.
 const BYTES: u64 = (4 << 30) + 70_001;

@@ -23,7 +23,7 @@ use crate::folder::pins::ReplayGuard;
 use crate::folder::reading::export::PinnedPoint;
 use crate::folder::reading::read_back::{leaf_byte_range, open_valid_leaves};
 use crate::image::index::UNKNOWN;
-use crate::image::leaves::{LeafWriter, PAGE_LEAVES, SECTION_LEAVES};
+use crate::image::index::leaves::{LeafWriter, PAGE_LEAVES, SECTION_LEAVES};
 use crate::image::room::Allowance;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 use crate::image::{Ranges, Readable, durable, extent};

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_api::shapes::connection::{PIECE_MAX, TOO_MANY};
+use landfall_api::shapes::run::{PIECE_MAX, TOO_MANY};
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::{ConnectionNews, ConnectionVerb};
 use landfall_proto::model::PromotionId;

@@ -22,7 +22,7 @@ mod writing;
 
 use std::sync::Arc;
 
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rewind::Which;

@@ -8,7 +8,7 @@ use landfall_proto::message::rewind::{RewindAnswer, RewindRequest};
 use landfall_proto::model::{DiskSpec, ImageName, Primary, RunChoices, SameDisk};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::ImageFormat;
-use landfall_replica::image::allocation::allocation_unit;
+use landfall_replica::image::file_system::allocation::allocation_unit;
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::unchanged::Volumes;

@@ -11,7 +11,7 @@ use landfall_replica::evidence::{self, Data, Uses};
 use landfall_replica::folder::old_images::with_neighbours;
 use landfall_replica::home::restore::Recovering;
 use landfall_replica::home::{Holder, HomeDisks, Scope};
-use landfall_replica::image::hung_mounts::check_responds;
+use landfall_replica::image::file_system::hung_mounts::check_responds;
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_replica::image::{BLOCK_BYTES, durable};

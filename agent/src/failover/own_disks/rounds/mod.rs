@@ -14,7 +14,7 @@ mod images;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::Step;
 use landfall_proto::display::format_size;
 use landfall_proto::id::VmId;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest, UNSTORED};

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use landfall_replica::image::compressed::{uncompressed_file_bytes, uncompressed_layer_bytes};
+use landfall_replica::image::qcow2::compressed::{uncompressed_file_bytes, uncompressed_layer_bytes};
 use landfall_replica::image::qcow2::{self, Layer};
 use landfall_vm::service::{Image, ImageFormat};
 

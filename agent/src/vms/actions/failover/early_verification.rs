@@ -3,7 +3,7 @@
 //! This is only what `point verify` does. A handover to an intact copy and the failover itself wait for the verdict.
 
 use landfall_api::shapes::failover::FailoverAction;
-use landfall_api::shapes::wait::WaitSeconds;
+use landfall_api::shapes::values::WaitSeconds;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::PointState;
 use landfall_proto::model::Replica;

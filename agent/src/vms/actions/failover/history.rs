@@ -10,7 +10,7 @@ use landfall_store::State;
 use super::{PreparedAction, empty_plan, intact_point, plan_verification, point_not_found_error, select_point};
 use crate::codes;
 use crate::decide::vms::verb::{self, FailoverParams};
-use crate::vms::actions::readable_points::readable_report;
+use crate::vms::actions::failover::readable_points::readable_report;
 use crate::vms::actions::rewind_points;
 use crate::vms::context::AgentContext;
 use crate::vms::status::census::member_name;

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::next::Need;
-use landfall_api::shapes::wait::{WaitSeconds, timed_out};
-use landfall_api::shapes::words::Step;
+use landfall_api::shapes::values::{Step, WaitSeconds, timed_out};
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::model::{DepartureState, FailoverStep, PromotionId, Side};
 use landfall_proto::{Class, Refusal};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_replica::image::hung_mounts::check_responds;
+use landfall_replica::image::file_system::hung_mounts::check_responds;
 use tokio::time::sleep;
 
 use crate::aside::blocking;

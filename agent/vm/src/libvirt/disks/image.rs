@@ -11,16 +11,15 @@ use std::time::UNIX_EPOCH;
 use landfall_proto::display::{format_size, shell_word};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
-use landfall_replica::image::hung_mounts::check_responds;
+use landfall_replica::image::file_system::hung_mounts::check_responds;
 use landfall_replica::image::indirect::{self, is_encrypted};
 use landfall_replica::image::qcow2::{self, MAGIC};
 
 use super::layers::{self, Layer};
 use crate::codes;
-use crate::faults::ENCRYPTION_SUFFIX;
 use crate::libvirt::domain::{Disk, Domain, Source};
 use crate::libvirt::tracking::marks::MarkRecord;
-use crate::service::{Image, ImageFormat};
+use crate::service::{ENCRYPTION_SUFFIX, Image, ImageFormat};
 
 /// The default limit on a VM's untracked disks, which are read in full for each recovery point. The VM's other jobs,
 /// including migrations, wait for that read: half a minute at 300 MiB/s.
@@ -436,8 +435,8 @@ mod tests {
         let (name, launch) = (domain.vm_name().unwrap(), Default::default());
         let sent = landfall_proto::model::VmSpec { id: domain.id, name, disks, adapters: Vec::new(), launch };
         assert!(fault_without(refusal.clone(), &vdb).unwrap().remedy.unwrap().contains("--decrypted"));
-        assert_eq!(crate::faults::fault_of_sent(refusal.clone(), &[], &sent), refusal, "vdb was added later");
-        assert_eq!(crate::faults::fault_of_sent(refusal, &vdb, &sent), None);
+        assert_eq!(crate::service::fault_of_sent(refusal.clone(), &[], &sent), refusal, "vdb was added later");
+        assert_eq!(crate::service::fault_of_sent(refusal, &vdb, &sent), None);
     }
 
     #[test]

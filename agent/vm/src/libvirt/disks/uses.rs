@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::evidence::{FileUse, User, Uses};
-use landfall_replica::image::hung_mounts::{inspect_concurrently, start_probes};
+use landfall_replica::image::file_system::hung_mounts::{inspect_concurrently, start_probes};
 use landfall_replica::image::indirect::of_network;
 
 use crate::aside::blocking;

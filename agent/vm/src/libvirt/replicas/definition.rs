@@ -46,7 +46,7 @@ use crate::codes;
 use crate::instant::Note;
 use crate::service::{Terms, VmRole};
 
-pub use crate::domain_disks::SEED;
+pub use crate::xml::SEED;
 
 /// The maximum number of notes per VM, since another site controls the number of devices.
 const MAX_NOTES: usize = 64;

@@ -1,4 +1,5 @@
-//! Discovers the libvirt and QEMU capabilities of this host, to which definitions from other hosts are adapted.
+//! Discovers the libvirt and QEMU capabilities of this host, its CPU features and its networks, to which definitions
+//! from other hosts are adapted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -6,17 +7,17 @@ use std::path::Path;
 
 use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
+use procfs_core::{FromRead, Meminfo};
 use roxmltree::{Document, Node};
 
 use super::definition::tree::Element;
-use super::huge_page_mounts::HugePageMounts;
+use super::huge_pages::HugePageMounts;
 use super::machine_disk::under_root;
-use super::networks::Network;
-use super::offers::{FALLBACK_HUGE_PAGE_KIB, Offers, time_zone};
 use crate::codes;
-use crate::libvirt::daemon::virsh::{ASK, Virsh};
+use crate::libvirt::daemon::virsh::{ASK, Failure, Virsh};
 use crate::libvirt::health;
 use crate::libvirt::host::output_field;
+use crate::xml::child;
 
 /// Where the kernel lists the network interfaces.
 const INTERFACES_DIR: &str = "sys/class/net";
@@ -338,25 +339,131 @@ fn parse_document<'t>(command: &str, text: &'t str) -> Result<Document<'t>, Refu
     })
 }
 
+/// libvirt's list of known x86 CPU features.
+const CPU_FEATURES_FILE: &str = "usr/share/libvirt/cpu_map/x86_features.xml";
+/// The sysfs directory with one entry per huge page size (`Documentation/admin-guide/mm/hugetlbpage.rst`).
+const HUGE_PAGES_DIR: &str = "sys/kernel/mm/hugepages";
+/// The default huge page size assumed if the kernel reports none.
+const FALLBACK_HUGE_PAGE_KIB: u64 = 2048;
+
+/// The CPU and memory features that this host offers to VMs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Offers {
+    /// The CPU vendor.
+    pub vendor: String,
+    /// The known CPU models.
+    pub cpu_models: BTreeSet<String>,
+    /// The known CPU feature names.
+    pub cpu_features: BTreeSet<String>,
+    /// The Hyper-V enlightenments.
+    pub enlightenments: BTreeSet<String>,
+    /// The models of panic devices.
+    pub panic_models: BTreeSet<String>,
+    /// Whether UEFI variables can be kept in a `<varstore>`.
+    pub varstore: bool,
+    /// How many huge pages are free, by their size in KiB.
+    pub free_huge_pages: BTreeMap<u64, u64>,
+}
+
+impl Offers {
+    /// Reads the CPU features and free huge pages, which libvirt's capabilities omit. Performs brief blocking I/O.
+    pub(super) fn read_cpu_features_and_huge_pages(&mut self, root: &Path) {
+        let text = fs::read_to_string(root.join(CPU_FEATURES_FILE)).unwrap_or_default();
+        if let Ok(features) = Document::parse(&text) {
+            let feature_nodes =
+                features.descendants().filter(|node| node.has_tag_name("feature") || node.has_tag_name("alias"));
+            self.cpu_features = feature_nodes.filter_map(|node| node.attribute("name")).map(str::to_owned).collect();
+        }
+        let free = |folder: fs::DirEntry| {
+            let size = folder.file_name().to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse().ok()?;
+            Some((size, fs::read_to_string(folder.path().join("free_hugepages")).ok()?.trim().parse().ok()?))
+        };
+        self.free_huge_pages =
+            fs::read_dir(root.join(HUGE_PAGES_DIR)).into_iter().flatten().flatten().filter_map(free).collect();
+    }
+}
+
+/// Returns the size in KiB that libvirt gives to `<hugepages/>`. It is fixed at boot. Performs brief blocking I/O.
+pub(super) fn default_huge_page_kib(root: &Path) -> u64 {
+    let bytes = Meminfo::from_file(root.join("proc/meminfo")).ok().and_then(|memory| memory.hugepagesize);
+    bytes.filter(|bytes| *bytes > 0).map_or(FALLBACK_HUGE_PAGE_KIB, |bytes| bytes >> 10)
+}
+
+/// Returns the time zone configured under `root`; see `localtime(5)`.
+pub(in crate::libvirt) fn time_zone(root: &Path) -> Option<String> {
+    let linked_zone = fs::read_link(root.join("etc/localtime")).ok();
+    let linked_zone = linked_zone.and_then(|file| Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned()));
+    linked_zone.or_else(|| Some(fs::read_to_string(root.join("etc/timezone")).ok()?.trim().to_owned()))
+}
+
+/// The maximum number of networks queried per VM, since another site controls the number of adapters.
+const NETWORKS_MAX: usize = 32;
+
+/// The properties of one libvirt network.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Network {
+    /// The network's bridge. Without one, adapters attach directly to a host device.
+    pub bridge: Option<String>,
+    /// Whether the bridge is an Open vSwitch bridge.
+    pub is_switch: bool,
+    /// Whether adapters are passed-through NIC functions, for which the NIC applies VLAN tags.
+    pub is_card: bool,
+    /// The names of the port groups.
+    pub groups: BTreeSet<String>,
+}
+
+impl Network {
+    /// Reads the active networks of `host` that the adapters of `domain` might join.
+    pub(super) async fn read_all(
+        virsh: &Virsh,
+        host: &Host,
+        domain: &Element,
+    ) -> Result<BTreeMap<String, Self>, Failure> {
+        let sources = domain.all("devices/interface/source");
+        let source_names = sources.iter().flat_map(|source| &source.attributes).map(|(_, name)| name);
+        let names =
+            BTreeSet::from_iter(source_names.chain(host.renamed.values()).filter_map(|name| host.networks.get(name)));
+        let mut networks = BTreeMap::new();
+        for name in names.into_iter().take(NETWORKS_MAX) {
+            let xml = virsh.run(ASK, &["net-dumpxml", "--network", name]).await?;
+            networks.extend(Self::parse(&xml).map(|network| (name.clone(), network)));
+        }
+        Ok(networks)
+    }
+
+    fn parse(xml: &str) -> Option<Self> {
+        let document = Document::parse(xml).ok()?;
+        let network = document.root_element();
+        let attribute = |element, name| child(network, element)?.attribute(name);
+        let groups = network.children().filter(|node| node.has_tag_name("portgroup"));
+        Some(Self {
+            bridge: attribute("bridge", "name").map(str::to_owned),
+            is_switch: attribute("virtualport", "type") == Some("openvswitch"),
+            is_card: matches!(attribute("forward", "mode"), Some("hostdev" | "passthrough")),
+            groups: groups.filter_map(|group| group.attribute("name")).map(str::to_owned).collect(),
+        })
+    }
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
 
     const CAPABILITIES: &str = "<capabilities><host><cpu><arch>x86_64</arch></cpu><topology><cells num='2'>\
-        <cell id='0'><pages unit='KiB' size='4'>9</pages><pages unit='KiB' size='2048'>0</pages>\
-        <cpus num='2'><cpu id='0'/><cpu id='1'/></cpus></cell>\
-        <cell id='1'><cpus num='2'><cpu id='2'/><cpu id='3'/></cpus></cell></cells></topology>\
-        <secmodel><model>selinux</model><baselabel type='kvm'>system_u:system_r:svirt_t:s0</baselabel></secmodel>\
-        <secmodel><model>dac</model><baselabel type='kvm'>+64055:+64056</baselabel></secmodel></host>\
-        <guest><os_type>hvm</os_type><arch name='i686'><machine>pc</machine><domain type='qemu'/></arch></guest>\
-        <guest><os_type>hvm</os_type><arch name='x86_64'><machine maxCpus='255'>pc-i440fx-7.2</machine>\
-        <machine canonical='pc-i440fx-7.2'>pc</machine><machine canonical='pc-q35-7.2'>q35</machine>\
-        <machine>pc-q35-7.2</machine><domain type='qemu'/><domain type='kvm'/></arch></guest></capabilities>";
+    <cell id='0'><pages unit='KiB' size='4'>9</pages><pages unit='KiB' size='2048'>0</pages>\
+    <cpus num='2'><cpu id='0'/><cpu id='1'/></cpus></cell>\
+    <cell id='1'><cpus num='2'><cpu id='2'/><cpu id='3'/></cpus></cell></cells></topology>\
+    <secmodel><model>selinux</model><baselabel type='kvm'>system_u:system_r:svirt_t:s0</baselabel></secmodel>\
+    <secmodel><model>dac</model><baselabel type='kvm'>+64055:+64056</baselabel></secmodel></host>\
+    <guest><os_type>hvm</os_type><arch name='i686'><machine>pc</machine><domain type='qemu'/></arch></guest>\
+    <guest><os_type>hvm</os_type><arch name='x86_64'><machine maxCpus='255'>pc-i440fx-7.2</machine>\
+    <machine canonical='pc-i440fx-7.2'>pc</machine><machine canonical='pc-q35-7.2'>q35</machine>\
+    <machine>pc-q35-7.2</machine><domain type='qemu'/><domain type='kvm'/></arch></guest></capabilities>";
     const DOMAINS: &str = "<domainCapabilities><os supported='yes'><enum name='firmware'><value>efi</value></enum></os>\
-        <devices><graphics supported='yes'><enum name='type'><value>vnc</value></enum></graphics>\
-        <video supported='yes'><enum name='modelType'><value>vga</value><value>virtio</value></enum></video>\
-        <tpm supported='yes'><enum name='backendModel'><value>emulator</value></enum></tpm></devices>\
-        </domainCapabilities>";
+    <devices><graphics supported='yes'><enum name='type'><value>vnc</value></enum></graphics>\
+    <video supported='yes'><enum name='modelType'><value>vga</value><value>virtio</value></enum></video>\
+    <tpm supported='yes'><enum name='backendModel'><value>emulator</value></enum></tpm></devices>\
+    </domainCapabilities>";
 
     fn parse(capabilities: &str, domains: &str) -> Result<Host, Refusal> {
         let mut host = Host::parse(capabilities)?;

@@ -14,7 +14,7 @@ use super::definition::{Derived, Wanted, derive_with_extras};
 use super::domains::Domain;
 use super::guest_state;
 use super::host::{Host, HostExtras, list_inactive_networks};
-use super::huge_page_mounts::HugePageMounts;
+use super::huge_pages::HugePageMounts;
 use super::machine_disk::{self, Machine, under_root};
 use super::role::Role;
 use super::{Replicas, run_files, uefi_variables};

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_replica::image::durable::{fault, folder_of};
-use landfall_replica::image::{probe, qemu};
+use landfall_replica::image::{file_system::probe, qemu};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::io::Errno;

@@ -12,7 +12,7 @@ use landfall_proto::id::VmId;
 use landfall_replica::image::FileStamp;
 use landfall_replica::image::indirect::{is_encrypted, network_name, stored_in};
 use landfall_replica::image::qemu::is_device;
-use landfall_replica::image::skip::QUIET_NANOS;
+use landfall_replica::image::scan::skip::QUIET_NANOS;
 use parking_lot::Mutex;
 
 use crate::aside::aside;

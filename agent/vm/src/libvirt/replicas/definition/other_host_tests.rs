@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::networks::Network;
-use super::super::offers::default_huge_page_kib;
 use super::tests::{Case, vm};
 use super::*;
+use crate::libvirt::replicas::host::{Network, default_huge_page_kib};
 
 fn set(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).to_owned()).collect()

@@ -9,7 +9,7 @@ use super::super::tests::{Case, vm};
 use super::super::{Derived, derive_with_extras};
 use crate::codes;
 use crate::libvirt::replicas::host::HostExtras;
-use crate::libvirt::replicas::huge_page_mounts::HugePageMounts;
+use crate::libvirt::replicas::huge_pages::HugePageMounts;
 
 const GIGANTIC_PAGES: &str = "<hugepages><page size='1' unit='GiB'/></hugepages>";
 const SMALL_MOUNT: &str = "hugetlbfs /dev/hugepages hugetlbfs rw,nosuid,nodev,relatime,pagesize=2M 0 0\n";

@@ -2,9 +2,8 @@ use std::path::Path;
 
 use roxmltree::{Document, Node};
 
-use super::super::host::Firmware;
 use super::super::host::tests::host;
-use super::super::networks::Network;
+use super::super::host::{Firmware, Network};
 use super::*;
 use crate::xml::{child, parse_domain, text_content};
 

@@ -1,0 +1,180 @@
+//! Turns a mount that hangs, such as a hard NFS mount without its server, into an I/O error.
+//!
+//! A system call on such a mount cannot be cancelled. A separate thread therefore probes the path first, and is
+//! abandoned if it hangs. Later callers share that probe, which limits the stuck threads to one per path.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::panic::resume_unwind;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use landfall_proto::Refusal;
+use parking_lot::{Condvar, Mutex};
+
+use crate::image::durable::fault;
+use crate::image::indirect::stored_in;
+
+/// A probe reads only metadata, so even overloaded storage answers much sooner.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for an overdue probe, whose mount may just have recovered.
+const GRACE_PERIOD: Duration = Duration::from_millis(20);
+
+/// How long one thread may take to probe a list of paths, before each remaining path gets a thread of its own.
+const LIST_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long all inspections of a list may be blocked, before more threads take on the rest of the list.
+const STALL_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The start time of each unfinished probe.
+static PROBES: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
+static PROBE_FINISHED: Condvar = Condvar::new();
+
+/// Probes `path` unless a probe is already running, and returns the probe's start time.
+fn start_probe(path: &Path) -> io::Result<Instant> {
+    let mut probes = PROBES.lock();
+    if let Some(started) = probes.get(path) {
+        return Ok(*started);
+    }
+    let probed = path.to_owned();
+    thread::Builder::new().spawn(move || run_probe(&probed))?;
+    Ok(*probes.entry(path.to_owned()).or_insert_with(Instant::now))
+}
+
+/// Runs the probe of `path` that is recorded in [`PROBES`]. Blocks for as long as the mount hangs.
+fn run_probe(path: &Path) {
+    // NFS answers `stat` from its cache, but sends each `statfs` to the server.
+    _ = rustix::fs::statvfs(path);
+    PROBES.lock().remove(path);
+    PROBE_FINISHED.notify_all();
+}
+
+/// Records a probe of `path` that the caller is about to run. Returns false if a probe is already running.
+fn claim_probe(path: &Path) -> bool {
+    let mut probes = PROBES.lock();
+    !probes.contains_key(path) && probes.insert(path.to_owned(), Instant::now()).is_none()
+}
+
+/// Returns those of `paths` whose file system hangs. Blocks for at most about ten seconds.
+///
+/// Unlike [`check_responds`] for each path, this needs only one thread while nothing hangs. A site failback checks the
+/// images of all VMs for each VM.
+pub fn hung_paths<'a>(paths: impl IntoIterator<Item = &'a Path>) -> BTreeSet<&'a Path> {
+    let paths: BTreeSet<&Path> = paths.into_iter().collect();
+    if paths.is_empty() {
+        return paths;
+    }
+    let list: Vec<PathBuf> = paths.iter().map(|path| stored_in(path).to_owned()).collect();
+    let ((responded_tx, responded), (finished_tx, finished)) = (mpsc::channel(), mpsc::channel());
+    _ = thread::Builder::new().spawn(move || {
+        for path in list.into_iter().filter(|path| claim_probe(path)) {
+            run_probe(&path);
+            if responded_tx.send(path).is_err() {
+                return;
+            }
+        }
+        _ = finished_tx.send(());
+    });
+    _ = finished.recv_timeout(LIST_TIMEOUT);
+    let responded: BTreeSet<PathBuf> = responded.try_iter().collect();
+    let unknown: Vec<&Path> = paths.into_iter().filter(|path| !responded.contains(stored_in(path))).collect();
+    start_probes(unknown.iter().copied());
+    unknown.into_iter().filter(|path| check_responds(path).is_err()).collect()
+}
+
+/// Starts probing `paths`, so that checking all of them waits for one deadline instead of one each.
+pub fn start_probes<'a>(paths: impl IntoIterator<Item = &'a Path>) {
+    paths.into_iter().for_each(|path| drop(start_probe(stored_in(path))));
+}
+
+/// Returns the result of `inspect` for each of `items`, in order.
+///
+/// One thread is enough while nothing hangs. Whenever all threads are blocked, their number doubles, so that the calls
+/// that reach a hung mount wait for one deadline instead of one each. Unlike [`start_probes`], this covers paths that
+/// are found on the way, such as backing files.
+pub fn inspect_concurrently<T: Sync, R: Send>(items: &[T], inspect: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    let (queue, emptied) = (Mutex::new(items.iter().enumerate()), Condvar::new());
+    let next = || queue.lock().next();
+    let work = || {
+        let results = Vec::from_iter(std::iter::from_fn(next).map(|(index, item)| (index, inspect(item))));
+        emptied.notify_one();
+        results
+    };
+    let mut results = thread::scope(|scope| {
+        let mut workers = Vec::new();
+        let mut queued = queue.lock();
+        let mut queued_before = queued.len();
+        while queued.len() > 0 {
+            if queued.len() == queued_before {
+                let added = workers.len().clamp(1, queued.len());
+                workers.extend((0..added).flat_map(|_| thread::Builder::new().spawn_scoped(scope, work)));
+            }
+            if workers.is_empty() {
+                break;
+            }
+            queued_before = queued.len();
+            emptied.wait_for(&mut queued, STALL_TIMEOUT);
+        }
+        drop(queued);
+        // Items are left only if no thread could be started.
+        let mut results = work();
+        results.extend(workers.into_iter().flat_map(|worker| worker.join().unwrap_or_else(|why| resume_unwind(why))));
+        results
+    });
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
+}
+
+/// Fails if the file system of `path` hangs. The path need not exist. Blocks for at most ten seconds.
+pub fn check_responds(path: &Path) -> Result<(), Refusal> {
+    let path = stored_in(path);
+    // Failure to spawn a thread says nothing about the storage.
+    let Ok(started) = start_probe(path) else { return Ok(()) };
+    let deadline = (started + PROBE_TIMEOUT).max(Instant::now() + GRACE_PERIOD);
+    let mut probes = PROBES.lock();
+    PROBE_FINISHED.wait_while_until(&mut probes, |probes| probes.get(path) == Some(&started), deadline);
+    if probes.get(path) == Some(&started) {
+        return Err(fault("read", path, &io::Error::other("its file system does not respond")));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_path_whose_filesystem_check_timed_out_is_reported_as_a_hung_mount() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = ["before", "hung", "later"].map(|name| folder.path().join(name));
+        let hung = || hung_paths(paths.iter().map(PathBuf::as_path));
+        assert!(hung().is_empty());
+
+        // This is what a thread that is stuck in the kernel leaves behind.
+        PROBES.lock().insert(paths[1].clone(), Instant::now() - PROBE_TIMEOUT);
+        assert_eq!(hung(), BTreeSet::from([paths[1].as_path()]));
+        run_probe(&paths[1]);
+        assert!(hung().is_empty());
+    }
+
+    #[test]
+    fn blocking_file_checks_run_concurrently_and_return_results_in_input_order() {
+        const BLOCKED: usize = 100;
+        let items = Vec::from_iter(0..10 * BLOCKED);
+        let (waiting, arrived) = (Mutex::new(0), Condvar::new());
+        // Every tenth item waits for all other such items, wherever they are in the list.
+        let results = inspect_concurrently(&items, |item| {
+            if item % 10 == 0 {
+                let mut waiting = waiting.lock();
+                *waiting += 1;
+                arrived.notify_all();
+                arrived.wait_while_for(&mut waiting, |waiting| *waiting < BLOCKED, PROBE_TIMEOUT);
+                assert_eq!(*waiting, BLOCKED);
+            }
+            *item
+        });
+        assert_eq!(results, items);
+    }
+}
