@@ -70,6 +70,26 @@ fn replication_sender_modules_import_only_lower_layers() {
 }
 
 #[test]
+fn parts_of_the_committed_state_import_only_lower_layers() {
+    hold(&rules::state_order(&Tree::here()));
+    let breaches = |path, text| rules::state_order(&planted(path, text)).len();
+    assert_eq!(breaches("store/src/state/peers/a.rs", "use crate::state::vms::record::Vms;"), 1);
+    assert_eq!(breaches("store/src/state/vms/origin/a.rs", "use crate::state::State;"), 1);
+    assert_eq!(breaches("store/src/state/vms/history/a.rs", "use crate::state::vms::operation::a;"), 1);
+    assert_eq!(breaches("store/src/state/vms/operation/a.rs", "use crate::state::runs::Runs;"), 0);
+}
+
+#[test]
+fn vm_operation_modules_import_only_lower_layers() {
+    hold(&rules::vms_order(&Tree::here()));
+    let breaches = |path, text| rules::vms_order(&planted(path, text)).len();
+    assert_eq!(breaches("agent/src/vms/status/a.rs", "use crate::vms::actions::verification;"), 1);
+    assert_eq!(breaches("agent/src/vms/peer/mod.rs", "use super::status::show;"), 1);
+    assert_eq!(breaches("agent/src/vms/status/a.rs", "use crate::vms::census::resolve;"), 0);
+    assert_eq!(breaches("agent/src/vms/unlisted.rs", ""), 1);
+}
+
+#[test]
 fn failover_modules_import_only_lower_layers() {
     hold(&rules::failover_order(&Tree::here()));
     let breaches = |path, text| rules::failover_order(&planted(path, text)).len();
@@ -122,6 +142,19 @@ fn no_source_file_is_longer_than_1000_lines_without_its_tests() {
     assert!(rules::lengths(&planted("agent/tests/a.rs", &long)).is_empty());
     let tested = format!("{}#[cfg(test)]\nmod tests {{\n{long}}}\n", "//! A file.\n".repeat(999));
     assert!(rules::lengths(&planted("agent/src/a.rs", &tested)).is_empty());
+}
+
+#[test]
+fn no_folder_of_the_product_has_more_than_25_source_files() {
+    hold(&rules::folder_sizes(&Tree::here()));
+    let breaches = |last: &str| {
+        let paths: [String; 26] =
+            std::array::from_fn(|n| if n < 25 { format!("agent/src/a{n}.rs") } else { last.to_owned() });
+        rules::folder_sizes(&Tree::of(paths.each_ref().map(|path| (path.as_str(), "")))).len()
+    };
+    assert_eq!(breaches("agent/src/b.rs"), 1);
+    assert_eq!(breaches("agent/src/b_tests.rs"), 0);
+    assert_eq!(breaches("agent/src/b/mod.rs"), 0);
 }
 
 #[test]

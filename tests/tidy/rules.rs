@@ -5,8 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::imports::{module_of, named};
 use super::tree::{Tree, Trespass, code_lines, names, without_tests};
 
+const AGENT: &str = "agent/src/";
+
 /// The most lines of a source, its own tests not counted.
 const LINES_MAX: usize = 1000;
+/// The most sources in one folder of the product, test files not counted.
+const FILES_MAX: usize = 25;
 /// The most lines of a function, which clippy counts.
 const FUNCTION_LINES_MAX: usize = 70;
 
@@ -54,6 +58,57 @@ const FAILOVER_ORDER: [&str; 11] = [
     "hosts",
     "branches",
     "context",
+];
+
+/// The parts of `store/src/state`. Each imports only those after it.
+const STATE_ORDER: [&str; 16] = [
+    "fixture",
+    "snapshot",
+    "recovery",
+    "commands",
+    "State",
+    "sessions",
+    "vms",
+    "runs",
+    "site",
+    "trust",
+    "peers",
+    "settings",
+    "cluster",
+    "part",
+    "table",
+    "introduced",
+];
+
+/// The parts of `store/src/state/vms`. Each imports only those after it.
+const FACTS_ORDER: [&str; 12] = [
+    "operation",
+    "replica",
+    "third_site",
+    "outgoing",
+    "origin",
+    "history",
+    "phase",
+    "spec",
+    "errors",
+    "record",
+    "values",
+    "facts",
+];
+
+/// The parts of `agent/src/vms`. Each imports only those after it.
+const VMS_ORDER: [&str; 11] = [
+    "actions",
+    "status",
+    "extension",
+    "peer",
+    "versions",
+    "census",
+    "context",
+    "monitoring",
+    "placements",
+    "run_log",
+    "requests",
 ];
 
 /// The folders and files of `agent/src`. Each imports only those after it.
@@ -129,15 +184,25 @@ pub fn imports(tree: &Tree) -> Vec<Trespass> {
 }
 
 pub fn agent_order(tree: &Tree) -> Vec<Trespass> {
-    import_order(tree, &[], &AGENT_ORDER)
+    import_order(tree, AGENT, &[], &AGENT_ORDER)
 }
 
 pub fn send_order(tree: &Tree) -> Vec<Trespass> {
-    import_order(tree, &["send"], &SEND_ORDER)
+    import_order(tree, AGENT, &["send"], &SEND_ORDER)
+}
+
+pub fn state_order(tree: &Tree) -> Vec<Trespass> {
+    let mut breaches = import_order(tree, "store/src/", &["state"], &STATE_ORDER);
+    breaches.extend(import_order(tree, "store/src/", &["state", "vms"], &FACTS_ORDER));
+    breaches
+}
+
+pub fn vms_order(tree: &Tree) -> Vec<Trespass> {
+    import_order(tree, AGENT, &["vms"], &VMS_ORDER)
 }
 
 pub fn failover_order(tree: &Tree) -> Vec<Trespass> {
-    import_order(tree, &["failover"], &FAILOVER_ORDER)
+    import_order(tree, AGENT, &["failover"], &FAILOVER_ORDER)
 }
 
 /// Finds the parts of `failover` that add methods to a type of another part. Calls of such methods need no import, so
@@ -162,13 +227,13 @@ pub fn failover_extensions(tree: &Tree) -> Vec<Trespass> {
         .collect()
 }
 
-/// Checks that each child of the agent's module `parent` is listed in `order`, and imports no sibling that is listed before it.
-pub fn import_order(tree: &Tree, parent: &[&str], order: &[&str]) -> Vec<Trespass> {
+/// Checks that each child of the module `parent` in `src` is listed in `order`, and imports no sibling that is listed before it.
+pub fn import_order(tree: &Tree, src: &str, parent: &[&str], order: &[&str]) -> Vec<Trespass> {
     // `Agent` and `Seams` are at the root of the crate too.
     let rank = |name: &str| order.iter().position(|known| known.eq_ignore_ascii_case(name));
     let mut breaches = Vec::new();
-    for (path, text) in tree.sources("agent/src/").filter(|(path, _)| !is_test(path)) {
-        let module = module_of("agent/src/", path);
+    for (path, text) in tree.sources(src).filter(|(path, _)| !is_test(path)) {
+        let module = module_of(src, path);
         let Some(own) = module.strip_prefix(parent).and_then(<[_]>::first) else { continue };
         if rank(own).is_none() {
             breaches.push(Trespass::new(path, 0, format!("{own} has no place in the order of tests/tidy")));
@@ -238,6 +303,19 @@ pub fn lengths(tree: &Tree) -> Vec<Trespass> {
     lines
         .filter(|(_, lines)| *lines > LINES_MAX)
         .map(|(path, lines)| Trespass::new(path, lines, format!("longer than {LINES_MAX} lines")))
+        .collect()
+}
+
+pub fn folder_sizes(tree: &Tree) -> Vec<Trespass> {
+    let sources = ["agent/", "proto/", "store/"].into_iter().flat_map(|product| tree.sources(product));
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for (folder, _) in sources.filter(|(path, _)| !is_test(path)).filter_map(|(path, _)| path.rsplit_once('/')) {
+        *counts.entry(folder).or_default() += 1;
+    }
+    counts
+        .into_iter()
+        .filter(|(_, count)| *count > FILES_MAX)
+        .map(|(folder, count)| Trespass::new(folder, 0, format!("has {count} source files, more than {FILES_MAX}")))
         .collect()
 }
 

@@ -17,7 +17,7 @@ use crate::codes;
 use crate::decide::cluster::drain::{self, DrainAction};
 use crate::latest::Latest;
 use crate::node::{Node, members::member_view};
-use crate::vms::status::census;
+use crate::vms::census;
 
 /// Polling interval while waiting for a drain.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

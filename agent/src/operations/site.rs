@@ -50,7 +50,7 @@ use crate::site::run::screenshots;
 use crate::site::{ask_node, commands};
 use crate::vms::actions::points::with_point;
 use crate::vms::actions::{replication_control, rewind_points, storage_move};
-use crate::vms::status::census::{member_name, resolve};
+use crate::vms::census::{member_name, resolve};
 use crate::vms::status::{history, hops, summaries};
 use crate::{Agent, codes, site};
 

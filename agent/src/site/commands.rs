@@ -28,9 +28,9 @@ use crate::decide::site;
 use crate::decide::site::run::repeated_commands::{self, RunSelection};
 use crate::decide::site::run_view::{self, goal_noun};
 use crate::node::{Node, network::rpc};
+use crate::vms::census::resolve;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
-use crate::vms::status::census::resolve;
+use crate::vms::requests::join_bounded;
 use crate::vms::versions;
 
 /// Timeout for the other site's reply, or for a commit to appear in this host's state.

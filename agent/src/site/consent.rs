@@ -8,7 +8,7 @@ use landfall_proto::model::{Consent, SiteChange};
 
 use crate::node::Node;
 use crate::vms::actions::failover::confirm_name;
-use crate::vms::status::census::resolve;
+use crate::vms::census::resolve;
 
 /// Commits the consents in `request` for the VM's next failback.
 pub async fn allow(node: &Node, vm: &VmSelector, request: FailbackAllow) -> Result<FailbackAllowed, Refusal> {

@@ -34,8 +34,8 @@ use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 
 use crate::codes;
 use crate::node::{Node, network::rpc};
-use crate::vms::ask_peer;
 use crate::vms::context::AgentContext;
+use crate::vms::requests::ask_peer;
 
 /// Starts this host's site-wide workers.
 pub fn start_workers(context: &AgentContext) {

@@ -19,7 +19,7 @@ use crate::decide::site::summarize_names;
 use crate::decide::vms::versions::version_status;
 use crate::vms::actions::failover;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
+use crate::vms::requests::join_bounded;
 use crate::vms::versions::{self, Comparison};
 
 /// A VM in a split brain, and the side whose version the operator wants to keep.

@@ -18,7 +18,7 @@ use crate::decide::replica_host::folder_origin::{newest_copy, stale_reason};
 use crate::decide::vms::health_rules::known_age_ms;
 use crate::node::{Node, quorum::confirm};
 use crate::replica_host::imports::{FolderSurvey, amend, import_on, survey};
-use crate::vms::status::census::member_name;
+use crate::vms::census::member_name;
 
 /// How long a host may take to list one page of folders, which reads two small files of each.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);

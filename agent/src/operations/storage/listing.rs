@@ -20,8 +20,8 @@ use crate::decide::replica_host::leftover::FileStatus;
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::rpc};
 use crate::replica_host::replicas::stored::{ReplicaFolder, size_of};
+use crate::vms::census::query_live_member;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::query_live_member;
 
 /// How long a node may take to scan its storage.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);

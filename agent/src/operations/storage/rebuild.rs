@@ -21,8 +21,8 @@ use crate::node::network::answers::unexpected_response_error;
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::{Node, members::member_view, network::peers, quorum::confirm};
 use crate::vms::actions::rewind_points::send_to_member;
+use crate::vms::census::resolve;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::resolve;
 
 /// How long a host may take to open a replica. Storage that hangs must not block the command.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);

@@ -24,8 +24,8 @@ use crate::node::quorum::confirm;
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::stored::{self, ReplicaFolder};
+use crate::vms::census::collect_inventory;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::collect_inventory;
 
 /// The remedy for files that a VM uses.
 const DETACH_REMEDY: &str = "undefine that VM, or shut it down and point its definition to copies of its disks \

@@ -20,10 +20,10 @@ use crate::node::network::answers::count_fitting;
 use crate::node::{members::member_view, vm_service::vm_locations};
 use crate::site::ask_node;
 use crate::site::run::batching;
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
 use crate::vms::peer::release;
-use crate::vms::status::census::member_name;
+use crate::vms::requests::join_bounded;
 use crate::vms::versions;
 
 /// Maximum number of blockers in a plan that is sent to the other site.

@@ -15,7 +15,7 @@ use crate::decide::site::{summarize_names, vms_failed_over_home};
 use crate::site::names::pick_peer;
 use crate::site::protection::rule;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
+use crate::vms::requests::join_bounded;
 
 /// The options that determine a failback's destination and which VMs are eligible.
 #[derive(Clone, Debug, Default)]

@@ -17,9 +17,9 @@ use crate::decide::failover::peer_vm::refused_error;
 use crate::node::network::peers::NoAnswer;
 use crate::node::vm_service::vm_locations;
 use crate::site::ask_node;
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
-use crate::vms::status::census::member_name;
+use crate::vms::requests::join_bounded;
 
 /// Marks the VMs that could fail back in rounds, by setting `progress.point` in their rows.
 pub(in crate::site) async fn propose_rounds(context: &AgentContext, state: &State, run: &mut SiteRun) {

@@ -31,10 +31,10 @@ use crate::site::ask_node;
 use crate::site::report::free_space;
 use crate::vms::actions::failover::readable_points::{ensure_readable, points_of_copy};
 use crate::vms::actions::{failover, rewind_points};
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
 use crate::vms::peer::release;
-use crate::vms::status::census::member_name;
+use crate::vms::requests::join_bounded;
 use crate::vms::status::history;
 
 /// Timeout for a request to a replica host.

@@ -31,9 +31,9 @@ use crate::node::{Node, members::member_view, vm_service::vm_locations};
 use crate::site::ask_node;
 use crate::site::commands::{commit_plan, plan_status, resolve_all, status};
 use crate::vms::actions::failover;
+use crate::vms::census::{self, fetch_replica_report, member_name, newest_reachable};
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
-use crate::vms::status::census::{self, fetch_replica_report, member_name, newest_reachable};
+use crate::vms::requests::join_bounded;
 
 /// How long a reachable host may take to check a VM's images.
 const CHECK_DEADLINE: Duration = Duration::from_secs(5);

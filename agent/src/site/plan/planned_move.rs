@@ -32,9 +32,9 @@ use crate::vms::actions::destination::{Move, check_destination};
 use crate::vms::actions::failover::planned;
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::actions::old_copy::ReplicaSiteCheck;
+use crate::vms::census::collect_inventory;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
-use crate::vms::status::census::collect_inventory;
+use crate::vms::requests::join_bounded;
 
 /// Base timeout for the other site's plan, for which that site queries its hosts and possibly this site.
 pub(in crate::site) const PLAN_TIMEOUT: Duration = Duration::from_secs(20);

@@ -13,7 +13,7 @@ use crate::vms::actions::failover::primary::{Failover, PrimaryCheck};
 use crate::vms::actions::failover::start_verification;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::plan_checks;
-use crate::vms::join_bounded;
+use crate::vms::requests::join_bounded;
 
 /// How many VMs are verified while the site does not answer. More would slow down those that boot first.
 const EARLY_VERIFICATIONS: usize = 8;

@@ -32,8 +32,8 @@ use crate::node::{Node, replication::rewind};
 use crate::site::commands::{commit_plan, plan_status, status};
 use crate::vms::actions::failover::{confirm_name, history};
 use crate::vms::actions::rewind_points;
+use crate::vms::census::{member_name, resolve};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{member_name, resolve};
 
 /// How a VM will be restored to a recovery point.
 struct RestoreMethod {

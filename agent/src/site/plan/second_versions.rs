@@ -14,7 +14,7 @@ use crate::decide::site::summarize_names;
 use crate::decide::vms::versions::has_run_shorter;
 use crate::vms::actions::failover::split_brain::ask_peer_to_yield;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
+use crate::vms::requests::join_bounded;
 use crate::vms::versions::{self, Comparison};
 
 /// The comparisons of the VMs of a failback with their old copies.

@@ -15,7 +15,7 @@ use crate::node::network::answers::unexpected_response_error;
 use crate::site::ask_node;
 use crate::vms::actions::destination::measure_departure;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
+use crate::vms::requests::join_bounded;
 
 /// Returns a `doctor` finding if this site lacks the space for VMs that could only fail back through a replica.
 pub async fn findings(context: &AgentContext) -> Vec<Finding> {

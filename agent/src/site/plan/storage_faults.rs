@@ -11,9 +11,9 @@ use super::options::DISCARD_WARNING;
 use crate::codes;
 use crate::decide::failover::last_images::images_newer_than;
 use crate::vms::actions::storage_checks::{host_storage_error, last_images_note, local_disk_damage};
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
-use crate::vms::status::census::member_name;
+use crate::vms::requests::join_bounded;
 
 /// Excludes VMs with unreadable disks from a move, so that they do not hold up the others. Fails if no VM remains.
 pub(in crate::site) async fn leave_out_damaged(context: &AgentContext, run: &mut SiteRun) -> Result<(), Refusal> {

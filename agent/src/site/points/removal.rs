@@ -22,9 +22,9 @@ use crate::decide::vms::verb::no_replica_error;
 use crate::node::network::answers::unexpected_response_error;
 use crate::site::ask_node;
 use crate::vms::actions::points::resolve_including_former;
+use crate::vms::census::{copy_reports, member_name};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{copy_reports, member_name};
 use crate::vms::status::history;
 
 /// How long a host may take to merge the overlays of the removed points: one terabyte at 100 MB/s.

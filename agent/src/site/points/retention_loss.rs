@@ -16,7 +16,7 @@ use crate::node::replication::rewind::ask_replica_site;
 use crate::vms::actions::points::resolve_including_former;
 use crate::vms::actions::rewind_points::send_to_member;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
+use crate::vms::requests::join_bounded;
 
 /// The numbers of recovery points and of rewind points that one VM loses.
 type Loss = Result<(u64, u64), Refusal>;

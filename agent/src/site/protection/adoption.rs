@@ -19,7 +19,7 @@ use crate::site::commands::resolve_all;
 use crate::site::names::{confirm_site, join_caps, names_site};
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
+use crate::vms::requests::join_bounded;
 
 /// Timeout for checking whether the old home site is still reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -19,9 +19,9 @@ use crate::site::ask_peer;
 use crate::vms::actions::lost_runs::ensure_run_intact;
 use crate::vms::actions::old_copy::{ReplicaSiteCheck, retry_until_yielded};
 use crate::vms::actions::{failover::split_brain, initial_placement};
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::{claims, plan_checks};
-use crate::vms::status::census::member_name;
 use crate::vms::status::file_locations;
 
 /// Timeout for the other site's reply, for which that site queries the host with the old copy.

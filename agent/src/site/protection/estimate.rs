@@ -20,9 +20,9 @@ use crate::decide::site::estimate::{self, CountedVm, OBSERVATION_SECONDS_MIN};
 use crate::node::{Node, members::member_view, network::rpc};
 use crate::site::commands::resolve_all;
 use crate::site::{ask_node, ask_peer};
+use crate::vms::census::collect_inventory;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
-use crate::vms::status::census::collect_inventory;
+use crate::vms::requests::join_bounded;
 
 /// Timeout for a request to a host or the other site. Missing replies are noted in the estimate.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);

@@ -17,8 +17,8 @@ use crate::node::network::answers::count_fitting;
 use crate::node::workers::Wake;
 use crate::node::{Node, network::rpc};
 use crate::site::{ask_peer, minutes};
+use crate::vms::census::missing_vms;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::missing_vms;
 
 /// How often to check for changes to send.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

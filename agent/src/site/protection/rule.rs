@@ -29,9 +29,9 @@ use crate::site::commands::resolve_all;
 use crate::site::minutes;
 use crate::site::names::pick_peer;
 use crate::vms::actions::{initial_placement, port_check, relationships};
+use crate::vms::census::{VmInventory, collect_full_inventory, collect_inventory, not_on_any_host_error};
 use crate::vms::context::AgentContext;
 use crate::vms::extension::claims;
-use crate::vms::status::census::{VmInventory, collect_full_inventory, collect_inventory, not_on_any_host_error};
 
 /// Delay before a new VM is protected, by which time it is usually installed or deleted again.
 const NEW_VM_DELAY_MINUTES: u64 = 10;

@@ -14,10 +14,10 @@ use super::destination;
 use crate::codes;
 use crate::decide::vms::hops::awaits_extension;
 use crate::site::names::{find_site, join_caps};
+use crate::vms::census::resolve;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::ask_site;
 use crate::vms::extension::claims::ask_afresh;
-use crate::vms::status::census::resolve;
 
 /// How long another site may take to confirm its pairings.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -23,8 +23,8 @@ use crate::node::workers::Wake;
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::rpc};
 use crate::site::{ask_peer, minutes};
+use crate::vms::census::{not_replicated_error, resolve};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{not_replicated_error, resolve};
 
 /// How often to check this host's VMs for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use crate::decide::replica_host::reserve;
 use crate::node::members::member_view;
 use crate::site::ask_node;
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::member_name;
 
 /// Timeout for a host's reply. Unreachable hosts and hung disks are reported by other checks.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

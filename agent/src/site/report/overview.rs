@@ -19,8 +19,8 @@ use crate::decide::site::{capacity, readiness, run_view};
 use crate::decide::vms::hops::amend_site_steps;
 use crate::node::{members::member_view, network::rpc};
 use crate::site::protection::rule;
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::member_name;
 use crate::vms::status::{hops, list, notes};
 
 /// Timeout for a replica site's readiness check. Stays below the ten seconds that monitoring tools allow in total.

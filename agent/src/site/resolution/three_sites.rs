@@ -30,7 +30,7 @@ use crate::vms::context::AgentContext;
 use crate::vms::extension::answers::newest_point;
 use crate::vms::extension::ask_site;
 use crate::vms::extension::claims::{ask_afresh, update_bars};
-use crate::vms::{join_bounded, versions};
+use crate::vms::{requests::join_bounded, versions};
 
 /// How long another site may take to commit a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);

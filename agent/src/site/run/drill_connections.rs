@@ -14,8 +14,8 @@ use landfall_store::State;
 use crate::codes;
 use crate::node::network::answers::unexpected_response_error;
 use crate::site::ask_node;
+use crate::vms::census::resolve;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::resolve;
 
 /// Timeout for the test VM's host, which tries an unresponsive port for ten seconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);

@@ -35,10 +35,10 @@ use crate::node::{members::member_view, network::rpc};
 use crate::site::plan::failover;
 use crate::site::protection::destination;
 use crate::site::{ask_node, ask_peer};
-use crate::vms::VM_CONCURRENCY;
 use crate::vms::actions::{failover::split_brain, verification};
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::member_name;
+use crate::vms::requests::VM_CONCURRENCY;
 
 /// How often the hosts and the other site are polled while a run makes progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

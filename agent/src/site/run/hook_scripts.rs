@@ -17,8 +17,8 @@ use crate::decide::site::{hook_scripts, run_view};
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, members::member_view};
 use crate::site::{ask_node, minutes};
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::member_name;
 
 /// Time limit for one hook script, in minutes.
 const SCRIPT_TIMEOUT_MINUTES: u64 = 5;

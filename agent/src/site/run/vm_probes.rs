@@ -94,7 +94,7 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
 /// Returns an error if the VM service is down, since the host then cannot stop an old copy or check its images for use.
 fn service_down_error(node: &Node) -> Option<Refusal> {
     node.vms.vms().is_none().then(|| {
-        let host = crate::vms::status::census::member_name(&node.state(), node.me);
+        let host = crate::vms::census::member_name(&node.state(), node.me);
         Refusal::new(
             Class::Unreachable,
             codes::VM_SERVICE_UNREACHABLE,

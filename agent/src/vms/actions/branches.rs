@@ -19,8 +19,8 @@ use super::points::{self, resolve_including_former};
 use crate::codes;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::network::rpc;
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::member_name;
 use crate::vms::status::history::{self, stored_name};
 
 /// How long a node may take to check a branch, which includes asking its VM service whether the images are in use.

@@ -18,11 +18,11 @@ use crate::decide::site::space_check;
 use crate::failover::admission::peer::request_admission;
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::network::{peers, rpc};
+use crate::vms::census::collect_inventory;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::plan_checks;
-use crate::vms::status::census::collect_inventory;
+use crate::vms::requests::{ask_peer, join_bounded};
 use crate::vms::status::notes::snapshot_loss_warning;
-use crate::vms::{ask_peer, join_bounded};
 
 /// How long a host may take to measure a VM. The other site has twice as long, because it asks its own hosts.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);

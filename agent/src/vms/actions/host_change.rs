@@ -20,9 +20,9 @@ use crate::decide::vms::verb::stay_command;
 use crate::failover::admission::Start;
 use crate::node::{members::member_view, vm_service::vm_locations};
 use crate::vms::actions::lost_runs::ensure_run_intact;
+use crate::vms::census::{member_name, resolve};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::failover_progress;
-use crate::vms::status::census::{member_name, resolve};
 
 /// How often a waiting caller polls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

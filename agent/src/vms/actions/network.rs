@@ -11,7 +11,7 @@ use crate::decide::failover::network::{
     FamilyPlan, Origin, emulated_adapter_warnings, plan_adapters, plan_for_replica, readdress_problem,
 };
 use crate::node::Node;
-use crate::vms::status::census::resolve;
+use crate::vms::census::resolve;
 use landfall_api::events::Happening;
 use landfall_api::shapes::network::{
     AdapterNetwork, AddressSource, FamilyPreview, NetworkClear, NetworkMapCreate, NetworkMapRemove, NetworkMapRule,

@@ -17,9 +17,9 @@ use crate::codes;
 use crate::decide::replica_host::arrival_times;
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::network::rpc;
+use crate::vms::census::{copy_reports, member_name, newest_reachable, resolve};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{copy_reports, member_name, newest_reachable, resolve};
 use crate::vms::status::history;
 
 /// How long another host may take to compare or create points: a terabyte at 100 MB/s.

@@ -18,9 +18,9 @@ use crate::node::Node;
 use crate::node::network::rpc;
 use crate::node::network::targets::control_target;
 use crate::node::vm_service::vm_locations;
+use crate::vms::census::{list_member_vms, member_name, resolve};
 use crate::vms::context::AgentContext;
 use crate::vms::extension::claims;
-use crate::vms::status::census::{list_member_vms, member_name, resolve};
 use crate::vms::status::reports::remedy_if_down;
 
 /// How long another node may take to start or stop a VM: its VM service's timeout plus a margin.

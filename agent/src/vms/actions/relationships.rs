@@ -26,11 +26,11 @@ use crate::decide::replica_host::placement;
 use crate::decide::replica_host::reported_restores::refuse_removal;
 use crate::decide::send::disk_size::needs_operator;
 use crate::node::{Node, members::member_view, network::peers, quorum::confirm, replication::assignment};
-use crate::vms::context::AgentContext;
-use crate::vms::extension::claims;
-use crate::vms::status::census::{
+use crate::vms::census::{
     collect_inventory, committed_names, not_on_any_host_error, not_replicated_error, resolve, resolve_unprotected,
 };
+use crate::vms::context::AgentContext;
+use crate::vms::extension::claims;
 use crate::vms::status::{file_locations, primary_status, show};
 
 /// How long `vm enable` waits for a node to claim the VM and start sending before it returns anyway.

@@ -21,8 +21,8 @@ use crate::decide::replica_host::unusual_change::finding;
 use crate::node::network::targets::control_target;
 use crate::node::network::{peers, rpc};
 use crate::node::workers::blocking::blocking;
+use crate::vms::census::{collect_inventory, committed_names, member_name, not_replicated_error, resolve};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{collect_inventory, committed_names, member_name, not_replicated_error, resolve};
 use crate::vms::status::show;
 
 /// How long the sending node may take to answer.

@@ -22,9 +22,9 @@ use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::{network::rpc, replication::assignment, replication::rewind};
+use crate::vms::census::{collect_inventory, resolve};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{collect_inventory, resolve};
 use crate::vms::status::{history, notes};
 
 /// How long a node may take to plan a restore, for which its VM service inspects every VM.

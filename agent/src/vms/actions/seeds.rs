@@ -7,8 +7,8 @@ use super::exports::{self, NO_DEADLINE};
 use crate::codes;
 use crate::node::network::rpc;
 use crate::send::seed;
+use crate::vms::census::{collect_inventory, member_name, not_on_any_host_error, resolve};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{collect_inventory, member_name, not_on_any_host_error, resolve};
 use landfall_api::shapes::point::{ExportedFile, SeedAction, SeedRequest, Seeded};
 use landfall_api::shapes::vm::VmSelector;
 

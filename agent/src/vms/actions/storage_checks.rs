@@ -12,8 +12,8 @@ use landfall_store::state::LastImages;
 use crate::codes;
 use crate::decide::failover::last_images::unused_images;
 use crate::node::{Node, members::member_view, network::peers, network::rpc};
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::member_name;
 
 /// How long a host may take to read the headers of a VM's images.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::relationships::replica_to_move;
 use crate::codes;
 use crate::node::{Node, members::member_view};
-use crate::vms::status::census::{member_name, resolve};
+use crate::vms::census::{member_name, resolve};
 
 /// How long to wait until this node has applied the request.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);

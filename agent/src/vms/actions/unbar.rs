@@ -8,8 +8,8 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 use crate::node::replication::half_written::is_half_written;
+use crate::vms::census::resolve;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::resolve;
 
 /// Abandons the unfinished write to a VM's images and lifts its start block.
 pub async fn unbar(context: &AgentContext, selector: &VmSelector, request: VmUnbar) -> Result<VmUnbarred, Refusal> {

@@ -6,25 +6,19 @@ use futures_util::future::join_all;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Point, PointState, ProofFigures};
 use landfall_proto::{Class, Refusal};
-use landfall_store::state::VmRecord;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::points::with_point;
 use crate::codes;
-use crate::node::network::rpc;
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::member_name;
+use crate::vms::status::verification::{is_finished, request_progress};
 use landfall_api::shapes::point::{CopyProof, PointProof, PointVerify};
 use landfall_api::shapes::values::{WaitSeconds, timed_out};
 use landfall_api::shapes::vm::VmSelector;
 
 /// How often verification progress is polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long the replica host may take to report progress.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// The shorter progress timeout that `vm list` uses.
-const LIST_PROGRESS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Verifies a point on every node that has it. Without a wait, only starts verification or reports its progress.
 pub async fn verify(context: &AgentContext, vm: &VmSelector, request: PointVerify) -> Result<PointProof, Refusal> {
@@ -82,11 +76,6 @@ async fn verify_copies(
     })
 }
 
-/// Returns true if verification has finished, with or without damage.
-fn is_finished(progress: &ProofFigures) -> bool {
-    progress.verified_at.is_some() || progress.damage.is_some()
-}
-
 /// Fails with a timeout if the caller asked to `wait` and verification has not finished.
 fn ensure_finished(progress: &ProofFigures, wait: Option<WaitSeconds>) -> Result<(), Refusal> {
     let Some(wait) = wait.filter(|_| !is_finished(progress)) else { return Ok(()) };
@@ -140,34 +129,11 @@ pub(crate) async fn verify_on_member(
     }
 }
 
-async fn request_progress(
-    context: &AgentContext,
-    vm: VmId,
-    member: MemberId,
-    point: u64,
-    begin: bool,
-) -> Result<ProofFigures, Refusal> {
-    let node = &context.node;
-    if member == node.me {
-        return Box::pin(context.replicas.integrity.verify_point(vm, Some(point), begin)).await;
-    }
-    rpc::prove(vm, point, begin).ask_member(node, member, PROGRESS_TIMEOUT, codes::HOLDER_UNREACHABLE).await
-}
-
 /// How long a failover waits for verification by default.
 const FAILOVER_WAIT_SECONDS: u64 = 45;
 
 /// How long an unplanned failover verifies before it starts the VM. Enough to finish for a small VM.
 pub(crate) const START_FIRST_SECONDS: u64 = 3;
-
-/// Returns the percentage verified of the point that a failed-over VM runs from, while verification is in progress.
-pub(crate) async fn background_percent(context: &AgentContext, vm: &VmRecord<'_>) -> Option<u8> {
-    let promotion = vm.failover()?;
-    let query =
-        request_progress(context, vm.id, promotion.holder, context.node.state().vm(vm.id).runs_from()?.sequence, false);
-    let progress = timeout(LIST_PROGRESS_TIMEOUT, query).await.ok()?.ok().filter(|progress| !is_finished(progress))?;
-    u8::try_from(progress.read_bytes.saturating_mul(100) / progress.bytes.max(1)).ok().map(|percent| percent.min(99))
-}
 
 /// Verifies `point` before a failover starts from it, and fails if it is damaged.
 ///

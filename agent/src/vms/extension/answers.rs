@@ -23,8 +23,8 @@ use crate::node::network::{peers, rpc};
 use crate::node::quorum::confirm;
 use crate::node::vm_service::vm_locations;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
 use crate::vms::peer::release::holder_report;
+use crate::vms::requests::join_bounded;
 
 /// How long a replica host may take to add its figures to a report. The claims must not wait for it.
 const FIGURES_TIMEOUT: Duration = Duration::from_millis(700);

@@ -28,9 +28,9 @@ use crate::node::Node;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::vm_service::vm_locations;
 use crate::node::workers::Wake;
+use crate::vms::census::collect_inventory;
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
-use crate::vms::status::census::collect_inventory;
+use crate::vms::requests::join_bounded;
 
 /// How often the worker looks for a reason to ask.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

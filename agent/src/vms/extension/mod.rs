@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use crate::node::Node;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::network::rpc;
+use crate::vms::requests::ask_peer;
 
 /// Sends `request` to `site`, and waits at most `deadline` for all its hosts together.
 pub(crate) async fn ask_site(
@@ -35,7 +36,7 @@ pub(crate) async fn ask_site(
             format!("{site} does not answer"),
         )
     };
-    match timeout(deadline, super::ask_peer(node, site, &question, deadline)).await.map_err(silent_error)?? {
+    match timeout(deadline, ask_peer(node, site, &question, deadline)).await.map_err(silent_error)?? {
         SiteAnswer::Extension(answer) => Ok(answer),
         _ => Err(unexpected_response_error(site.as_str())),
     }

@@ -17,8 +17,8 @@ use crate::codes;
 use crate::decide::failover::not_running_error;
 use crate::node::{members::member_view, network::rpc, vm_service::vm_locations};
 use crate::replica_host::receive::rejections;
+use crate::vms::census::{fetch_replica_report, member_name};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{fetch_replica_report, member_name};
 
 /// How long another member may take to respond. Shorter than the requesting site's own timeout.
 const ASK_DEADLINE: Duration = Duration::from_millis(1_500);

@@ -21,8 +21,8 @@ use crate::decide::vms::verb::history_command;
 use crate::decide::vms::versions::second_version_error;
 use crate::failover::split_brain::divergence::commit_peer_step;
 use crate::node::members::member_view;
+use crate::vms::census::missing_vms;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::missing_vms;
 use crate::vms::versions;
 
 async fn commit_step(context: &AgentContext, vm: VmId, step: FailoverStep) -> Result<(), Refusal> {

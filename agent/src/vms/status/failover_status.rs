@@ -13,15 +13,15 @@ use landfall_proto::model::{FailoverKind, PromotionId, Replica, Rival};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::census::{self, member_name};
 use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::view;
 use crate::failover::test_vm_id;
 use crate::node::network::targets::control_target;
 use crate::node::{network::rpc, vm_service::vm_list};
-use crate::vms::actions::verification::background_percent;
+use crate::vms::census::{self, member_name};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
+use crate::vms::status::verification::background_percent;
 
 /// How long a node may take to report what remains of a test failover.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);

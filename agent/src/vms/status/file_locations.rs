@@ -8,8 +8,8 @@ use landfall_proto::message::control::{LocalImage, VmFiles};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::Member;
 
-use super::census::query_live_member;
 use crate::node::network::rpc;
+use crate::vms::census::query_live_member;
 use crate::vms::context::AgentContext;
 use landfall_api::shapes::storage::{NodePath, SilentNode};
 use landfall_api::shapes::vm::VmDetail;

@@ -12,10 +12,10 @@ use landfall_proto::message::site::{KeptBranch, MemberAnswer, MemberRequest};
 use landfall_proto::model::{Member, Replica};
 use landfall_proto::{Class, Refusal};
 
-use super::census::{query_live_member, resolve};
 use crate::decide::replica_host::former_replica::placeholder_replica;
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::network::rpc;
+use crate::vms::census::{query_live_member, resolve};
 use crate::vms::context::AgentContext;
 
 /// How long a node may take to list its points, including the time to open their directory.

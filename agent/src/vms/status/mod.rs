@@ -1,6 +1,5 @@
 //! `vm list` and `vm show`: the replicated VMs, their state and their health.
 
-pub(crate) mod census;
 pub(crate) mod failover_status;
 pub(crate) mod file_locations;
 pub(crate) mod history;
@@ -8,6 +7,7 @@ pub(crate) mod hops;
 pub(crate) mod notes;
 pub(crate) mod reports;
 pub(crate) mod summaries;
+pub(crate) mod verification;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::next::Phase;
@@ -20,7 +20,7 @@ use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
 use landfall_vm::naming;
 
-use self::census::{
+use super::census::{
     VmInventory, collect_inventory, copy_stats, fetch_vm_stats, member_name, newest_reachable, resolve,
 };
 use crate::codes;

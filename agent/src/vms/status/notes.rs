@@ -12,10 +12,10 @@ use landfall_store::State;
 use landfall_vm::instant::Note;
 use landfall_vm::service::BOOT_FILES;
 
-use super::census::committed_names;
 use crate::codes;
 use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
 use crate::node::{Node, vm_service::notes};
+use crate::vms::census::committed_names;
 
 /// How long a node may take to return its notes.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);

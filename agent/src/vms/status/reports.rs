@@ -19,9 +19,9 @@ use crate::decide::vms::reversal_status::{ReversalStatus, find_dispute, needs_ch
 use crate::decide::vms::view::Reports;
 use crate::failover::request_reverse_replica;
 use crate::node::{Node, members::member_view, network::peer_contact, network::peers, vm_service::vm_locations};
-use crate::vms::actions::verification::background_percent;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::{answer_is_running, failover_progress};
+use crate::vms::status::verification::background_percent;
 
 /// How long the other site may take to check a failback. It queries the VM's former host while `vm list` waits.
 const FAILBACK_CHECK_TIMEOUT: Duration = Duration::from_secs(3);

@@ -9,8 +9,8 @@ use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::verb::no_failover_error;
 use crate::node::{members::member_view, network::connectivity};
 use crate::vms::actions::lost_runs::is_lost_and_off;
+use crate::vms::census::{fetch_vm_stats, member_name};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{fetch_vm_stats, member_name};
 use landfall_api::shapes::failover::FailoverPlan;
 
 /// Adds the cancellation's steps and warnings to `plan`. `force` proceeds without the VM's host, and is rejected if

@@ -12,8 +12,8 @@ use crate::codes;
 use crate::decide::vms::verb::{self, FailoverParams};
 use crate::vms::actions::failover::readable_points::readable_report;
 use crate::vms::actions::rewind_points;
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::member_name;
 use crate::vms::status::history::former_replica_with;
 
 /// Returns true if `request` names an older recovery point of a VM that is at this site.

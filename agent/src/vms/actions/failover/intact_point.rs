@@ -14,8 +14,8 @@ use super::{FailoverAction, FailoverRequest, PreparedAction};
 use crate::codes;
 use crate::decide::replica_host::points::nodes_with_intact;
 use crate::vms::actions::verification::{self, START_FIRST_SECONDS};
+use crate::vms::census::{copy_reports, member_name};
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::{copy_reports, member_name};
 
 /// Plans the verification of the chosen point, which has no known damage.
 pub(super) fn plan_verification(

@@ -19,8 +19,8 @@ use crate::failover::admission::Start;
 use crate::node::{Node, members::member_view::liveness, network::rpc, vm_service::notes, vm_service::vm_locations};
 use crate::send::source::unsupported_disks;
 use crate::vms::actions::destination::{Move, check_destination};
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::member_name;
 use crate::vms::status::reports::remedy_if_down;
 
 /// How long the VM's node may take to ask its hypervisor for the VM's state.

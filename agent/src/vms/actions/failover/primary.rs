@@ -20,7 +20,7 @@ use crate::node::network::peer_contact::ask_and_listen;
 use crate::node::network::peers::{self, NoAnswer};
 use crate::vms::actions::storage_checks::{last_images_note, remote_disk_damage};
 use crate::vms::context::AgentContext;
-use crate::vms::join_bounded;
+use crate::vms::requests::join_bounded;
 
 /// How often a site that answers is asked about a VM. That outlasts the restart of a VM service, and the time in which
 /// the site notices that a host has died.

@@ -6,9 +6,9 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
+use crate::vms::census::{copy_reports, member_name};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{copy_reports, member_name};
 
 /// Returns the report of the host of `replica`. Fails if that host does not answer, or cannot read the replica.
 pub(crate) async fn readable_report(

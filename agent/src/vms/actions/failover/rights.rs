@@ -7,9 +7,9 @@ use landfall_store::State;
 
 use crate::decide::vms::verb::FailoverParams;
 use crate::failover::split_brain::rights;
+use crate::vms::census::{member_name, newest_reachable};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
-use crate::vms::status::census::{member_name, newest_reachable};
 
 /// Asks the other site who may run the VM, and fills in `choice` and `plan` for the operator's decision.
 pub(crate) async fn prepare(

@@ -14,9 +14,9 @@ use crate::failover::failed_over::takeover;
 use crate::failover::request_reverse_replica;
 use crate::node::network::{peers, rpc};
 use crate::vms::actions::lost_runs::ensure_run_intact;
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::plan_checks;
-use crate::vms::status::census::member_name;
 use crate::vms::versions;
 
 fn not_failed_over_error(vm: VmId) -> Refusal {

@@ -17,8 +17,8 @@ use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
 use crate::failover::test_vm_id;
 use crate::node::network::peers::ask_peer;
 use crate::node::network::rpc;
+use crate::vms::census::collect_inventory;
 use crate::vms::context::AgentContext;
-use crate::vms::status::census::collect_inventory;
 use crate::vms::status::failover_status::{basic_status, test_leftovers};
 use crate::vms::status::replicated_status;
 
