@@ -24,7 +24,7 @@ use landfall_proto::model::{CaLine, CapAddress, External, Found, HostAddress, Me
 use landfall_proto::seam::Outside;
 use landfall_proto::trust::Trust;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::image::room::StateRoom;
+use landfall_replica::image::space::StateReserve;
 use landfall_store::files::Files;
 use landfall_store::kv::Kv;
 use landfall_vm::config::{NodeConfig, NodeFile};
@@ -73,7 +73,7 @@ struct Inner {
     membership: watch::Sender<Option<Arc<Membership>>>,
     /// Serializes membership changes: init, join, recover and leave.
     enrolment_lock: Mutex<()>,
-    _state_reservation: StateRoom,
+    _state_reservation: StateReserve,
 }
 
 /// Opens the node's control and data ports.
@@ -119,7 +119,7 @@ impl Agent {
         let calls = bind(&seams.outside, &config, tcp_listen, &trust, &identity)?;
         let clock = Arc::clone(&seams.outside.clock);
         let inner = Inner {
-            _state_reservation: StateRoom::keep(&config.data_dir)?,
+            _state_reservation: StateReserve::keep(&config.data_dir)?,
             config: Arc::new(config),
             external,
             work_dir,
@@ -259,9 +259,9 @@ impl Agent {
         let cap_addresses = found.cap_address.iter().flat_map(CapAddress::sockets).collect();
         let members =
             MemberList { cap, position: id.0, members: vec![founder], cap_addresses, level: Default::default() };
-        let ca_chain = CaLine::of(found.ca.clone());
+        let ca_line = CaLine::of(found.ca.clone());
         let enrolment =
-            Enrolment { node: config.node.clone(), fqdn, member: id, certificate, found, members, line: ca_chain };
+            Enrolment { node: config.node.clone(), fqdn, member: id, certificate, found, members, line: ca_line };
         inner.identity_files.save_enrolment(&enrolment, &[CaKey(authority.pkcs8().to_vec())])?;
         self.start_membership(enrolment, true).await?;
         // Wait for a leader, so that the caller's next request can be served.
@@ -358,9 +358,9 @@ impl Agent {
         is_new: bool,
     ) -> Result<(), Refusal> {
         let inner = &self.inner;
-        let ca_chain = &enrolment.line;
+        let ca_line = &enrolment.line;
         let identity =
-            Identity::member(inner.key.load_full(), &enrolment.certificate, &ca_chain.first)?.following(ca_chain);
+            Identity::member(inner.key.load_full(), &enrolment.certificate, &ca_line.first)?.following(ca_line);
         let setup = MemberSetup {
             identity,
             config: Arc::clone(&inner.config),

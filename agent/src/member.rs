@@ -38,7 +38,7 @@ use crate::cluster::owner;
 use crate::cluster::owner::{disable_notices, drain_worker, flapping, levels, node_loss};
 use crate::codes;
 use crate::decide::cluster::node_loss::DownSince;
-use crate::failover::Failover;
+use crate::failover::Dispatcher;
 use crate::failover::split_brain::rights;
 use crate::gossip::GossipInbox;
 use crate::latest::LatestAndUpdate;
@@ -118,7 +118,7 @@ fn build_services(
 fn build_context(node: &Node, identity_files: &IdentityFiles) -> AgentContext {
     let replicas = Replicas::new(node.clone());
     let senders = Senders::new(node.clone(), replicas.clone());
-    let failover = Failover::new(node.clone(), replicas.clone(), senders.clone());
+    let failover = Dispatcher::new(node.clone(), replicas.clone(), senders.clone());
     let placements = Placements::default();
     AgentContext {
         node: node.clone(),
@@ -197,7 +197,7 @@ impl Membership {
             registered: watch::Sender::new(Arc::default()),
             cap_address,
             events,
-            stored_ca_chain: Arc::new(ArcSwap::from_pointee(enrolment.line.clone())),
+            stored_ca_line: Arc::new(ArcSwap::from_pointee(enrolment.line.clone())),
             exclusion: Exclusion::default(),
             quarantines: Default::default(),
             vm_lists: Default::default(),

@@ -75,7 +75,7 @@ async fn status_line(operations: &dyn Operations) -> String {
         .filter(|_| cluster.quorate)
         .map_or_else(|| "no leader".to_owned(), |owner| format!("leader {owner}"));
     let vms = operations.vm_list().await.unwrap_or_default();
-    let worst_rpo = match vms.iter().filter_map(|vm| Some((vm.exposure()?, &vm.name, vm.age_unknown))).max() {
+    let worst_rpo = match vms.iter().filter_map(|vm| Some((vm.rpo()?, &vm.name, vm.age_unknown))).max() {
         None => String::new(),
         Some((_, name, true)) => format!(", unknown RPO ({name})"),
         Some((u64::MAX, name, _)) => format!(", no recovery point of {name}"),

@@ -124,7 +124,7 @@ pub fn nbd_reply(bytes: &[u8]) {
     served(HANDSHAKE, Some(answer), |disk| match question % 3 {
         0 => drop(disk.read_at(8192, &mut [0; 512])),
         1 => {
-            let run = disk.run_at(0, DISK_BYTES);
+            let run = disk.span_at(0, DISK_BYTES);
             assert!(run.as_ref().map_or(true, |run| (1..=DISK_BYTES).contains(&run.length)), "{run:?}");
         }
         _ => {

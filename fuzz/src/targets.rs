@@ -257,7 +257,7 @@ fn qcow2(bytes: &[u8]) {
             let mut buffer = [0; 4096];
             let mut at = 0;
             while at < source.bytes() {
-                let Ok(run) = source.run_at(at, 4096) else { return };
+                let Ok(run) = source.span_at(at, 4096) else { return };
                 drop(source.read_at(at, &mut buffer[..run.length.min(4096) as usize]));
                 at += run.length.max(1);
             }

@@ -174,7 +174,7 @@ pub(crate) fn subject(cap: &Fqdn) -> DistinguishedName {
 
 /// The maximum number of rotations retained. Each adds about a kilobyte to every handshake. A peer that has missed more
 /// rotations must be paired again.
-pub const CHAIN_MAX: usize = 4;
+pub const SUCCESSIONS_MAX: usize = 4;
 
 /// The maximum size of a stored CA certificate or warrant. Enough for the longest CAP name, while a full chain still
 /// fits a control frame along with the longest member list.
@@ -223,7 +223,7 @@ pub enum Unfit {
     #[error("the new CA does not chain to a known CA")]
     Unconnected,
     /// The chain has too many successors.
-    #[error("the CA chain names {0} successors; at most {CHAIN_MAX} are kept")]
+    #[error("the CA chain names {0} successors; at most {SUCCESSIONS_MAX} are kept")]
     TooMany(usize),
 }
 
@@ -289,7 +289,7 @@ pub(crate) fn verified_successors<'a>(
     now: UnixMillis,
 ) -> Vec<&'a [u8]> {
     let mut successors: Vec<&[u8]> = Vec::new();
-    for step in steps.iter().take(CHAIN_MAX) {
+    for step in steps.iter().take(SUCCESSIONS_MAX) {
         let previous_ca = successors.last().copied().unwrap_or(from);
         if verify(previous_ca, step, cap, now).is_ok() {
             successors.push(&step.ca);
@@ -300,7 +300,7 @@ pub(crate) fn verified_successors<'a>(
 
 /// Extracts the pairs of CA and warrant for `cap` from a presented chain, ignoring other certificates.
 pub(crate) fn parse_successions(chain: &[CertificateDer<'_>], cap: &Fqdn) -> Vec<Succession> {
-    let pairs = chain.windows(2).take(2 * CHAIN_MAX + 1);
+    let pairs = chain.windows(2).take(2 * SUCCESSIONS_MAX + 1);
     let matching_pairs = pairs.filter(|pair| match pair {
         [ca, warrant] => {
             parse_warrant(warrant).is_ok_and(|claims| claims.cap == *cap && claims.next == ca_fingerprint(ca))
@@ -318,7 +318,7 @@ pub fn check(known: &CaLine, received: &CaLine, cap: &Fqdn, now: UnixMillis) -> 
     if received.changed <= known.changed {
         return Err(Unfit::Stale { told: received.changed, known: known.changed });
     }
-    if received.after.len() > CHAIN_MAX {
+    if received.after.len() > SUCCESSIONS_MAX {
         return Err(Unfit::TooMany(received.after.len()));
     }
     let trusted = known.trusted();

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::Refusal;
 use crate::id::{Fqdn, Position, Root, UnixMillis, VmId};
-use crate::model::{PointName, PromotionId, SeenDisk, SiteChange};
+use crate::model::{FailoverId, PointName, SeenDisk, SiteChange};
 
 /// The three sites of a VM, which Home repeats to the other two.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Chain {
+pub struct Cascade {
     /// The VM's primary site.
     pub home: Fqdn,
     /// The site that forwards.
@@ -23,10 +23,10 @@ pub struct Chain {
     /// The site to which it forwards.
     pub far: Fqdn,
     /// Whether Near forwards.
-    pub state: ChainState,
+    pub state: CascadeState,
 }
 
-impl Chain {
+impl Cascade {
     /// Returns the three sites, Home first.
     pub fn sites(&self) -> [&Fqdn; 3] {
         [&self.home, &self.near, &self.far]
@@ -41,10 +41,10 @@ impl Chain {
 /// Which site may send to Far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ChainState {
+pub enum CascadeState {
     /// Only Near may.
     Active,
-    /// Only Home may. Home activates the chain once Near has acknowledged a new point.
+    /// Only Home may. Home activates the cascade once Near has acknowledged a new point.
     Inactive,
     /// The VM has only one replica site again. The sites still compare their claims, because the other one may have
     /// retained points.
@@ -55,7 +55,7 @@ pub enum ChainState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutageMark {
     /// The failover at Near.
-    pub failover: PromotionId,
+    pub failover: FailoverId,
     /// Whether Near suspects that Home is compromised.
     pub is_home_suspect: bool,
 }
@@ -64,9 +64,9 @@ pub struct OutageMark {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverReport {
     /// The failover.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// The earlier failover from which Home's version descended.
-    pub parent: Option<PromotionId>,
+    pub parent: Option<FailoverId>,
     /// The point from which the VM started.
     pub point: PointName,
 }
@@ -75,11 +75,12 @@ pub struct FailoverReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtensionRecord {
     /// The three sites.
-    pub chain: Chain,
+    #[serde(rename = "chain")]
+    pub cascade: Cascade,
     /// At Far: the outage mark.
     pub mark: Option<OutageMark>,
     /// At Near: the failovers with which it may have marked Far.
-    pub marked: Vec<PromotionId>,
+    pub marked: Vec<FailoverId>,
     /// The failover that has lost to the other replica site, until Home has made a choice too.
     pub yielded: Option<FailoverReport>,
 }
@@ -92,24 +93,24 @@ pub enum ExtensionStep {
     /// At Home: ends the replica at the site that is not the VM's destination.
     Off,
     /// At Home: makes this site the VM's destination, and ends the replica at the previous one unless that remains in
-    /// the chain. Also applies to a VM without a third site.
+    /// the cascade. Also applies to a VM without a third site.
     Move(Fqdn),
     /// At Home: Near has acknowledged a point of the replication that began at this time.
     Activate(UnixMillis),
     /// At Home: this site, which is not the destination, has answered that this failover is over.
-    Over(Fqdn, PromotionId),
+    Over(Fqdn, FailoverId),
     /// At Home: keeps the version of this site and failover, or else Home's own.
     Overrule(Option<(Fqdn, FailoverReport)>),
-    /// At Near or Far: Home has sent this chain.
-    Follow(Chain),
+    /// At Near or Far: Home has sent this cascade.
+    Follow(Cascade),
     /// At Near or Far: an operator gives this failover up in favor of the other replica site.
-    Yield(PromotionId),
+    Yield(FailoverId),
     /// At Near or Far: Home's choice at this position of its log ends this failover.
-    End(PromotionId, Position),
+    End(FailoverId, Position),
     /// At Near or Far: Home is about to choose this failover, so its choices up to this position no longer end it.
-    Fence(PromotionId, Position),
+    Fence(FailoverId, Position),
     /// At Near: Far is about to be marked with this failover.
-    WillMark(PromotionId),
+    WillMark(FailoverId),
     /// At Near: a point is about to be forwarded.
     WillForward {
         /// The point.
@@ -126,7 +127,7 @@ pub enum ExtensionStep {
         /// The new mark, or `None` to clear it.
         mark: Option<OutageMark>,
         /// The failovers that the site has ended.
-        ended: Vec<PromotionId>,
+        ended: Vec<FailoverId>,
     },
     /// At Far: an operator clears the mark, and the point with this number is held.
     ClearMark(Option<u64>),
@@ -148,9 +149,9 @@ impl ExtensionStep {
 /// A request between the three sites of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExtensionRequest {
-    /// Asks for the receiver's reports on these VMs. Home's leader adds each VM's chain.
-    Claims(Vec<(VmId, Option<Chain>)>),
-    /// From a future Home: fails unless the receiver accepts its replicas and can form a chain with this other site.
+    /// Asks for the receiver's reports on these VMs. Home's leader adds each VM's cascade.
+    Claims(Vec<(VmId, Option<Cascade>)>),
+    /// From a future Home: fails unless the receiver accepts its replicas and can form a cascade with this other site.
     CheckPairing(Fqdn),
     /// From Far: asks Near whether the Home of this VM answers it.
     ReachesHome(VmId),
@@ -159,7 +160,7 @@ pub enum ExtensionRequest {
         /// The VM.
         vm: VmId,
         /// The failover.
-        failover: PromotionId,
+        failover: FailoverId,
         /// The position in Home's log.
         position: Position,
     },
@@ -168,7 +169,7 @@ pub enum ExtensionRequest {
         /// The VM.
         vm: VmId,
         /// The failover.
-        failover: PromotionId,
+        failover: FailoverId,
         /// The position in Home's log.
         position: Position,
     },
@@ -179,14 +180,14 @@ pub enum ExtensionRequest {
         /// The new mark, or `None` to clear it.
         mark: Option<OutageMark>,
         /// The failovers that Near has ended.
-        ended: Vec<PromotionId>,
+        ended: Vec<FailoverId>,
     },
     /// From Near: describes the next point of a VM, just before it is sent.
     Describe {
         /// The VM.
         vm: VmId,
         /// The failover at Near that has created the point, if any.
-        failover: Option<PromotionId>,
+        failover: Option<FailoverId>,
         /// The point's number at Far.
         point: u64,
         /// The point's disks.
@@ -218,7 +219,7 @@ pub struct ClaimReport {
     /// The VM.
     pub vm: VmId,
     /// Set if the VM runs at Home, or is failed over to or adopted by another site: the ID of that failover.
-    pub claim: Option<PromotionId>,
+    pub claim: Option<FailoverId>,
     /// The failover that bars the VM at Home. It outlasts the claim until the VM has stopped.
     pub failover: Option<FailoverReport>,
     /// Whether that failover is being cancelled.
@@ -230,12 +231,12 @@ pub struct ClaimReport {
     /// When the replica's newest point was captured, if it has one and its host has answered.
     pub captured_at: Option<UnixMillis>,
     /// At Far: the failover of its outage mark.
-    pub mark: Option<PromotionId>,
+    pub mark: Option<FailoverId>,
     /// Whether Home has chosen the failover of `claim`, at some time.
     pub is_chosen: bool,
     /// The recent failovers whose data the site knows to be out of date. This never stops or bars a VM.
-    pub superseded: Vec<PromotionId>,
-    /// Why the site has refused Home's chain, or why Near cannot forward.
+    pub superseded: Vec<FailoverId>,
+    /// Why the site has refused Home's cascade, or why Near cannot forward.
     pub fault: Option<Refusal>,
 }
 

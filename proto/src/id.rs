@@ -87,7 +87,7 @@ positions! {
     Term;
     /// The position of the entry that last changed the settings.
     Revision;
-    /// The log position, in the replica's cluster, at which the replica's current host (holder) was assigned.
+    /// The log position, in the replica's cluster, at which the replica's current host was assigned.
     Epoch;
     /// The position, in the primary's cluster, at which the sending node claimed the VM.
     SenderEpoch;

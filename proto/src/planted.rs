@@ -192,7 +192,7 @@ bugs! {
     /// Two nodes that gossip with the same key are not detected.
     TwinsUnheard,
     /// The request to end a replica remains after its VM is enabled again.
-    OldFarewellKept,
+    OldDisableNoticeKept,
     /// A VM definition from an untrusted site bypasses the allow-list.
     ForeignDefinitionTaken,
     /// An old image is overwritten although no recovery point has its content.

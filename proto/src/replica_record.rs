@@ -1,7 +1,7 @@
 //! The *record* of a replica: what a site knows about it beyond the manifest. It is stored beside the replica's files,
 //! so that a new installation can import them (invariant R24).
 //!
-//! These types are a file format. Never rename a field, and give each new one a default.
+//! These types are a file format. Never change a serialized name, and give each new field a default.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterName, DiskTarget, Epoch, Fqdn, MemberId, Position, StorageName, UnixMillis, VmId, VmName};
 use crate::model::{
-    Addresses, BehindReport, Divergence, Frequency, GuestNetwork, KnownDisk, Label, PointName, Promotion, PromotionId,
+    Addresses, BehindReport, Divergence, Failover, FailoverId, Frequency, GuestNetwork, KnownDisk, Label, PointName,
     Provenance, ReportedRestore, RuleServers, Subnet, VmPlan, VmSpec,
 };
 use crate::unusual_change::ChangeHold;
@@ -153,7 +153,7 @@ pub struct ForkRecord {
     /// Its new number.
     pub number: u64,
     /// The run whose points follow, or `None` if those of the home site do.
-    pub run: Option<PromotionId>,
+    pub run: Option<FailoverId>,
     /// The number of the first fork since the home site last sent a point.
     pub first: u64,
     /// When the fork was committed.
@@ -164,7 +164,7 @@ pub struct ForkRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastImagesRecord {
     /// The branch that contains the images.
-    pub branch: PromotionId,
+    pub branch: FailoverId,
     /// The point on which they are based.
     pub base: PointName,
     /// The images are newer than all points up to this number.
@@ -172,7 +172,7 @@ pub struct LastImagesRecord {
     /// When the VM left.
     pub at: UnixMillis,
     /// The failover that has started from the images.
-    pub resumed_by: Option<PromotionId>,
+    pub resumed_by: Option<FailoverId>,
 }
 
 /// What the home site must recognize when the sites meet again.
@@ -182,7 +182,7 @@ pub struct LineageRecord {
     /// False until the home site has confirmed `descends_from`, which folders of earlier versions do not record.
     pub is_known: bool,
     /// The failover from which the home site's version of the VM descends.
-    pub descends_from: Option<PromotionId>,
+    pub descends_from: Option<FailoverId>,
     /// The VM's original home and old copies, if a third site is involved.
     pub provenance: Option<Provenance>,
     /// The last planned failover that was accepted or declined, as a position in the home site's log.
@@ -193,9 +193,10 @@ pub struct LineageRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverRecord {
     /// The failover.
-    pub promotion: Promotion,
+    #[serde(rename = "promotion")]
+    pub row: Failover,
     /// The VM's current run, whose images are in `run-<id>`.
-    pub run: PromotionId,
+    pub run: FailoverId,
     /// The point that backs those images.
     pub run_point: Option<PointName>,
     /// The VM as it runs, once that differs from the VM at its home site.
@@ -211,9 +212,9 @@ pub struct FailoverRecord {
     /// What is known about the version at the home site.
     pub divergence: Option<Divergence>,
     /// The run during which the home site started the VM too, and when.
-    pub taken_over: Option<(PromotionId, UnixMillis)>,
+    pub taken_over: Option<(FailoverId, UnixMillis)>,
     /// The branch with the home site's old copy, if a failback has overwritten that.
-    pub overwritten: Option<PromotionId>,
+    pub overwritten: Option<FailoverId>,
 }
 
 /// How an imported failover continues.
@@ -243,7 +244,7 @@ pub struct FolderImport {
     /// How the recorded failover continues.
     pub resumption: Option<Resumption>,
     /// The ID of the new run, should the VM have to start from a point.
-    pub next_run: PromotionId,
+    pub next_instance: FailoverId,
 }
 
 /// A committed step of `storage import`.
@@ -256,7 +257,7 @@ pub enum ImportStep {
     /// Names the home site of a folder that did not record one.
     Home(Fqdn),
     /// Records the home site and its lineage, as that site has reported them.
-    Confirm(Fqdn, Option<PromotionId>),
+    Confirm(Fqdn, Option<FailoverId>),
 }
 
 /// A summary of a replica's folder on a host.
@@ -306,7 +307,7 @@ pub struct ImportRequest {
     pub home: Option<Fqdn>,
     /// The VM as its home site describes it, which replaces the start command in the folder, and the failover from
     /// which that site's version descends.
-    pub placed: Option<(VmSpec, Option<PromotionId>)>,
+    pub placed: Option<(VmSpec, Option<FailoverId>)>,
     /// Whether the operator trusts the folder.
     pub is_trusted: bool,
     /// Whether to check the folder without importing it.

@@ -404,7 +404,7 @@ pub fn prove_invited(
     ca: &Fingerprint,
     now: UnixMillis,
 ) -> Result<Proven, Distrust> {
-    let invited_ca = chain.iter().take(1 + 2 * authority::CHAIN_MAX).find(|cert| ca_fingerprint(cert) == *ca);
+    let invited_ca = chain.iter().take(1 + 2 * authority::SUCCESSIONS_MAX).find(|cert| ca_fingerprint(cert) == *ca);
     let authority = invited_ca.ok_or(Distrust::UnknownIssuer)?;
     let leaf = CertificateDer::from(leaf);
     let parsed_leaf = EndEntityCert::try_from(&leaf).map_err(|error| Distrust::Malformed(error.to_string()))?;

@@ -74,10 +74,10 @@ impl DurableSled {
         Self::open_after(folder, node, || ())
     }
 
-    /// Like [`DurableSled::open`], but calls `make_room` once the directory is locked. The callback can free disk
+    /// Like [`DurableSled::open`], but calls `free_space` once the directory is locked. The callback can free disk
     /// space, which opening requires.
-    pub fn open_after(folder: &Path, node: &NodeName, make_room: impl FnOnce()) -> Result<Self, OpenError> {
-        Self::open_with(folder, node, make_room, Arc::new(File::sync_data))
+    pub fn open_after(folder: &Path, node: &NodeName, free_space: impl FnOnce()) -> Result<Self, OpenError> {
+        Self::open_with(folder, node, free_space, Arc::new(File::sync_data))
     }
 
     /// Like [`DurableSled::open`], but relies on sled's flush alone. Tests use this to show why the sync is needed.
@@ -86,14 +86,14 @@ impl DurableSled {
         Self::open_with(folder, node, || (), Arc::new(|_| Ok(())))
     }
 
-    fn open_with(folder: &Path, node: &NodeName, make_room: impl FnOnce(), sync: SyncFn) -> Result<Self, OpenError> {
+    fn open_with(folder: &Path, node: &NodeName, free_space: impl FnOnce(), sync: SyncFn) -> Result<Self, OpenError> {
         let unusable_error =
             |error: io::Error| OpenError::Unusable { folder: folder.to_owned(), why: error.to_string() };
         fs::create_dir_all(folder).map_err(unusable_error)?;
         // The state includes VM definitions, with their passwords. Some file systems have no modes.
         _ = fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o700));
         let lock = lock_folder(folder)?;
-        make_room();
+        free_space();
         let is_new = is_fresh(folder)?;
         let OpenStore { db, log, stamp, journal } = open_check::open(folder, node, is_new)?;
 

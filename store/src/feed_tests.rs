@@ -20,7 +20,7 @@ impl Source {
         let found = crate::state::fixture::founding();
         let proposal = |term, command| Proposal { request: None, at: UnixMillis(1), term, command };
         state.apply(Position::new(0, 2), &proposal(None, Command::Found(Box::new(found.clone())))).unwrap();
-        state.apply(Position::new(0, 3), &proposal(None, Command::Claim(found.founder.id))).unwrap();
+        state.apply(Position::new(0, 3), &proposal(None, Command::Lead(found.founder.id))).unwrap();
         Self { state: watch::channel(Arc::new(state)).0, index: 3 }
     }
 

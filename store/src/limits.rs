@@ -18,7 +18,7 @@ pub const REPLICAS: usize = 8192;
 /// Maximum VMs that a cluster replicates to other clusters.
 pub const PRIMARIES: usize = 8192;
 /// Maximum pending notices that a replication was disabled: enough to disable every VM while its peer is unreachable.
-pub const FAREWELLS: usize = PRIMARIES;
+pub const DISABLE_NOTICES: usize = PRIMARIES;
 /// Maximum adopted VMs, which arrived by failover and are no longer replicated. [`ORIGINS`] applies from level 5.
 pub const DETACHED: usize = 1024;
 /// Maximum VMs from other sites whose home site or old copies are recorded.
@@ -130,7 +130,7 @@ pub const STAYS: usize = 32;
 /// Cancelled failovers per VM whose recovery points are still tracked.
 pub const CANCELLED_FAILOVERS: usize = 8;
 /// Maximum failed-over VM instances that hosts still have to stop: one per replica, as after losing every host.
-pub const ENDED_RUNS: usize = REPLICAS;
+pub const ENDED_INSTANCES: usize = REPLICAS;
 /// Maximum number of restored disks whose new image a host has yet to use, summed over all hosts.
 pub const NEW_IMAGES: usize = 4 * PRIMARIES;
 

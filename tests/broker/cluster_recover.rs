@@ -4,8 +4,8 @@ use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, SOON, WORK, check, enable, export, holder, number, owner, primaries, put, replicas, wait_for_new_points,
-    workload,
+    LONG, SOON, WORK, check, enable, export, number, owner, primaries, put, replica_host, replicas,
+    wait_for_new_points, workload,
 };
 
 fn names(list: &Value) -> Vec<&str> {
@@ -29,7 +29,7 @@ fn survivor_of_two_hosts_recovers_the_site_and_the_lost_host_must_rejoin() {
     put(&workload(WORK), p1);
     enable(p1, WORK);
     in_sync(r.first(), 2);
-    let lost = r.node(&holder(r.first(), WORK));
+    let lost = r.node(&replica_host(r.first(), WORK));
     let left = r.nodes().iter().find(|node| node.name() != lost.name()).unwrap();
     refused(left, &["cluster", "recover", "--yes"], "quorate");
     let before = left.cli(["vm", "locate", WORK]);

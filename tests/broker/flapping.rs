@@ -3,7 +3,7 @@
 use landfall_kit::process::{Node, VmFolder, entry, eventually, pair_with_one_copy};
 use serde_json::Value;
 
-use crate::stage::{LONG, R_CAP, WORK, findings, found, holder, owner, primaries, replicas, text};
+use crate::stage::{LONG, R_CAP, WORK, findings, found, owner, primaries, replica_host, replicas, text};
 
 /// The number of failures after which a host is quarantined.
 const LOSSES: usize = landfall_agent::decide::cluster::flapping::FAILURE_THRESHOLD;
@@ -79,7 +79,7 @@ fn flapping_host_is_quarantined_and_gets_no_replicas_until_restored() {
         VmFolder::new(&name).disk("vda", 1 << 20, 1).create_in(&p1.vm_path()).unwrap();
         found(p1, &name);
         let shown = p1.cli(["vm", "enable", &name, "--to", R_CAP, "--frequency", "900"]);
-        assert_eq!(holder(r1, &name), "r1");
+        assert_eq!(replica_host(r1, &name), "r1");
         let reason = text(&entry(&shown["passed_over"], it.name())["reason"]);
         assert!(reason.contains("is quarantined because it went down"), "{reason}");
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::protocol_client::Intruder;
 use crate::stage::{
-    LONG, P_CAP, R_CAP, SOON, WORK, check, enable, export, holder, number, owner, primaries, put, replicas, text,
+    LONG, P_CAP, R_CAP, SOON, WORK, check, enable, export, number, owner, primaries, put, replica_host, replicas, text,
     wait_for_new_points, workload,
 };
 
@@ -28,7 +28,7 @@ fn lost_replica_host_and_lost_leader_are_both_replaced() {
     second.create_in(&p.first().vm_path()).unwrap();
     crate::stage::found(p.first(), second.name());
     wait_for_new_points(r.first(), WORK);
-    holder_dies(&p, &r);
+    replica_host_dies(&p, &r);
     owner_dies(&p, &r);
 }
 
@@ -43,7 +43,7 @@ fn replica_host_lost_during_initial_replication_is_replaced_immediately() {
     put(&workload(WORK), p.first());
     // At 1 Mbit/s the copy takes more than four minutes: nothing is acknowledged.
     p.first().cli(["vm", "enable", WORK, "--to", R_CAP, "--recovery-points", "4", "--limit", "1"]);
-    let lost = holder(r.first(), WORK);
+    let lost = replica_host(r.first(), WORK);
     let left = if lost == "r1" { "r2" } else { "r1" };
     let (lost, left) = (r.node(&lost), r.node(left));
     eventually(SOON, "the initial replication to start", || {
@@ -69,8 +69,8 @@ fn replica_host_lost_during_initial_replication_is_replaced_immediately() {
     check(left, &folder);
 }
 
-fn holder_dies(p: &Cluster, r: &Cluster) {
-    let lost = holder(r.first(), WORK);
+fn replica_host_dies(p: &Cluster, r: &Cluster) {
+    let lost = replica_host(r.first(), WORK);
     let left = if lost == "r1" { "r2" } else { "r1" };
     let (lost, left) = (r.node(&lost), r.node(left));
     let kept = || [left.cli(["settings", "show"]), left.cli(["authorization", "list"])];
@@ -116,7 +116,7 @@ fn holder_dies(p: &Cluster, r: &Cluster) {
         if seen["state"] == "up" && seen["vm_service"] == "running" { Ok(()) } else { Err(seen.to_string()) }
     });
     assert_eq!(
-        holder(lost, WORK),
+        replica_host(lost, WORK),
         left.name(),
         "a returning host does not take back a replica that continued elsewhere"
     );
@@ -145,7 +145,7 @@ fn owner_dies(p: &Cluster, r: &Cluster) {
     println!("placed {took:?} after the leader was killed");
     assert!(took < PLACE_MAX, "{took:?}");
     assert!(text(&placed["replica_host"]).starts_with(left.name()), "{placed}");
-    assert_eq!(holder(left, "second"), left.name());
+    assert_eq!(replica_host(left, "second"), left.name());
     assert_eq!(owner(left), left.name());
     let status = left.cli(["broker", "status"]);
     assert!(number(&status["term"]) > term, "{status}");

@@ -8,7 +8,7 @@ use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, Place};
 use landfall_proto::model::{DiskSpec, Frequency, VmSpec};
 
 use crate::protocol_client::Intruder;
-use crate::stage::{LONG, holder, owner, primaries, replicas};
+use crate::stage::{LONG, owner, primaries, replica_host, replicas};
 
 /// The most attempts, for a machine on which an election takes longer than the agent waits.
 const ASKED_MAX: u32 = 6;
@@ -52,5 +52,5 @@ fn replica_creation_request_during_leader_loss_is_answered_by_the_next_leader() 
     };
     println!("placed {:?} after the leader was killed, in {asked} attempts", begun.elapsed());
     assert_eq!(at.node.as_str(), left.name());
-    assert_eq!(holder(left, vm.name()), left.name());
+    assert_eq!(replica_host(left, vm.name()), left.name());
 }

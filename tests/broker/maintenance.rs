@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landfall_kit::process::{Cluster, Node, entry, eventually, pair_with_one_copy};
 use serde_json::Value;
 
-use crate::stage::{LONG, SOON, WORK, check, enable, export, holder, number, one_to, owner, wait_for_new_points};
+use crate::stage::{LONG, SOON, WORK, check, enable, export, number, one_to, owner, replica_host, wait_for_new_points};
 use crate::stage::{primaries, put, replicas, text, workload};
 
 /// The number of leadership moves.
@@ -96,7 +96,7 @@ fn drained_host_is_emptied_and_accepts_no_replicas_until_restored() {
     // Put both replicas on the leader, so that the drain must move everything.
     let drained = owner(r1);
     for name in names {
-        if holder(r1, name) != drained {
+        if replica_host(r1, name) != drained {
             r1.cli(["vm", "move", name, "--to", &drained, "--timeout", "60s"]);
         }
     }
@@ -106,7 +106,7 @@ fn drained_host_is_emptied_and_accepts_no_replicas_until_restored() {
     assert_eq!(state(other, &drained), "drained");
     assert_ne!(owner(other), drained);
     for name in names {
-        assert_ne!(holder(other, name), drained);
+        assert_ne!(replica_host(other, name), drained);
         assert_eq!(entry(&other.cli(["node", "list"]), &drained)["replicas"], 0);
         wait_for_new_points(other, name);
         let folder = r.folder().join(format!("drained-{name}"));
@@ -118,7 +118,7 @@ fn drained_host_is_emptied_and_accepts_no_replicas_until_restored() {
     assert!(refused.remedy.unwrap().contains("node restore"));
     assert_eq!(other.cli(["node", "restore", &drained])["state"], "up");
     other.cli(["vm", "move", WORK, "--to", &drained, "--timeout", "60s"]);
-    assert_eq!(holder(other, WORK), drained);
+    assert_eq!(replica_host(other, WORK), drained);
 }
 
 #[test]
@@ -126,17 +126,17 @@ fn incomplete_drain_names_the_remaining_replica_and_the_reason() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let _primary = one_to(&r);
     wait_for_new_points(r.first(), WORK);
-    let (holder_at, at) = (holder(r.first(), WORK), r.first());
-    let other = r.data_nodes().find(|node| node.name() != holder_at).unwrap().name().to_owned();
+    let (host_at, at) = (replica_host(r.first(), WORK), r.first());
+    let other = r.data_nodes().find(|node| node.name() != host_at).unwrap().name().to_owned();
     at.cli(["node", "drain", &other]);
-    let failure = at.try_cli(["node", "drain", &holder_at, "--timeout", "60s"]).unwrap_err();
+    let failure = at.try_cli(["node", "drain", &host_at, "--timeout", "60s"]).unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (1, "not_empty"), "{failure}");
     let message = failure.message;
     assert!(message.contains(WORK) && message.contains("is drained") && message.contains("witness"), "{message}");
     // The replica moves as soon as a destination is available.
     at.cli(["node", "restore", &other]);
-    eventually(LONG, "the replica to move away", || holder(at, WORK) == other);
-    assert_eq!(text(&at.cli(["node", "drain", &holder_at])["node"]), holder_at);
+    eventually(LONG, "the replica to move away", || replica_host(at, WORK) == other);
+    assert_eq!(text(&at.cli(["node", "drain", &host_at])["node"]), host_at);
 }
 
 fn members(at: &Node) -> Vec<String> {
@@ -149,7 +149,7 @@ fn leaving_host_hands_over_replicas_and_leadership_and_can_rejoin() {
     let p = one_to(&r);
     wait_for_new_points(r.first(), WORK);
     // The leaving host is both replica host and leader.
-    let leaving = r.node(&holder(r.first(), WORK));
+    let leaving = r.node(&replica_host(r.first(), WORK));
     if owner(r.first()) != leaving.name() {
         r.first().cli(["broker", "move", leaving.name()]);
     }
@@ -163,7 +163,7 @@ fn leaving_host_hands_over_replicas_and_leadership_and_can_rejoin() {
     assert_eq!((none.exit, none.code.as_str()), (3, "no_cluster"));
     eventually(SOON, "the other hosts to stop listing it", || !members(stays).contains(&leaving.name().to_owned()));
     assert_ne!(owner(stays), leaving.name());
-    assert_ne!(holder(stays, WORK), leaving.name());
+    assert_ne!(replica_host(stays, WORK), leaving.name());
     wait_for_new_points(stays, WORK);
     // After a restart the agent still waits for `cluster init` or `cluster join`.
     leaving.restart_agent();

@@ -7,8 +7,8 @@ use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, P_CAP, R_CAP, SLACK, SOON, WORK, check, enable, export, hashes, holder, newest, number, one_to, one_to_one,
-    primaries, put, replicas, text, wait_for_new_points, workload,
+    LONG, P_CAP, R_CAP, SLACK, SOON, WORK, check, enable, export, hashes, newest, number, one_to, one_to_one,
+    primaries, put, replica_host, replicas, text, wait_for_new_points, workload,
 };
 
 /// The time limit for a sender to resume. It is notified, and does not wait for its next retry.
@@ -93,26 +93,26 @@ fn reinstalled_primary_site_keeps_retention_and_waits_for_unreachable_replica_ho
     p.first().cli(["vm", "set", WORK, "--recovery-points", "14"]);
     let enable = ["vm", "enable", WORK, "--to", R_CAP];
     for command in [&enable[..], &["site", "protect", "--recovery-points", "1"]] {
-        let holder = r.node(&holder(r.first(), WORK));
+        let host = r.node(&replica_host(r.first(), WORK));
         // The list cannot tell when there are 14 hourly points, because it has daily and held ones too.
-        (0..8).for_each(|_| _ = wait_for_new_points(holder, WORK));
+        (0..8).for_each(|_| _ = wait_for_new_points(host, WORK));
         p.first().lose();
-        holder.cli(["peer", "remove", P_CAP, "--yes"]);
+        host.cli(["peer", "remove", P_CAP, "--yes"]);
         p = primaries(&["p1"]).start();
         pair_with_one_copy(&p, &r);
         put(&workload(WORK), p.first());
 
-        holder.stop_agent();
+        host.stop_agent();
         let answer = p.first().call_within(LONG, command.iter().copied());
         assert_eq!(p.first().cli(["vm", "show", WORK])["state"], "disabled", "{answer}");
-        holder.continue_agent();
+        host.continue_agent();
 
         eventually(LONG, "the replication to begin again", || {
             let answer = p.first().call_within(LONG, command.iter().copied());
             if p.first().cli(["vm", "show", WORK])["state"] == "disabled" { Err(answer.to_string()) } else { Ok(()) }
         });
         assert_eq!(p.first().cli(["vm", "show", WORK])["recovery_points"], 14, "{command:?}");
-        wait_for_new_points(holder, WORK);
+        wait_for_new_points(host, WORK);
     }
 }
 
@@ -227,9 +227,9 @@ fn restart(cluster: &Cluster) {
 
 /// Moves the replica to the other node, whose name it returns.
 fn moved(r: &Cluster) -> &'static str {
-    let to = if holder(r.first(), WORK) == "r1" { "r2" } else { "r1" };
+    let to = if replica_host(r.first(), WORK) == "r1" { "r2" } else { "r1" };
     r.first().cli(["vm", "move", WORK, "--to", to, "--timeout", "120s"]);
-    assert_eq!(holder(r.first(), WORK), to, "a replica moves while it is paused");
+    assert_eq!(replica_host(r.first(), WORK), to, "a replica moves while it is paused");
     to
 }
 
@@ -339,7 +339,7 @@ fn check_manual_resync(p: &Cluster, r: &Cluster) {
     p.first().cli(["vm", "resync", WORK]);
     wait_for_new_points(r.first(), WORK);
     let folder = r.folder().join("after-the-comparison");
-    let at = holder(r.first(), WORK);
+    let at = replica_host(r.first(), WORK);
     export(r.node(&at), WORK, None, &folder).unwrap();
     check(r.node(&at), &folder);
     assert_eq!(hashes(&folder).len(), 2);

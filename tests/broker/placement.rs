@@ -10,8 +10,8 @@ use landfall_vm::service::VmService;
 use serde_json::Value;
 
 use crate::stage::{
-    LONG, P_CAP, R_CAP, SOON, WORK, enable, found, holder, newest, number, primaries, put, replicas, service_has, text,
-    wait_for_new_points, workload,
+    LONG, P_CAP, R_CAP, SOON, WORK, enable, found, newest, number, primaries, put, replica_host, replicas, service_has,
+    text, wait_for_new_points, workload,
 };
 
 /// The number of VMs placed while one VM service is stopped. Random placement would avoid it with probability 2^-20.
@@ -46,7 +46,7 @@ fn unauthorized_is_refused(p: &Cluster, r: &Cluster) {
 
 fn placed_and_registered(p: &Cluster, r: &Cluster, uuid: uuid::Uuid) {
     let enabled = enable(p.first(), WORK);
-    let at = holder(r.first(), WORK);
+    let at = replica_host(r.first(), WORK);
     assert_eq!(enabled["replica_host"], at.as_str());
     let shown = p.first().cli(["vm", "show", WORK]);
     for node in r.nodes().iter().map(|node| node.name()).filter(|node| *node != at) {
@@ -73,7 +73,7 @@ fn placed_and_registered(p: &Cluster, r: &Cluster, uuid: uuid::Uuid) {
 
 /// Returns the node whose VM service is stopped now.
 fn stopped_service_is_seen_and_avoided(p: &Cluster, r: &Cluster) -> String {
-    let stopped = r.node(&holder(r.first(), WORK));
+    let stopped = r.node(&replica_host(r.first(), WORK));
     let other = r.data_nodes().find(|node| node.name() != stopped.name()).unwrap();
     stopped.stop_vm_service();
     let begun = Instant::now();
@@ -91,7 +91,7 @@ fn stopped_service_is_seen_and_avoided(p: &Cluster, r: &Cluster) -> String {
         vm.create_in(&p.first().vm_path()).unwrap();
         found(p.first(), vm.name());
         p.first().cli(["vm", "enable", vm.name(), "--to", R_CAP, "--frequency", "30"]);
-        assert_eq!(holder(r.first(), vm.name()), other.name());
+        assert_eq!(replica_host(r.first(), vm.name()), other.name());
         let shown = p.first().cli(["vm", "show", vm.name()]);
         let reason = text(&entry(&shown["passed_over"], stopped.name())["reason"]);
         assert!(reason.contains("VM service is stopped"), "{reason}");

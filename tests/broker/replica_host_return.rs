@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::protocol_client::Intruder;
 use crate::stage::{
-    LONG, R_CAP, SOON, WORK, check, enable, export, found, holder, newest, number, one_to_one, primaries, put,
+    LONG, R_CAP, SOON, WORK, check, enable, export, found, newest, number, one_to_one, primaries, put, replica_host,
     replicas, text, wait_for_new_points, workload,
 };
 
@@ -79,9 +79,9 @@ fn replica_with_lost_files_is_reassigned_and_other_replicas_on_the_host_stay() {
     enable(p1, second.name());
     newest_at(&r, second.name());
     wait_for_new_points(r.first(), WORK);
-    let old = r.node(&holder(r.first(), WORK));
+    let old = r.node(&replica_host(r.first(), WORK));
     let other = r.nodes().iter().find(|node| node.name() != old.name()).unwrap();
-    if holder(r.first(), second.name()) != old.name() {
+    if replica_host(r.first(), second.name()) != old.name() {
         r.first().cli(["vm", "move", second.name(), "--to", old.name(), "--timeout", "120s"]);
     }
     let before = r.first().cli(["vm", "locate", WORK]);
@@ -121,7 +121,7 @@ fn replica_host_that_returns_before_the_timeout_keeps_its_replica() {
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
     wait_for_new_points(r.first(), WORK);
-    let lost = r.node(&holder(r.first(), WORK));
+    let lost = r.node(&replica_host(r.first(), WORK));
     let left = r.data_nodes().find(|node| node.name() != lost.name()).unwrap();
     let before = left.cli(["vm", "locate", WORK]);
     let point = newest(left, WORK).unwrap();

@@ -3,7 +3,7 @@
 use landfall_kit::process::{Cluster, NodeSpec, eventually};
 
 use crate::stage::{
-    DISKS, LONG, R_CAP, WORK, check, export, holder, newest, number, one_to, replicas, text, wait_for_new_points,
+    DISKS, LONG, R_CAP, WORK, check, export, newest, number, one_to, replica_host, replicas, text, wait_for_new_points,
     workload,
 };
 
@@ -33,7 +33,7 @@ fn check_primary_follows_moves(r: &Cluster) {
     wait_for_new_points(r.first(), WORK);
     let mut records = 0;
     for turn in 0..2 {
-        let from = holder(r.first(), WORK);
+        let from = replica_host(r.first(), WORK);
         let to = if from == "r1" { "r2" } else { "r1" };
         let before = r.first().cli(["vm", "locate", WORK]);
         let listed = newest(r.first(), WORK).unwrap();
@@ -77,7 +77,7 @@ fn replica_move_completes_when_source_or_destination_agent_is_killed() {
     let _primary = one_to(&r);
     let mut listed = wait_for_new_points(r.first(), WORK);
     for turn in 0..3 {
-        let from = holder(r.first(), WORK);
+        let from = replica_host(r.first(), WORK);
         let others: Vec<&str> = ["r1", "r2", "r3"].into_iter().filter(|name| *name != from).collect();
         let (to, third) = (others[0], others[1]);
         let moved = || {
@@ -95,7 +95,7 @@ fn replica_move_completes_when_source_or_destination_agent_is_killed() {
             }
             moving.join().unwrap();
         });
-        assert_eq!(holder(r.node(third), WORK), to, "turn {turn}");
+        assert_eq!(replica_host(r.node(third), WORK), to, "turn {turn}");
         // A restarted agent answers from an older state until it has caught up.
         for node in r.nodes() {
             node.wait_for(LONG, &format!("{} to know the replica host", node.name()), ["vm", "locate", WORK], |at| {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landfall_kit::process::{Cluster, Limp, Node, VmFolder};
 use landfall_kit::say_skipped;
 
-use crate::stage::{LONG, R_CAP, WORK, found, holder, one_to, owner, replicas, wait_for_new_points};
+use crate::stage::{LONG, R_CAP, WORK, found, one_to, owner, replica_host, replicas, wait_for_new_points};
 
 /// The agent's CPU share in percent. At the last value a debug build cannot keep its lease.
 const PERCENTS: [u32; 2] = [5, 1];
@@ -50,11 +50,11 @@ fn cpu_starved_leader_marks_no_healthy_host_down_and_replication_continues() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let p = one_to(&r);
     let slow = r.node(&owner(r.first()));
-    if holder(slow, WORK) == slow.name() {
+    if replica_host(slow, WORK) == slow.name() {
         let other = r.nodes().iter().find(|node| node.name() != slow.name()).unwrap();
         slow.cli(["vm", "move", WORK, "--to", other.name(), "--wait"]);
     }
-    let home = holder(slow, WORK);
+    let home = replica_host(slow, WORK);
     let well = r.nodes().iter().find(|node| node.name() != slow.name()).unwrap();
     let mut limp: Option<Limp> = None;
     for percent in PERCENTS {
@@ -68,7 +68,7 @@ fn cpu_starved_leader_marks_no_healthy_host_down_and_replication_continues() {
         println!("with {percent} % of a core for {} the CAP was owned by {owners:?}", slow.name());
         assert!(owners.len() <= CHANGES_MAX + 1, "{owners:?}");
         assert_no_other_host_marked_down(&r, slow);
-        assert_eq!(holder(well, WORK), home, "a replica on a healthy host stays there");
+        assert_eq!(replica_host(well, WORK), home, "a replica on a healthy host stays there");
         wait_for_new_points(well, WORK);
     }
     // A primary gets an answer whether or not the slow host stays leader. If the replica is placed on that host, the

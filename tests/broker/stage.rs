@@ -129,7 +129,7 @@ pub fn wait_for_new_points(node: &Node, vm: &str) -> u64 {
 }
 
 /// Returns the replica host of `vm`, according to `node`.
-pub fn holder(node: &Node, vm: &str) -> String {
+pub fn replica_host(node: &Node, vm: &str) -> String {
     text(&node.cli(["vm", "locate", vm])["node"])
 }
 

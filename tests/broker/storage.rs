@@ -9,8 +9,8 @@ use landfall_kit::process::{Node, VmFolder, entry, eventually, pair_with_one_cop
 use serde_json::Value;
 
 use crate::stage::{
-    DISKS, LONG, SOON, WORK, check, enable, export, holder, newest, number, one_to, one_to_one, primaries, replicas,
-    runs_at, text, wait_for_new_points,
+    DISKS, LONG, SOON, WORK, check, enable, export, newest, number, one_to, one_to_one, primaries, replica_host,
+    replicas, runs_at, text, wait_for_new_points,
 };
 
 /// The memory that an agent may take for reading or receiving a disk of any size.
@@ -93,14 +93,14 @@ fn large_disk_is_replicated_and_resynced_in_bounded_memory() {
         assert!(peak > 0, "the memory of {node} was never read");
         assert!(peak < MEMORY_MAX, "the agent of {node} took {} MiB", peak >> 20);
     }
-    assert_eq!(holder(r1, "large"), "r1");
+    assert_eq!(replica_host(r1, "large"), "r1");
 }
 
 #[test]
 fn storage_list_shows_replicas_on_other_hosts_and_names_unreachable_hosts() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let _p = one_to(&r);
-    let at = holder(r.first(), WORK);
+    let at = replica_host(r.first(), WORK);
     let other = r.data_nodes().find(|node| node.name() != at).unwrap();
     let list = other.cli(["storage", "list"]);
     let row = &list["replicas"][0];

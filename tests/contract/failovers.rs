@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::{Epoch, VmId};
-use landfall_proto::model::{PromotionId, VmSpec};
+use landfall_proto::model::{FailoverId, VmSpec};
 use landfall_vm::instant::Asked;
 use landfall_vm::launching::MACHINE_DISK;
 use landfall_vm::retired::{has_disk, retired_definition};
@@ -16,7 +16,7 @@ use super::{
     FIRST, Hosts, SECOND, Vm, assert_refused, assert_reported, defined, disk, report, running, targets, wait_for_state,
 };
 
-const PROMOTION: PromotionId = PromotionId(7);
+const FAILOVER: FailoverId = FailoverId(7);
 
 fn replica(hosts: &dyn Hosts, vm: VmSpec) -> Registration {
     let folder = hosts.folder(&format!("replica-{}", vm.name));
@@ -68,7 +68,7 @@ pub async fn replica_can_be_registered_but_not_started_read_or_adopted(hosts: &d
     assert!(hosts.start(SECOND, &vm).is_err());
     assert_refused(second.instant(vm.id, HOLD, &Asked::default()).await, "vm_is_replica");
     assert_refused(second.adopt(vm.id).await, "not_failed_over");
-    second.retire(vm.id, PROMOTION).await.unwrap();
+    second.retire(vm.id, FAILOVER).await.unwrap();
     assert_reported(second, vm.id, VmRole::Replica, VmState::Stopped).await;
 
     for _ in 0..2 {
@@ -101,15 +101,15 @@ pub async fn vm_fails_over_and_back_to_its_original_image(hosts: &dyn Hosts) {
 /// Retires the VM that runs on the first host, and returns the definition that it leaves.
 async fn set_aside(hosts: &dyn Hosts, vm: &Vm) -> String {
     let service = hosts.service(FIRST);
-    let retired = || retired_definition(&hosts.vm_path(FIRST), vm.id, PROMOTION);
+    let retired = || retired_definition(&hosts.vm_path(FIRST), vm.id, FAILOVER);
     assert_eq!(users(service, &vm.image).await, [User::Vm(vm.id, "moving".to_owned())]);
     assert_eq!(users(hosts.service(SECOND), &vm.image).await, [], "a host knows only its own VMs");
-    assert_refused(service.retire(vm.id, PROMOTION).await, "vm_runs");
+    assert_refused(service.retire(vm.id, FAILOVER).await, "vm_runs");
     assert_eq!(retired(), None);
 
     hosts.destroy(FIRST, vm);
     for _ in 0..2 {
-        service.retire(vm.id, PROMOTION).await.unwrap();
+        service.retire(vm.id, FAILOVER).await.unwrap();
     }
     assert_eq!(report(service, vm.id).await, None);
     assert!(hosts.start(FIRST, vm).is_err());

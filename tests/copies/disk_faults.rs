@@ -8,7 +8,7 @@ use landfall_kit::process::{Cluster, Node, eventually, pair_with_one_copy};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, other, reasons, replicated};
-use crate::stage::{LONG, WORK, enable, holder, primaries, put, replicas, wait_for_new_points, workload};
+use crate::stage::{LONG, WORK, enable, primaries, put, replica_host, replicas, wait_for_new_points, workload};
 
 /// Starts two hosts with fault-injecting replica disks. Returns `None` if such disks cannot be mounted.
 fn on_disks(test: &str) -> Option<([PowerDisk; 2], Cluster)> {
@@ -24,7 +24,7 @@ fn on_disks(test: &str) -> Option<([PowerDisk; 2], Cluster)> {
 
 /// Injects `fault` into the replica host's disk, then clears it.
 fn survives(r: &Cluster, disks: &[PowerDisk; 2], fault: impl Fn(&PowerDisk, bool)) {
-    let held = r.node(&holder(r.first(), WORK));
+    let held = r.node(&replica_host(r.first(), WORK));
     let second: &Node = other(r, held.name());
     let disk = &disks[usize::from(held.name() == "r2")];
     fault(disk, true);
@@ -34,7 +34,7 @@ fn survives(r: &Cluster, disks: &[PowerDisk; 2], fault: impl Fn(&PowerDisk, bool
     fault(disk, false);
     in_sync(second, 2);
     wait_for_new_points(second, WORK);
-    assert_eq!(holder(second, WORK), second.name(), "it stays where it is");
+    assert_eq!(replica_host(second, WORK), second.name(), "it stays where it is");
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn second_copy_takes_over_when_the_replica_hosts_disk_is_full_or_hung() {
 
 /// Injects `fault` into the second copy's disk, then clears it.
 fn leaves_and_comes_back(r: &Cluster, disks: &[PowerDisk; 2], fault: impl Fn(&PowerDisk, bool)) {
-    let held = r.node(&holder(r.first(), WORK));
+    let held = r.node(&replica_host(r.first(), WORK));
     let disk = &disks[usize::from(held.name() == "r1")];
     fault(disk, true);
     in_sync_at(held, &[held.name()]);
@@ -58,7 +58,7 @@ fn leaves_and_comes_back(r: &Cluster, disks: &[PowerDisk; 2], fault: impl Fn(&Po
     fault(disk, false);
     in_sync(held, 2);
     wait_for_new_points(held, WORK);
-    assert_eq!(holder(held, WORK), held.name(), "it stays where it is");
+    assert_eq!(replica_host(held, WORK), held.name(), "it stays where it is");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, quick};
 use crate::links::Links;
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, members, noted, other, replicate, replicated};
-use crate::stage::{DISKS, LONG, WORK, holder, newest, number, primaries, replicas, wait_for_new_points};
+use crate::stage::{DISKS, LONG, WORK, newest, number, primaries, replica_host, replicas, wait_for_new_points};
 
 /// Two nodes that keep replicas, and a witness.
 fn two_hosts_and_witness() -> Cluster {
@@ -23,7 +23,7 @@ fn acknowledged(p: &Cluster) -> u64 {
 fn lagging_second_copy_does_not_take_over_when_the_replica_host_dies() {
     let r = two_hosts_and_witness();
     let p = replicated(&r, 2);
-    let held = r.node(&holder(r.first(), WORK));
+    let held = r.node(&replica_host(r.first(), WORK));
     let second = other(&r, held.name());
     second.stop_agent();
     in_sync_at(held, &[held.name()]);
@@ -35,7 +35,7 @@ fn lagging_second_copy_does_not_take_over_when_the_replica_host_dies() {
     held.lose();
     second.continue_agent();
     second.wait_until_down(LONG, held.name());
-    assert_eq!(holder(second, WORK), held.name(), "a copy that lags does not take over");
+    assert_eq!(replica_host(second, WORK), held.name(), "a copy that lags does not take over");
     assert_eq!(members(second), Ok(vec![held.name().to_owned()]));
 
     held.start_and_wait();
@@ -50,7 +50,7 @@ fn switching_the_active_replica_between_two_copies_loses_no_acknowledged_recover
     let r = two_hosts_and_witness();
     let p = replicated(&r, 2);
     for turn in 0..6 {
-        let from = holder(r.first(), WORK);
+        let from = replica_host(r.first(), WORK);
         let to = other(&r, &from);
         let told = acknowledged(&p);
         let at = r.first().cli(["vm", "move", WORK, "--to", to.name(), "--timeout", "120s"]);
@@ -71,7 +71,7 @@ fn returning_replica_host_takes_over_from_a_replacement_that_has_no_recovery_poi
     let r = two_hosts_and_witness();
     let p = replicated(&r, 2);
     r.first().cli(["settings", "set", "rehome_without_copy_after=2s"]);
-    let held = r.node(&holder(r.first(), WORK));
+    let held = r.node(&replica_host(r.first(), WORK));
     let second = other(&r, held.name());
     second.lose();
     in_sync_at(held, &[held.name()]);
@@ -95,7 +95,7 @@ fn returning_replica_host_takes_over_from_a_replacement_that_has_no_recovery_poi
 fn second_copy_takes_over_when_the_replica_host_loses_its_storage() {
     let r = two_hosts_and_witness();
     let p = replicated(&r, 2);
-    let held = r.node(&holder(r.first(), WORK));
+    let held = r.node(&replica_host(r.first(), WORK));
     let second = other(&r, held.name());
     let away = held.folder().join("away");
     fs::rename(held.storage_path(), &away).unwrap();
@@ -121,7 +121,7 @@ fn replica_host_cut_off_from_its_cluster_acknowledges_nothing_although_the_prima
     let r = links.start(replicas(), nodes.into());
     let p = links.start(primaries(&[]), vec![quick("p1")]);
     replicate(&p, &r, 2);
-    let (p1, held) = (p.first(), r.node(&holder(r.first(), WORK)));
+    let (p1, held) = (p.first(), r.node(&replica_host(r.first(), WORK)));
     let rest: Vec<&Node> = r.nodes().iter().filter(|node| node.name() != held.name()).collect();
     let both = in_sync(held, 2);
     let second = *rest.iter().find(|node| both.contains(&node.name().to_owned())).unwrap();
@@ -143,7 +143,7 @@ fn replica_host_cut_off_from_its_cluster_acknowledges_nothing_although_the_prima
     assert_eq!(acknowledged(&p), number(&shown["durable_point"]["point"]), "alone it acknowledges nothing");
     links.heal();
     wait_for_new_points(second, WORK);
-    assert_eq!(holder(second, WORK), second.name(), "the old replica host does not regain the role");
+    assert_eq!(replica_host(second, WORK), second.name(), "the old replica host does not regain the role");
     in_sync(second, 2);
     every_member_has_what_was_acknowledged(&p, &r, second);
 }
@@ -152,7 +152,7 @@ fn replica_host_cut_off_from_its_cluster_acknowledges_nothing_although_the_prima
 fn third_host_gets_the_second_copy_when_the_replica_host_stays_down() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let p = replicated(&r, 2);
-    let held = r.node(&holder(r.first(), WORK));
+    let held = r.node(&replica_host(r.first(), WORK));
     let before = in_sync(held, 2);
     let second = r.data_nodes().find(|node| node.name() != held.name() && before.contains(&node.name().to_owned()));
     let second = second.unwrap();
@@ -177,7 +177,7 @@ fn third_host_gets_the_second_copy_when_the_replica_host_stays_down() {
 fn copy_on_a_removed_host_is_recreated_and_copy_count_follows_the_setting() {
     let r = replicas().node("r1").node("r2").node("r3").start();
     let p = replicated(&r, 2);
-    let held = holder(r.first(), WORK);
+    let held = replica_host(r.first(), WORK);
     let asked = r.node(&held);
     // The leader cannot be removed, so move the leadership first.
     asked.cli(["broker", "move", &held]);
@@ -190,7 +190,7 @@ fn copy_on_a_removed_host_is_recreated_and_copy_count_follows_the_setting() {
     assert!(after.contains(&held), "{after:?}");
     wait_for_new_points(asked, WORK);
     asked.cli(["settings", "set", "copies=1"]);
-    in_sync_at(asked, &[&holder(asked, WORK)]);
+    in_sync_at(asked, &[&replica_host(asked, WORK)]);
     wait_for_new_points(asked, WORK);
     asked.cli(["settings", "set", "copies=2"]);
     in_sync(asked, 2);

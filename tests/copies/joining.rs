@@ -5,7 +5,7 @@ use landfall_kit::process::{Cluster, Node, NodeSpec, eventually};
 use crate::links::Links;
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, in_sync_at, members, replicated};
-use crate::stage::{LONG, SOON, WORK, holder, newest, number, owner, replicas, wait_for_new_points, workload};
+use crate::stage::{LONG, SOON, WORK, newest, number, owner, replica_host, replicas, wait_for_new_points, workload};
 
 /// An isolated replica host keeps acknowledging for two leases, which must cover the scenario.
 const LEASE_MS: i64 = 6000;
@@ -37,7 +37,7 @@ impl Stage {
 
     /// Returns the leader, the replica host and the joining host.
     fn cast(&self) -> (&Node, &Node, &Node) {
-        let (owner, held) = (self.r.first(), self.r.node(&holder(self.r.first(), WORK)));
+        let (owner, held) = (self.r.first(), self.r.node(&replica_host(self.r.first(), WORK)));
         let joiner = self.r.nodes().iter().find(|node| ![owner.name(), held.name()].contains(&node.name()));
         (owner, held, joiner.unwrap())
     }
@@ -122,7 +122,7 @@ fn finished_replica_copy_is_not_resent_if_its_connection_breaks_before_it_is_mar
         false => Err(joiner.log().lines().last().unwrap_or_default().to_owned()),
     });
     assert_eq!(members(owner), Ok(vec![held.name().to_owned()]), "nothing is committed");
-    // It may have asked a moment before its holder knew of the copy, and was refused then.
+    // It may have asked a moment before its replica host knew of the copy, and was refused then.
     let failed = || joiner.log().matches(FAILED).count();
     let before = failed();
     stage.links.heal();

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::setup::{held_by, in_sync, other, reasons, replicated};
 use crate::stage::{
-    LONG, WORK, check, enable, export, flip, flip_at_once, holder, newest, primaries, put, replicas,
+    LONG, WORK, check, enable, export, flip, flip_at_once, newest, primaries, put, replica_host, replicas,
     wait_for_new_points, workload,
 };
 
@@ -37,7 +37,7 @@ fn wait_for_points_on_both_copies(node: &Node) -> u64 {
 fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = replicated(&r, 2);
-    let held = r.node(&holder(r.first(), WORK));
+    let held = r.node(&replica_host(r.first(), WORK));
     let second = other(&r, held.name());
     // Pause, so that only verification can find the damage.
     held.pause_replica(WORK, p.first());
@@ -120,7 +120,7 @@ fn flipped_bit_is_repaired_from_the_other_copy_unless_both_copies_are_damaged() 
 fn failed_replica_repair_is_reported_with_its_cause_until_it_succeeds() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = replicated(&r, 2);
-    let held = r.node(&holder(r.first(), WORK));
+    let held = r.node(&replica_host(r.first(), WORK));
     held.pause_replica(WORK, p.first());
     // Put a directory at the path where the repair writes its new file.
     let obstacle = durable::temporary(&corrupt_newest_file(held, wait_for_points_on_both_copies(held)));
@@ -156,7 +156,7 @@ fn corrupt_newest_file(node: &Node, head: u64) -> PathBuf {
 fn corrupt_image_file_is_rebuilt_from_the_other_copy_and_replication_continues() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = replicated(&r, 2);
-    let held = r.node(&holder(r.first(), WORK));
+    let held = r.node(&replica_host(r.first(), WORK));
     let second = other(&r, held.name());
     // The replica host repairs its copy. The second copy leaves the in-sync set, fetches the missing data and rejoins.
     for (node, told) in [(held, "point_repaired"), (second, "copy_joined")] {
@@ -193,7 +193,7 @@ fn unrepairable_recovery_point_blocks_neither_a_replica_move_nor_a_second_copy()
     pair_with_one_copy(&p, &r);
     put(&workload(WORK), p.first());
     enable(p.first(), WORK);
-    let held = r.node(&holder(r.first(), WORK));
+    let held = r.node(&replica_host(r.first(), WORK));
     let to = other(&r, held.name());
     wait_for_new_points(held, WORK);
     held.pause_replica(WORK, p.first());

@@ -51,9 +51,9 @@ pub fn held_by(node: &Node, name: &str) -> Value {
     node.wait_for(LONG, &format!("{name} to hold the replica"), ["vm", "locate", WORK], |at| at["node"] == name)
 }
 
-/// Returns the data host that is not `holder`.
-pub fn other<'a>(r: &'a Cluster, holder: &str) -> &'a Node {
-    r.data_nodes().find(|node| node.name() != holder).unwrap()
+/// Returns the data host that is not `host`.
+pub fn other<'a>(r: &'a Cluster, host: &str) -> &'a Node {
+    r.data_nodes().find(|node| node.name() != host).unwrap()
 }
 
 /// Returns the reason codes for the replica's health, according to `node`.

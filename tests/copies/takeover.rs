@@ -5,13 +5,13 @@ use serde_json::{Value, json};
 
 use crate::oracle::every_member_has_what_was_acknowledged;
 use crate::setup::{held_by, in_sync, noted, other, reasons, replicated};
-use crate::stage::{DISKS, LONG, WORK, check, export, holder, number, replicas, wait_for_new_points};
+use crate::stage::{DISKS, LONG, WORK, check, export, number, replica_host, replicas, wait_for_new_points};
 
 #[test]
 fn second_copy_takes_over_without_resend_and_returning_host_catches_up_by_delta() {
     let r = replicas().node("r1").node("r2").witness("rw").start();
     let p = replicated(&r, 2);
-    let lost = r.node(&holder(r.first(), WORK));
+    let lost = r.node(&replica_host(r.first(), WORK));
     let left = other(&r, lost.name());
     left.wait_for(LONG, "every point to be on both", ["point", "list", WORK], |points| {
         points.as_array().unwrap().iter().all(|point| point["copies"] == json!(["r1", "r2"]))
@@ -67,7 +67,7 @@ fn retained_recovery_points_survive_a_takeover_by_either_replica_copy() {
         Ok(staying.map(|point| number(&point["point"])).collect())
     };
     for turn in 0..3 {
-        let lost = r.node(&holder(r.first(), WORK));
+        let lost = r.node(&replica_host(r.first(), WORK));
         let left = other(&r, lost.name());
         let before = eventually(LONG, "a few points an interval apart", || match older(left) {
             Ok(points) if points.len() >= 2 && points.windows(2).any(|pair| pair[0] + 1 < pair[1]) => Ok(points),

@@ -183,7 +183,7 @@ fn states() -> Vec<Vec<u8>> {
     let commands = golden(&["command"]).into_iter().filter_map(|bytes| codec::decode(&bytes).ok());
     let mut state = State::default();
     let empty = state.archive().unwrap();
-    let begun = [Command::Found(Box::new(found)), Command::Claim(Found::FOUNDER)];
+    let begun = [Command::Found(Box::new(found)), Command::Lead(Found::FOUNDER)];
     for (command, sequence) in begun.into_iter().chain(commands).zip(1..) {
         let (request, term) = (Some(RequestId { session: 7, sequence }), state.term());
         let proposal = Proposal { request, at: UnixMillis(1_800_000_000_000), term, command };

@@ -26,12 +26,12 @@ fn reversed_replica_gets_a_second_copy_that_can_be_failed_over() {
     twice(r1);
     goes_on(r1);
     // Lose the host that had the VM's disks. The other one has every acknowledged byte.
-    let holder = r1.cli(["vm", "locate", WORK])["node"].as_str().unwrap().to_owned();
+    let host = r1.cli(["vm", "locate", WORK])["node"].as_str().unwrap().to_owned();
     let shown = r1.cli(["vm", "show", WORK]);
     let mut copies = shown["in_sync"].as_array().unwrap().iter().filter_map(|node| node.as_str());
-    let other = r.node(copies.find(|node| *node != holder).unwrap());
+    let other = r.node(copies.find(|node| *node != host).unwrap());
     let wire = p1.cli(["vm", "show", WORK])["wire_bytes"].as_u64().unwrap();
-    r.node(&holder).lose();
+    r.node(&host).lose();
     goes_on(other);
     assert_eq!(other.cli(["vm", "locate", WORK])["node"], other.name());
     let since = p1.cli(["vm", "show", WORK])["wire_bytes"].as_u64().unwrap() - wire;

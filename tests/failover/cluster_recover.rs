@@ -110,13 +110,13 @@ fn planned_failover_pending_during_quorum_recovery_of_the_replica_site_leaves_on
 fn site_that_lost_its_record_of_a_planned_failover_in_quorum_recovery_waits_for_an_operator() {
     let (r, p, folder) = replicated("r2");
     let p1 = p.first();
-    let holder = r.node(r.first().cli(["vm", "locate", WORK])["node"].as_str().unwrap());
-    let left = r.nodes().iter().find(|node| node.name() != holder.name()).unwrap();
-    released(p1, holder, left);
+    let host = r.node(r.first().cli(["vm", "locate", WORK])["node"].as_str().unwrap());
+    let left = r.nodes().iter().find(|node| node.name() != host.name()).unwrap();
+    released(p1, host, left);
     let last = records(p1, &folder);
-    holder.lose();
+    host.lose();
     left.start_and_wait();
-    recover(left, holder);
+    recover(left, host);
     at_step(left, "unknown");
     let open = eventually(LONG, "P to learn that R does not know", || {
         let status = status(p1);

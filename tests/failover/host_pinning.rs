@@ -13,29 +13,29 @@ fn failed_over_vm_is_not_started_elsewhere_while_its_host_is_unreachable() {
     r.first().cli(["settings", "set", "rehome_without_copy_after=5s", "--wait"]);
     p.first().lose();
     let begun = failover(r.first(), &["unplanned", WORK, "--yes", "--timeout", "60s"]).unwrap();
-    let holder = node_of(&r, &begun);
-    let other = r.nodes().iter().find(|node| node.name() != holder.name()).unwrap();
-    let guest = holder.family().with_argument("write");
+    let host = node_of(&r, &begun);
+    let other = r.nodes().iter().find(|node| node.name() != host.name()).unwrap();
+    let guest = host.family().with_argument("write");
     // The host is unreachable but not dead, so the VM may still be running.
-    holder.freeze();
+    host.freeze();
     // Both hosts must agree, because the leader informs the other one.
-    for asked in r.nodes().iter().filter(|node| node.name() != holder.name()) {
-        asked.wait_until_down(LONG, holder.name());
+    for asked in r.nodes().iter().filter(|node| node.name() != host.name()) {
+        asked.wait_until_down(LONG, host.name());
     }
     let since = Instant::now();
     while since.elapsed() < WATCHED {
-        let elsewhere: usize = r.nodes().iter().filter(|node| node.name() != holder.name()).map(guests).sum();
+        let elsewhere: usize = r.nodes().iter().filter(|node| node.name() != host.name()).map(guests).sum();
         assert_eq!(elsewhere, 0, "only its own host may run it");
         std::thread::sleep(Duration::from_millis(200));
     }
     let at = other.cli(["vm", "locate", WORK]);
-    assert_eq!(at["node"], holder.name(), "{at}");
+    assert_eq!(at["node"], host.name(), "{at}");
     let moved = other.try_cli(["vm", "move", WORK, "--to", other.name()]).unwrap_err();
     assert_eq!(moved.code, "failed_over", "{moved}");
     refused(other, &["unplanned", WORK, "--yes", "--force"], "failed_over");
-    holder.thaw();
+    host.thaw();
     runs(other);
     at_step(other, "running");
-    assert_eq!(holder.family().with_argument("write"), guest, "the same process keeps running");
+    assert_eq!(host.family().with_argument("write"), guest, "the same process keeps running");
     assert_eq!(r.nodes().iter().map(guests).sum::<usize>(), 1);
 }

@@ -384,8 +384,8 @@ fn replica_folder_without_a_record_that_the_import_missed_is_renamed_instead_of_
     r1.cli(["settings", "set", "copies=1"]);
     pair_again(&p, &r);
     are_sent(r1, 1);
-    let holder = r.node(r1.cli(["vm", "locate", "db"])["node"].as_str().unwrap());
-    let other = r.nodes().iter().find(|host| host.name() != holder.name()).unwrap();
+    let replica_host = r.node(r1.cli(["vm", "locate", "db"])["node"].as_str().unwrap());
+    let other = r.nodes().iter().find(|host| host.name() != replica_host.name()).unwrap();
 
     let manifest = |folder: &Path| fs::read(folder.join("manifest")).ok();
     let mount = |host: &Node| {
@@ -403,8 +403,8 @@ fn replica_folder_without_a_record_that_the_import_missed_is_renamed_instead_of_
     assert!(r1.cli(["storage", "list"]).to_string().contains("-earlier-1"));
     eventually(LONG, "the finding", || other.call(["doctor"]).to_string().contains("renamed to make room"));
 
-    holder.lose();
-    let old = mount(holder);
-    holder.start_and_wait();
-    eventually(LONG, "the replica host to rename the old directory", || manifest(&renamed(holder)) == old);
+    replica_host.lose();
+    let old = mount(replica_host);
+    replica_host.start_and_wait();
+    eventually(LONG, "the replica host to rename the old directory", || manifest(&renamed(replica_host)) == old);
 }

@@ -149,8 +149,8 @@ fn unplanned_failover_is_completed_and_reversed_and_the_original_vms_disks_stay_
     let last = records(p1, &folder);
     failover(r1, &["reverse", WORK, "--timeout", "55s"]).unwrap();
     is(p1, "replica");
-    let promotion = branched["branch"]["promotion"].as_str().unwrap();
-    let named = folder.join(format!("vm.toml.{promotion}"));
+    let failover_id = branched["branch"]["promotion"].as_str().unwrap();
+    let named = folder.join(format!("vm.toml.{failover_id}"));
     eventually(LONG, "the losing branch to be set aside under its name", || named.exists());
     assert_eq!(records(p1, &folder), last);
     goes_on(p1);

@@ -87,7 +87,7 @@ impl Story {
     }
 }
 
-fn ticks(node: &Node, to: &str) -> Value {
+fn rewind_points(node: &Node, to: &str) -> Value {
     eventually(LONG, "the ticks", || node.try_cli(["point", "list", WORK, "--to", to]))
 }
 
@@ -98,19 +98,19 @@ fn journal_recovery_points_work_in_every_command_even_after_a_replica_move_and_h
     twice(r1);
     let times = [1, 2, 3, 4, 5].map(|version| story.write(version));
     assert_eq!(points(r1).unwrap().len(), 2, "the base of the rewind journal, and the newest point");
-    let listed = ticks(r1, &times[3]);
+    let listed = rewind_points(r1, &times[3]);
     let changed: u64 = listed["rows"].as_array().unwrap()[1..].iter().map(|row| row["bytes"].as_u64().unwrap()).sum();
-    assert!(changed >= 4 * TABLE.len() as u64 && ticks(p1, &times[3])["rows"] == listed["rows"], "{listed}");
+    assert!(changed >= 4 * TABLE.len() as u64 && rewind_points(p1, &times[3])["rows"] == listed["rows"], "{listed}");
     for line in ["point list VM", "vm show VM", "point list VM --from 1m"] {
         assert!([r1, p1].iter().all(|node| run_command(node, line).contains(" points in ")), "{line}");
     }
     story.exports(r1, &format!("--before {}", times[0]), 1);
     assert_eq!(r1.try_cli(["failover", "test", WORK, "--before", "2d ago"]).unwrap_err().code, "no_point");
     run_command(r1, &format!("failover test VM --before {} --wait", times[1]));
-    let holder = story.r.node(listed["node"].as_str().unwrap());
-    has_table(&run_images(holder, "test")[0], 2);
+    let host = story.r.node(listed["node"].as_str().unwrap());
+    has_table(&run_images(host, "test")[0], 2);
     run_command(r1, "failover test VM --stop --wait");
-    assert!(run_images(holder, "test").is_empty());
+    assert!(run_images(host, "test").is_empty());
     run_command(r1, &format!("site drill --before {} --keep --no-wait", times[3]));
     let drills = |node: &&Node| guests(node) == 1;
     has_table(&run_images(eventually(LONG, "the drill", || story.r.nodes().iter().find(drills)), "test")[0], 4);
@@ -119,22 +119,26 @@ fn journal_recovery_points_work_in_every_command_even_after_a_replica_move_and_h
     let in_sync = r1.cli(["vm", "show", WORK])["in_sync"].to_string();
     let third = story.r.nodes().iter().find(|node| !in_sync.contains(node.name())).unwrap();
     run_command(r1, &format!("vm move VM --to {} --wait", third.name()));
-    let moved = ticks(r1, &times[3]);
+    let moved = rewind_points(r1, &times[3]);
     assert_eq!((&moved["node"], &moved["rows"]), (&json!(third.name()), &listed["rows"]));
     story.exports(r1, &format!("--point {}", listed["rows"].as_array().unwrap().last().unwrap()["point"]), 4);
     twice(r1);
     let later = story.write(6);
     goes_on(r1);
-    let listed = ticks(r1, &later);
+    let listed = rewind_points(r1, &later);
 
     third.lose();
-    assert_eq!(ticks(holder, &later)["rows"], listed["rows"], "the second copy has the replica host's timestamps");
+    assert_eq!(
+        rewind_points(host, &later)["rows"],
+        listed["rows"],
+        "the second copy has the replica host's timestamps"
+    );
     p1.lose();
-    eventually(LONG, "the failover", || holder.try_cli(["site", "failover", P_CAP, "--before", &times[2], "--yes"]));
+    eventually(LONG, "the failover", || host.try_cli(["site", "failover", P_CAP, "--before", &times[2], "--yes"]));
     has_table(&story.r.nodes().iter().flat_map(|node| run_images(node, "run")).next().unwrap(), 3);
-    run_command(holder, "failover complete VM");
-    story.exports(holder, &format!("--before {}", times[4]), 5);
-    run_command(holder, &format!("failover unplanned VM --before {} --force --yes --wait", times[0]));
+    run_command(host, "failover complete VM");
+    story.exports(host, &format!("--before {}", times[4]), 5);
+    run_command(host, &format!("failover unplanned VM --before {} --force --yes --wait", times[0]));
     has_table(&story.r.nodes().iter().flat_map(|node| run_images(node, "run")).next().unwrap(), 1);
 }
 
@@ -162,8 +166,8 @@ fn in_place_restore_overwrites_the_vms_images_and_can_be_undone() {
 
     // Labelled points need no rewind journal. A stopped VM stays stopped.
     run_command(r1, "settings set rewind=");
-    until(r1, &["point", "list", WORK, "--from", "1h"], "the rewind journal to be deleted", |trail| {
-        trail["ticks"] == 0
+    until(r1, &["point", "list", WORK, "--from", "1h"], "the rewind journal to be deleted", |journal| {
+        journal["ticks"] == 0
     });
     r1.restart_agent();
     goes_on(r1);
@@ -240,7 +244,7 @@ fn restore_succeeds_when_any_process_is_killed_at_any_step() {
         assert_eq!(run["state"], "succeeded", "{run}");
         goes_on(r1);
         story.runs_with(round as u64 % 3);
-        let labels = ticks(r1, &now())["labels"].clone();
+        let labels = rewind_points(r1, &now())["labels"].clone();
         assert_eq!(labels.as_array().unwrap().len(), 1, "{labels}");
         story.exports(r1, &format!("--point {}", labels[0]["point"]), (round as u64 + 2) % 3);
         eventually(LONG, "its removal", || {
@@ -265,15 +269,15 @@ fn recovery_journal_is_pruned_to_meet_quota_and_free_space_reserve_and_diagnosti
     // Their logs alone are over the quota, however many cycles they take.
     (1..=20).for_each(|version| drop(story.write(version)));
     eventually(LONG, "the finding", || findings(r1).contains("trail_short"));
-    assert!(run_command(r1, "vm show VM").contains("removed early") && ticks(r1, &first)["rows"] == json!([]));
+    assert!(run_command(r1, "vm show VM").contains("removed early") && rewind_points(r1, &first)["rows"] == json!([]));
     assert!(r1.events().iter().all(|event| event["kind"] != "replica_waits"));
 
     // The last write may have evicted the whole rewind journal, and the reserve check needs a journal to prune.
     run_command(r1, &format!("authorization add {P_CAP} --quota unlimited"));
     (21..=22).for_each(|version| drop(story.write(version)));
     run_command(r1, "settings set failover_reserve=100000");
-    until(r1, &["point", "list", WORK, "--from", "1h"], "the rewind journal to be deleted", |trail| {
-        trail["ticks"].as_u64() < Some(2)
+    until(r1, &["point", "list", WORK, "--from", "1h"], "the rewind journal to be deleted", |journal| {
+        journal["ticks"].as_u64() < Some(2)
     });
     story.exports(r1, &format!("--point {labelled}"), 0);
 }
@@ -297,7 +301,7 @@ fn recovery_journal_is_not_pruned_if_that_frees_too_little_space_for_pending_cha
         p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--recovery-points", "0", "--wait"])
     });
     let list = ["point", "list", "small", "--from", "1h"];
-    let has_logs = |trail: &Value| trail["rows"].as_array().unwrap().iter().skip(1).any(|row| row["bytes"] != 0);
+    let has_logs = |journal: &Value| journal["rows"].as_array().unwrap().iter().skip(1).any(|row| row["bytes"] != 0);
     let oldest = until(r1, &list, "its trail", has_logs)["rows"][0].clone();
     run_command(p1, "vm pause small --wait");
 
@@ -335,7 +339,7 @@ fn write_flood_on_one_vm_prunes_no_recovery_points_of_other_vms_if_merging_frees
         p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--recovery-points", "0", "--wait"])
     });
     let list = ["point", "list", "small", "--from", "1h"];
-    let oldest = until(r1, &list, "its trail", |trail| trail["ticks"].as_u64() > Some(3))["rows"][0].clone();
+    let oldest = until(r1, &list, "its trail", |journal| journal["ticks"].as_u64() > Some(3))["rows"][0].clone();
     run_command(p1, "vm pause small --wait");
 
     // The flood's log frees 12 MiB, and the merge of its overlay another 12.

@@ -62,8 +62,8 @@ fn after_a_seed_import_only_later_changes_are_sent() {
     assert_eq!(listed.as_array().map(Vec::len), Some(0), "a seed creates no point: {listed}");
 
     // The seed survives a restart, and the first session resyncs against it.
-    let holder = r1.cli(["vm", "locate", WORK])["node"].as_str().unwrap().to_owned();
-    r.node(&holder).restart_agent();
+    let host = r1.cli(["vm", "locate", WORK])["node"].as_str().unwrap().to_owned();
+    r.node(&host).restart_agent();
     p1.cli(["vm", "resume", WORK]);
     goes_on(r1);
     let shown = p1.wait_for(LONG, "the resync to be shown", ["vm", "show", WORK], |shown| !shown["compared"].is_null());

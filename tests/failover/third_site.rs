@@ -68,7 +68,7 @@ fn reinstall_and_import(site: &Cluster) -> Value {
     wait_for_record(site.first(), WORK, |record| record["installation"] != before["installation"])["extension"].clone()
 }
 
-fn chain(state: &str) -> Value {
+fn cascade(state: &str) -> Value {
     json!({"home": P_CAP, "near": R_CAP, "far": FAR_CAP, "state": state})
 }
 
@@ -154,7 +154,7 @@ fn import_during_an_outage_restores_the_mark_at_both_replica_sites_so_that_home_
     near.first().lose();
 
     let at_far = reinstall_and_import(&far);
-    assert_eq!((&at_far["chain"], &at_far["mark"]), (&chain("active"), mark));
+    assert_eq!((&at_far["chain"], &at_far["mark"]), (&cascade("active"), mark));
     let newest = newest_stored(far.first(), WORK);
     home.first().start_and_wait();
     pair_again(&home, &far);
@@ -166,20 +166,20 @@ fn import_during_an_outage_restores_the_mark_at_both_replica_sites_so_that_home_
 
     // Near can clear only the marks that it remembers.
     let at_near = reinstall_and_import(&near);
-    assert_eq!((&at_near["chain"], &at_near["marked"]), (&chain("inactive"), &json!([mark["failover"]])));
+    assert_eq!((&at_near["chain"], &at_near["marked"]), (&cascade("inactive"), &json!([mark["failover"]])));
 }
 
 #[test]
 fn import_at_a_reinstalled_forwarding_site_restores_an_inactive_chain_that_home_activates_again() {
     let [home, near, far] = extended();
     let kept = kept_point(far.first()).unwrap();
-    assert_eq!(reinstall_and_import(&near)["chain"], chain("inactive"));
+    assert_eq!(reinstall_and_import(&near)["chain"], cascade("inactive"));
     let forwarded = records_of_newest(&far);
 
     pair_again(&home, &near);
     far.first().cli(["peer", "remove", R_CAP, "--yes"]);
     near.first().cli(["peer", "accept", far.first().invite().as_str()]);
-    wait_for_record(near.first(), WORK, |record| record["extension"]["chain"] == chain("active"));
+    wait_for_record(near.first(), WORK, |record| record["extension"]["chain"] == cascade("active"));
     goes_on(near.first());
     goes_on(far.first());
     std::fs::remove_dir_all(far.folder().join("point-newest")).unwrap();

@@ -51,23 +51,23 @@ fn unplanned_failover_starts_the_replica_and_can_be_cancelled_until_completed() 
     assert_eq!((&shown["state"], &shown["vm_state"]), (&"failed_over_waiting_completion".into(), &"running".into()));
 
     // The VM stays on its host, even if the agents restart.
-    let holder = node_of(&r, &begun);
-    let other = r.nodes().iter().find(|node| node.name() != holder.name()).unwrap();
+    let host = node_of(&r, &begun);
+    let other = r.nodes().iter().find(|node| node.name() != host.name()).unwrap();
     let moved = r1.try_cli(["vm", "move", WORK, "--to", other.name()]).unwrap_err();
     assert_eq!((moved.exit, moved.code.as_str()), (3, "failed_over"), "{moved}");
-    let guest = holder.family().with_argument("write");
-    holder.restart_agent();
+    let guest = host.family().with_argument("write");
+    host.restart_agent();
     other.restart_agent();
     runs(other);
-    assert_eq!(holder.family().with_argument("write"), guest, "the same process");
+    assert_eq!(host.family().with_argument("write"), guest, "the same process");
     refused(r1, &["unplanned", WORK, "--yes"], "failed_over");
 
     // A test starts from its newest point, and leaves the VM alone.
     goes_on(r1);
     failover(r1, &["test", WORK, "--timeout", "50s"]).unwrap();
-    assert_eq!(guests(holder) + guests(other), 2);
+    assert_eq!(guests(host) + guests(other), 2);
     failover(r1, &["test", WORK, "--stop", "--timeout", "50s"]).unwrap();
-    assert_eq!((holder.family().with_argument("write"), guests(other)), (guest, 0));
+    assert_eq!((host.family().with_argument("write"), guests(other)), (guest, 0));
 
     // The old primary is back: two branches, and nothing is sent.
     p1.start_and_wait();
@@ -75,14 +75,14 @@ fn unplanned_failover_starts_the_replica_and_can_be_cancelled_until_completed() 
     assert_eq!(branched["branch"]["promotion"], begun["promotion"], "{branched}");
     let shown = p1.cli(["vm", "show", WORK]);
     assert_eq!((&shown["health"], &shown["state"]), (&"critical".into(), &"error".into()), "{shown}");
-    let images = run_images(holder, "run");
-    assert_eq!(holder.kill_with_argument("write"), 1);
+    let images = run_images(host, "run");
+    assert_eq!(host.kill_with_argument("write"), 1);
     at_step(r1, "stopped");
     assert!(records(r1, &images[0]) >= before);
 
     assert_dry_run_changes_nothing(r1, &["cancel", WORK, "--dry-run"]);
     failover(r1, &["cancel", WORK, "--yes", "--timeout", "50s"]).unwrap();
-    assert_eq!((guests(holder), run_images(holder, "run")), (0, Vec::new()));
+    assert_eq!((guests(host), run_images(host, "run")), (0, Vec::new()));
     goes_on(r1);
     let after_cancel = *points(r1).unwrap().last().unwrap();
     goes_on(r1);

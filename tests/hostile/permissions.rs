@@ -91,11 +91,11 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
     p1.wait_for(SOON, "the VM to be found", ["vm", "show", "web"], |shown| shown["fault"].is_null());
     p1.cli(["vm", "enable", "web", "--to", r.cap(), "--recovery-points", "4", "--timeout", "120s"]);
     let before = standing(r1);
-    let holder = before[2].as_str().unwrap().to_owned();
+    let host = before[2].as_str().unwrap().to_owned();
     let owner = r.node(before[0].as_str().unwrap());
 
     let any = || "127.0.0.1:0".parse().unwrap();
-    let member = r.nodes().iter().find(|n| !n.is_witness() && n.name() != holder && n.name() != owner.name()).unwrap();
+    let member = r.nodes().iter().find(|n| !n.is_witness() && n.name() != host && n.name() != owner.name()).unwrap();
     let (bad, witness, peer) =
         (Double::of(member, r1, any()), Double::of(r.node("rw"), r1, any()), Double::of(p1, r1, any()));
     check_all_requests(&bad, owner, Party::Member);
@@ -107,13 +107,13 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
     let id = |double: &Double, name: &str| double.list.members.iter().find(|m| m.node.as_str() == name).unwrap().id;
     let epoch = Epoch::from_number(before[3].as_u64().unwrap());
     let others: Vec<Command> = vec![
-        Command::Claim(bad.me),
+        Command::Lead(bad.me),
         Command::Assign { vm, epoch, to: bad.me },
         Command::Seed { vm, epoch, to: bad.me },
         Command::Copy { vm, epoch, to: Some(bad.me) },
         Command::Acknowledged { vm, epoch },
-        Command::Leave { vm, epoch, member: id(&bad, &holder) },
-        Command::ClaimSender { vm, member: id(&bad, &holder), epoch: SenderEpoch::from_number(1), down: true },
+        Command::Leave { vm, epoch, member: id(&bad, &host) },
+        Command::AcquireSender { vm, member: id(&bad, &host), epoch: SenderEpoch::from_number(1), down: true },
     ];
     for command in others {
         let propose = ControlRequest::Propose { request: None, command: Box::new(command.clone()) };
@@ -129,15 +129,15 @@ fn requests_outside_the_callers_role_are_refused_and_logged() {
         Hello::Send { vm, epoch, sender_epoch: SenderEpoch::from_number(u64::MAX >> 1), disks: vec![], known: vec![] };
     let copy = Hello::Copy { vm, epoch };
     for (double, hello) in [(&bad, &send), (&witness, &copy), (&witness, &send), (&peer, &copy)] {
-        let welcome = open_data_session(double, r.node(&holder), hello);
+        let welcome = open_data_session(double, r.node(&host), hello);
         assert!(matches!(&welcome, Ok(Welcome::Refused(refusal)) if refusal.code == "not_allowed"), "{welcome:?}");
     }
-    assert!(open_data_session(&bad, r.node(&holder), &copy).is_err(), "a copy for a host that was not assigned one");
+    assert!(open_data_session(&bad, r.node(&host), &copy).is_err(), "a copy for a host that was not assigned one");
 
     for double_name in [member.name(), "rw"] {
         assert!(count_events(owner, "request_refused", double_name) > 0, "{double_name}: {:?}", owner.events());
     }
-    assert!(count_events(r.node(&holder), "session_refused", "rw") > 0);
+    assert!(count_events(r.node(&host), "session_refused", "rw") > 0);
     check_refusals_are_rate_limited(&peer, owner);
     strangers(&r, owner, member, &bad);
 }

@@ -52,17 +52,17 @@ fn web_demo_with_real_guests_shows_boot_evidence_and_survives_a_site_outage() {
     let mut says = |words: &str| lines.by_ref().inspect(|line| println!("{line}")).any(|line| line.contains(words));
     let is_up = says("(port 80)") && says("Enter cuts the power");
 
-    let run_at = |host: &str, words: &[&str]| {
+    let span_at = |host: &str, words: &[&str]| {
         let sockets = folder.path().read_dir().unwrap().map(|own| own.unwrap().path().join(host).join("landfall.sock"));
         outcome(Command::new(LANDFALL).arg("--socket").args(sockets).args(words))
     };
-    let report = run_at("r1", &["site", "report"]);
+    let report = span_at("r1", &["site", "report"]);
     assert!(is_up, "the demo exited before its web UI was up");
     for host in ["p1", "r1"] {
         eventually(Duration::from_secs(120), "a ready site without findings", || {
-            let status: Value = serde_json::from_str(&run_at(host, &["-o", "json", "site", "status"])?).unwrap();
+            let status: Value = serde_json::from_str(&span_at(host, &["-o", "json", "site", "status"])?).unwrap();
             if status["readiness"][0]["verdict"] == "ready" {
-                run_at(host, &["doctor"])
+                span_at(host, &["doctor"])
             } else {
                 Err(status.to_string())
             }

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 
 use landfall_kit::process::{Cluster, Node, NodeSpec, eventually, pair};
 use landfall_kit::volume::Volume;
-use landfall_replica::image::room::STATE_BYTES;
+use landfall_replica::image::space::STATE_BYTES;
 use serde_json::json;
 
 use crate::debian::{self, Purpose};

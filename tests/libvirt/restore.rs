@@ -3,7 +3,7 @@
 use landfall_kit::process::{Node, eventually, pair_and_enable};
 use landfall_kit::volume::Volume;
 use landfall_replica::image::durable::free_bytes;
-use landfall_replica::image::room::STATE_BYTES;
+use landfall_replica::image::space::STATE_BYTES;
 
 use crate::debian::{self, Purpose};
 use crate::image_pool::{POOL, hang_script, in_pool};

@@ -253,7 +253,7 @@ impl Scenario<'_> {
     fn restore_both_hops(&self) {
         let Self { home, near, far } = self;
         run_cli(home.node(), &format!("site protect --to {R_CAP} --move --extend-to Far --yes"));
-        // An active chain excludes Home as a sender, so the next write can reach Far only through Near.
+        // An active cascade excludes Home as a sender, so the next write can reach Far only through Near.
         far.wait_for_extension("Far to receive from Near", |extension| extension["chain"]["state"] == "active");
         home.write(LAST_WRITE);
         assert_eq!(home.node().cli(["vm", "stop", MAIL])[0]["vm_state"], "stopped");

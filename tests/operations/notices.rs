@@ -28,13 +28,13 @@ fn unreachable_site_triggers_one_alert_mail_with_a_fix_and_another_mail_on_recov
     };
     let mails =
         |words: &str| fs::read_to_string(r.folder().join("sendmail.box")).unwrap_or_default().matches(words).count();
-    let trial = |hook| notify(r1, hook).arg("--test").status().unwrap().success();
-    assert_eq!([trial("/none"), trial("/bin/false"), trial("/bin/true")], [true, false, true]);
+    let test_hook = |hook| notify(r1, hook).arg("--test").status().unwrap().success();
+    assert_eq!([test_hook("/none"), test_hook("/bin/false"), test_hook("/bin/true")], [true, false, true]);
     assert_eq!(mails("To: root\n"), 1, "root gets only the alerts that have no other recipient");
     assert_eq!(r1.try_cli(["settings", "set", "notify_mail=-oQ/tmp"]).unwrap_err().exit, 2);
     r1.cli(["settings", "set", "notify_mail=a@example.com; b@example.com", "notify_after=2s", "--wait"]);
     assert!(
-        trial("/none")
+        test_hook("/none")
             && mails("To: a@example.com, b@example.com\nSubject: [Cluster-R] test notification from r1\n") == 1
     );
 

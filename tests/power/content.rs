@@ -10,7 +10,7 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::seam::{Clock, Time};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::extent::Proof;
-use landfall_replica::image::index::align::{Alignment, Holder};
+use landfall_replica::image::index::align::{Alignment, ReplicaHost};
 use landfall_replica::image::{
     BLOCK_BYTES, Baseline, Budget, Hash, HashIndex, IndexFolder, IndexForm, Proven, Question, Readable, Stretch,
     content_root, scan, scan_part,
@@ -84,8 +84,8 @@ pub fn change_set_of(
             None => {
                 // As the sender does: make the index describe the replica, then scan the blocks that differed.
                 let own = index(&indexes, &target, &content);
-                let mut holder = StoredDisk { store: &mut *store, target: &target };
-                let mut alignment = Alignment::new(&mut holder);
+                let mut host = StoredDisk { store: &mut *store, target: &target };
+                let mut alignment = Alignment::new(&mut host);
                 let mut update = indexes.begin_update(&target, &own)?;
                 while !alignment.step(&mut update, u64::MAX)? {}
                 let root = indexes.keep_update(&target, update)?;
@@ -120,7 +120,7 @@ struct StoredDisk<'a> {
     target: &'a DiskTarget,
 }
 
-impl Holder for StoredDisk<'_> {
+impl ReplicaHost for StoredDisk<'_> {
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
         let answer = |asked: &Question| self.store.hashes(self.target, asked.node_bytes, asked.first, asked.count);
         questions.iter().map(answer).collect()
@@ -135,7 +135,7 @@ impl Readable for Memory {
         self.0.len() as u64
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let zeroes = self.0[offset as usize..(offset + max) as usize].iter().take_while(|byte| **byte == 0).count();
         let hole = zeroes as u64 >= BLOCK_BYTES || zeroes as u64 == max;
         Ok(Stretch { hole, length: if hole { zeroes as u64 } else { (zeroes as u64 + BLOCK_BYTES).min(max) } })

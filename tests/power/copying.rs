@@ -7,12 +7,12 @@ use std::path::Path;
 
 use landfall_kit::power::{PowerDisk, Workload};
 use landfall_proto::Refusal;
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::model::{FailoverId, PointName};
 use landfall_replica::folder::branch::described;
 use landfall_replica::folder::{Import, ReplicaStore};
 
 use crate::matrix::{Fault, every, put};
-use crate::replica::{Acked, Holder, KEEP, vm};
+use crate::replica::{Acked, KEEP, ReplicaHost, vm};
 
 /// The source's points, and the destination's initial content: nothing, points that the source also has, or points that
 /// it no longer has, with or without a branch.
@@ -34,7 +34,7 @@ const LAST_SYNCS: u64 = 5;
 
 struct Copies {
     disk: PowerDisk,
-    holder: Holder,
+    host: ReplicaHost,
     /// The other node's folder.
     from: tempfile::TempDir,
     /// The destination's initial content.
@@ -99,17 +99,17 @@ impl Copies {
         if before > 0 || done.is_ok() {
             let listed = if done.is_ok() { last } else { before };
             let said = Acked { staged: listed, listed };
-            self.holder.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
+            self.host.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
         } else if place.exists() {
             let said = Acked { staged: last, listed: last };
-            self.holder.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
+            self.host.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
         }
         copy(self.from.path(), self.disk.path()).unwrap_or_else(|refusal| panic!("{shown}, again: {refusal}"));
         let mut said = Acked { staged: last, listed: last };
-        self.holder.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}, again: {fault}"));
-        let next = self.holder.receive(self.disk.path(), last + 1, &mut said);
+        self.host.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}, again: {fault}"));
+        let next = self.host.receive(self.disk.path(), last + 1, &mut said);
         next.unwrap_or_else(|refusal| panic!("{shown}, next: {refusal}"));
-        self.holder.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}, next: {fault}"));
+        self.host.check(self.disk.path(), &said).unwrap_or_else(|fault| panic!("{shown}, next: {fault}"));
     }
 
     /// Writes the disk's initial content: nothing, or an older copy.
@@ -124,7 +124,7 @@ impl Copies {
         if name == WITH_BRANCH {
             let mut store = ReplicaStore::open(&place, vm()).unwrap();
             let root = store.manifest().point(3).unwrap().root;
-            store.hold_point(PromotionId(7), PointName { sequence: 3, root }).unwrap();
+            store.hold_point(FailoverId(7), PointName { sequence: 3, root }).unwrap();
         }
         self.branch = branch_images(&place);
         assert_eq!(self.branch.is_empty(), name != WITH_BRANCH);
@@ -132,9 +132,9 @@ impl Copies {
 
     fn case(&mut self, name: &str, last: u64, before: u64) {
         (self.from, self.before) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        self.holder.receive(self.from.path(), last, &mut Acked::default()).unwrap();
+        self.host.receive(self.from.path(), last, &mut Acked::default()).unwrap();
         if before > 0 {
-            self.holder.receive(self.before.path(), before, &mut Acked::default()).unwrap();
+            self.host.receive(self.before.path(), before, &mut Acked::default()).unwrap();
         }
         self.lay(name, before);
         let (changes, syncs) = (self.disk.operations(), self.disk.syncs());
@@ -156,7 +156,7 @@ fn power_cut_during_a_replica_copy_leaves_the_old_content_or_the_complete_copy()
     let (from, before) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut copies = Copies {
         disk,
-        holder: Holder::new(),
+        host: ReplicaHost::new(),
         from,
         before,
         broken_off: 0,
@@ -168,7 +168,7 @@ fn power_cut_during_a_replica_copy_leaves_the_old_content_or_the_complete_copy()
         copies.case(name, last, before);
     }
     let toll = copies.disk.toll();
-    let (faults, broken_off, compared) = (copies.faults, copies.broken_off, copies.holder.compared);
+    let (faults, broken_off, compared) = (copies.faults, copies.broken_off, copies.host.compared);
     println!("{faults} faults, {broken_off} copies interrupted, {compared} points restored and compared; {toll:?}");
     assert!(broken_off > 0 && toll.pages_dropped > 0 && toll.names_dropped > 0, "{toll:?}");
     assert!(u64::from(KEEP) < compared);

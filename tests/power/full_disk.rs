@@ -5,7 +5,7 @@ use landfall_proto::model::PointName;
 use landfall_replica::folder::{OwnPoints, ReplicaStore};
 
 use crate::content;
-use crate::replica::{Acked, Holder, epochs, vm};
+use crate::replica::{Acked, ReplicaHost, epochs, vm};
 
 #[test]
 fn failed_over_vms_recovery_points_are_pruned_on_a_full_disk_despite_unapplied_changes() {
@@ -13,7 +13,7 @@ fn failed_over_vms_recovery_points_are_pruned_on_a_full_disk_despite_unapplied_c
     let scratch = tempfile::tempdir().unwrap();
     for has_tried_to_commit in [false, true] {
         let mut store = ReplicaStore::open(&disk.path().join(has_tried_to_commit.to_string()), vm()).unwrap();
-        Holder::new().receive_into(&mut store, 5, &mut Acked::default()).unwrap();
+        ReplicaHost::new().receive_into(&mut store, 5, &mut Acked::default()).unwrap();
         let start = PointName { sequence: 3, root: store.manifest().point(3).unwrap().root };
         let base = store.state().newest;
         let (set, extents) = content::change_set(scratch.path(), &mut store, base, 7).unwrap();

@@ -8,11 +8,11 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Epoch;
 use landfall_proto::replica_record::ReplicaRecord;
 use landfall_replica::folder::Manifest;
-use landfall_replica::folder::foreign::{check_foreign_folder, claim_folder};
+use landfall_replica::folder::foreign::{check_foreign_folder, take_folder};
 use landfall_replica::folder::record::{read_record, write_record};
 
 use crate::matrix::{Fault, put};
-use crate::replica::{Acked, Holder, epochs, vm};
+use crate::replica::{Acked, ReplicaHost, epochs, vm};
 
 const NEWEST: u64 = 4;
 /// The replica's epoch at the new installation, which is lower than the one in the folder.
@@ -26,12 +26,12 @@ fn record_of(installation: u128) -> ReplicaRecord {
 }
 
 fn import(folder: &Path) -> Result<(), Refusal> {
-    claim_folder(folder, EPOCH)?;
+    take_folder(folder, EPOCH)?;
     write_record(folder, &record_of(2))
 }
 
 /// Asserts that the replica in `location` is whole, and returns true if it has the new record.
-fn check(holder: &mut Holder, location: &Path, shown: &str) -> bool {
+fn check(host: &mut ReplicaHost, location: &Path, shown: &str) -> bool {
     let folder = location.join("replica");
     check_foreign_folder(&folder).unwrap_or_else(|refusal| panic!("{shown}: {refusal}"));
     let record = read_record(&folder, vm()).unwrap_or_else(|refusal| panic!("{shown}: {refusal}"));
@@ -40,19 +40,17 @@ fn check(holder: &mut Holder, location: &Path, shown: &str) -> bool {
     // The new record marks the folder as this installation's, in which the old epoch would lock out every sender.
     let epoch = Manifest::load(&folder.join("manifest")).unwrap().unwrap().epoch;
     assert!(epoch == EPOCH || (!is_new && epoch == epochs().assignment), "{shown}: epoch {epoch}");
-    holder
-        .check(location, &Acked { staged: NEWEST, listed: NEWEST })
-        .unwrap_or_else(|fault| panic!("{shown}: {fault}"));
+    host.check(location, &Acked { staged: NEWEST, listed: NEWEST }).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
     is_new
 }
 
 #[test]
 fn replica_import_survives_a_power_cut_at_every_file_operation() {
     let Some(mut disk) = PowerDisk::mount_or_skip("imports under power cuts") else { return };
-    let mut holder = Holder::new();
+    let mut host = ReplicaHost::new();
     let lost = tempfile::tempdir().unwrap();
     let template = lost.path().join("replica");
-    holder.receive(lost.path(), NEWEST, &mut Acked::default()).unwrap();
+    host.receive(lost.path(), NEWEST, &mut Acked::default()).unwrap();
     write_record(&template, &record_of(1)).unwrap();
 
     let folder = disk.path().join("replica");
@@ -74,12 +72,12 @@ fn replica_import_survives_a_power_cut_at_every_file_operation() {
         let has_finished = import(&folder).is_ok();
         disk.cut(seed);
         disk.restore().unwrap();
-        let is_new = check(&mut holder, disk.path(), &shown);
+        let is_new = check(&mut host, disk.path(), &shown);
         assert!(is_new || !has_finished, "{shown}: a finished import was lost");
         outcomes.push(is_new);
 
         import(&folder).unwrap_or_else(|refusal| panic!("{shown}, again: {refusal}"));
-        assert!(check(&mut holder, disk.path(), &format!("{shown}, again")), "{shown}: the old record remains");
+        assert!(check(&mut host, disk.path(), &format!("{shown}, again")), "{shown}: the old record remains");
     }
     assert!(outcomes.contains(&false) && outcomes.contains(&true), "{outcomes:?}");
 }

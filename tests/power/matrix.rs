@@ -11,7 +11,7 @@ use std::path::Path;
 
 use landfall_kit::power::{PowerDisk, Workload};
 
-use crate::replica::{Acked, Holder};
+use crate::replica::{Acked, ReplicaHost};
 
 /// The commits under test, by point number. Every third point is retained and two older ones are kept, so the number
 /// determines the work that the commit does, which each name describes.
@@ -67,7 +67,7 @@ struct Counts {
 
 struct Matrix {
     disk: PowerDisk,
-    holder: Holder,
+    host: ReplicaHost,
     template: tempfile::TempDir,
     counts: Counts,
 }
@@ -83,7 +83,7 @@ impl Matrix {
             Fault::Sync(nth) => self.disk.fail_sync(nth),
         }
         let mut said = Acked { staged: last - 1, listed: last - 1 };
-        let done = self.holder.receive(self.disk.path(), last, &mut said);
+        let done = self.host.receive(self.disk.path(), last, &mut said);
         self.counts.refused += u64::from(done.is_err());
         match fault {
             Fault::Power(_) => self.counts.cuts += 1,
@@ -93,26 +93,26 @@ impl Matrix {
         self.disk.cut(seed + 1);
         self.disk.restore().unwrap();
         let folder = self.disk.path();
-        self.holder.check(folder, &said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
-        let next = self.holder.receive(folder, last + 1, &mut said);
+        self.host.check(folder, &said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
+        let next = self.host.receive(folder, last + 1, &mut said);
         next.unwrap_or_else(|refusal| panic!("{shown}, next: {refusal}"));
         assert_eq!(said.listed, last + 1, "{shown}");
-        self.holder.check(folder, &said).unwrap_or_else(|fault| panic!("{shown}, next: {fault}"));
+        self.host.check(folder, &said).unwrap_or_else(|fault| panic!("{shown}, next: {fault}"));
     }
 
     fn case(&mut self, name: &str, last: u64) {
         self.template = tempfile::tempdir().unwrap();
         fs::create_dir(self.template.path().join("replica")).unwrap();
-        self.holder.receive(self.template.path(), last - 1, &mut Acked::default()).unwrap();
+        self.host.receive(self.template.path(), last - 1, &mut Acked::default()).unwrap();
         put(&self.template.path().join("replica"), self.disk.path());
         let (changes, syncs) = (self.disk.operations(), self.disk.syncs());
-        self.holder.receive(self.disk.path(), last, &mut Acked::default()).unwrap();
+        self.host.receive(self.disk.path(), last, &mut Acked::default()).unwrap();
         let (changes, syncs) = (self.disk.operations() - changes, self.disk.syncs() - syncs);
         println!("{name}: {changes} changes of the disk, {syncs} syncs among them");
         assert!(syncs > 5 && changes > syncs, "{name}");
         (self.counts.changes, self.counts.syncs) = (self.counts.changes + changes, self.counts.syncs + syncs);
         // Each part of a transfer goes through the same steps as a commit.
-        let commits = 1 + self.holder.parts;
+        let commits = 1 + self.host.parts;
         (1..=changes).step_by(every(CHANGES_SHORT * commits)).for_each(|at| self.one(name, last, Fault::Power(at)));
         (1..=syncs).step_by(every(SYNCS_SHORT)).for_each(|nth| self.one(name, last, Fault::Sync(nth)));
     }
@@ -131,8 +131,8 @@ fn recovery_points_stay_restorable_after_power_cut_or_failed_fsync_in_a_batched_
 fn run(cases: &[(&str, u64)], parts: u64) {
     let Some(disk) = PowerDisk::mount_or_skip("the crash matrix") else { return };
     let template = tempfile::tempdir().unwrap();
-    let mut matrix = Matrix { disk, holder: Holder::new(), template, counts: Counts::default() };
-    matrix.holder.parts = parts;
+    let mut matrix = Matrix { disk, host: ReplicaHost::new(), template, counts: Counts::default() };
+    matrix.host.parts = parts;
     for (name, last) in cases {
         matrix.case(name, *last);
     }
@@ -141,7 +141,7 @@ fn run(cases: &[(&str, u64)], parts: u64) {
         "crash matrix: {changes} changes and {syncs} syncs in {} cases; {cuts} power cuts and {failed_syncs} failed \
          syncs, {refused} commits broken off, {} points restored and compared; {toll:?}",
         cases.len(),
-        matrix.holder.compared
+        matrix.host.compared
     );
     assert!(*refused > 0 && toll.pages_dropped > 0 && toll.pages_torn > 0 && toll.names_dropped > 0, "{toll:?}");
 }

@@ -13,7 +13,7 @@ use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
 use landfall_proto::model::{DiskSpec, PointName, Round, VmSpec};
 use landfall_replica::home::restore::Recovering;
 use landfall_replica::home::sources::{differing_blocks, index_hashes};
-use landfall_replica::home::{Holder, HomeDisks, Scope};
+use landfall_replica::home::{HomeDisks, ReplicaHost, Scope};
 use landfall_replica::image::{Image, ImageFormat, IndexFolder, IndexForm, Readable, Source, durable};
 
 const BYTES: usize = 256 << 10;
@@ -65,7 +65,7 @@ impl Indexed {
     }
 }
 
-impl Holder for &Indexed {
+impl ReplicaHost for &Indexed {
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal> {
         let index = indexes_in(self.folder.path())?.find(&vda(), &self.root)?.unwrap();
         let source = Source::open(&image_in(self.folder.path()))?;
@@ -101,7 +101,7 @@ struct States {
 impl States {
     /// Completes the remaining work, as the agent does after each start.
     fn write(&self, folder: &Path, way: Way, attempt: u32) -> Result<(), Refusal> {
-        let (mut disks, mut holder, point) = (open(folder)?, &self.target, self.target.point());
+        let (mut disks, mut host, point) = (open(folder)?, &self.target, self.target.point());
         let log = folder.join("log");
         match way {
             _ if disks.is_checked() || disks.holds().is_some() => {}
@@ -109,11 +109,11 @@ impl States {
                 if disks.content(&vda()) != Some(self.stopped.root) {
                     disks.assume(&image_in(folder), self.running.root, &indexes_in(self.running.folder.path())?)?;
                     disks.begin_round(point.clone(), Scope::Whole, log.clone())?;
-                    disks.fetch(&mut holder, &mut |_| Ok(()))?;
+                    disks.fetch(&mut host, &mut |_| Ok(()))?;
                 }
                 disks.assume(&image_in(folder), self.stopped.root, &indexes_in(self.stopped.folder.path())?)?;
                 disks.confirm(&vda())?;
-                disks.fetch_late(&point, &mut holder)?;
+                disks.fetch_late(&point, &mut host)?;
             }
             _ if disks.disk(&vda()).is_some() => {}
             Way::NewImage => {
@@ -135,7 +135,7 @@ impl States {
                     log.clone(),
                 )?;
             }
-            disks.fetch(&mut holder, &mut |_| Ok(()))?;
+            disks.fetch(&mut host, &mut |_| Ok(()))?;
             disks.check()?;
         }
         panic!("the rounds make no progress")

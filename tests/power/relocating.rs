@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use landfall_kit::power::{PowerDisk, Workload};
 use landfall_proto::Refusal;
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::model::{FailoverId, PointName};
 use landfall_replica::folder::branch::described;
 use landfall_replica::folder::relocation::{Relocation, RelocationStep, clean_up, has_arrived};
 use landfall_replica::folder::{ReplicaStore, leftover};
 
 use crate::matrix::{Fault, every};
-use crate::replica::{Acked, Holder, vm};
+use crate::replica::{Acked, ReplicaHost, vm};
 
 /// The newest point before the move, and the older one on which the branch is based.
 const NEWEST: u64 = 4;
@@ -27,7 +27,7 @@ const LAST_CHANGES: u64 = 40;
 
 struct Moves {
     disk: PowerDisk,
-    holder: Holder,
+    host: ReplicaHost,
     old: PathBuf,
     new: PathBuf,
     /// The faults after which the replica was in the old folder, and in the new one.
@@ -49,10 +49,10 @@ impl Moves {
             fs::create_dir(location).unwrap();
             File::open(location.parent().unwrap()).unwrap().sync_all().unwrap();
         }
-        self.holder.receive(&self.old, NEWEST, &mut Acked::default()).unwrap();
+        self.host.receive(&self.old, NEWEST, &mut Acked::default()).unwrap();
         let mut store = ReplicaStore::open(&self.old.join("replica"), vm()).unwrap();
         let root = store.manifest().point(BRANCH_BASE).unwrap().root;
-        store.hold_point(PromotionId(7), PointName { sequence: BRANCH_BASE, root }).unwrap();
+        store.hold_point(FailoverId(7), PointName { sequence: BRANCH_BASE, root }).unwrap();
         branch_images(store.folder())
     }
 
@@ -72,14 +72,14 @@ impl Moves {
             while relocation.copy_some()?.is_some() {}
             assert_eq!(relocation.next_step(&store)?, RelocationStep::Switch);
             relocation.switch(&mut store)?;
-            self.holder.receive_into(&mut store, NEWEST + 1, said)?;
+            self.host.receive_into(&mut store, NEWEST + 1, said)?;
         }
         clean_up(&to, &from, vm())
     }
 
     fn check(&mut self, said: &Acked, images: &[Vec<u8>], shown: &str) {
         let location = if self.has_arrived() { self.new.clone() } else { self.old.clone() };
-        self.holder.check(&location, said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
+        self.host.check(&location, said).unwrap_or_else(|fault| panic!("{shown}: {fault}"));
         assert!(branch_images(&location.join("replica")) == images, "{shown}: the branch has changed");
     }
 
@@ -113,7 +113,7 @@ fn cut_every_step(test: &str, is_destination: bool) {
     let mut locations = [disk.path().join("storage"), other.path().join("storage")];
     locations.rotate_left(usize::from(is_destination));
     let [old, new] = locations;
-    let mut moves = Moves { disk, holder: Holder::new(), old, new, stayed: 0, arrived: 0 };
+    let mut moves = Moves { disk, host: ReplicaHost::new(), old, new, stayed: 0, arrived: 0 };
     assert!(!moves.prepare().is_empty());
     let (changes, syncs) = (moves.disk.operations(), moves.disk.syncs());
     moves.relocate(&mut Acked::default()).unwrap();

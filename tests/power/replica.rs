@@ -42,7 +42,7 @@ pub struct Acked {
 }
 
 /// A replica host that receives successive points.
-pub struct Holder {
+pub struct ReplicaHost {
     scratch: tempfile::TempDir,
     /// Points committed over all disks.
     committed: u64,
@@ -54,7 +54,7 @@ pub struct Holder {
     pub parts: u64,
 }
 
-impl Holder {
+impl ReplicaHost {
     pub fn new() -> Self {
         Self { scratch: tempfile::tempdir().unwrap(), committed: 0, compared: 0, keep: KEEP, parts: 0 }
     }
@@ -99,7 +99,7 @@ impl Holder {
     }
 }
 
-impl Workload for Holder {
+impl Workload for ReplicaHost {
     type Acknowledged = Acked;
 
     fn write(&mut self, folder: &Path, _: &mut ChaCha12Rng, said: &mut Acked) {
@@ -175,35 +175,35 @@ fn under_cuts(seed: u64, unsynced: Unsynced) -> PowerCuts {
 
 #[test]
 fn every_listed_point_survives_power_cuts() {
-    survives("every_listed_point_survives_power_cuts", Holder::new());
+    survives("every_listed_point_survives_power_cuts", ReplicaHost::new());
 }
 
 #[test]
 fn point_overwritten_in_place_survives_power_cuts() {
-    survives("point_overwritten_in_place_survives_power_cuts", Holder { keep: 0, ..Holder::new() });
+    survives("point_overwritten_in_place_survives_power_cuts", ReplicaHost { keep: 0, ..ReplicaHost::new() });
 }
 
-fn survives(test: &str, mut holder: Holder) {
-    let run = under_cuts(SEED, Unsynced::Nothing).run(test, &mut holder);
+fn survives(test: &str, mut host: ReplicaHost) {
+    let run = under_cuts(SEED, Unsynced::Nothing).run(test, &mut host);
     let Some(survived) = run.unwrap() else { return };
-    println!("{} points committed, {} compared, {survived:?}", holder.committed, holder.compared);
+    println!("{} points committed, {} compared, {survived:?}", host.committed, host.compared);
     assert_eq!(survived.cuts, crate::cuts(), "{survived:?}");
     assert!(survived.toll.pages_dropped > 0 && survived.toll.pages_torn > 0, "{survived:?}");
     assert!(survived.toll.names_dropped > 0, "{survived:?}");
-    assert!(holder.committed > crate::cuts() && holder.compared >= crate::cuts(), "one point at least after each cut");
+    assert!(host.committed > crate::cuts() && host.compared >= crate::cuts(), "one point at least after each cut");
 }
 
 #[test]
 fn every_listed_point_survives_power_cuts_on_ext4() {
     // The kernel decides what is unsynced at a cut, and one round may tear no page. Every round must hold.
     for seed in SEED..SEED + ROUNDS_MAX {
-        let mut holder = Holder::new();
+        let mut host = ReplicaHost::new();
         let cuts =
             PowerCuts { on: Medium::Ext4, cuts: crate::cuts_under_ext4(), ..under_cuts(seed, Unsynced::Nothing) };
-        let run = cuts.run("every_listed_point_survives_power_cuts_on_ext4", &mut holder);
+        let run = cuts.run("every_listed_point_survives_power_cuts_on_ext4", &mut host);
         let Some(survived) = run.unwrap() else { return };
-        println!("{} points committed, {} compared, {survived:?}", holder.committed, holder.compared);
-        assert!(holder.committed > crate::cuts_under_ext4() && holder.compared > crate::cuts_under_ext4());
+        println!("{} points committed, {} compared, {survived:?}", host.committed, host.compared);
+        assert!(host.committed > crate::cuts_under_ext4() && host.compared > crate::cuts_under_ext4());
         if survived.toll.pages_dropped > 0 && survived.toll.pages_torn > 0 {
             return;
         }
@@ -222,7 +222,7 @@ fn omitting_any_kind_of_sync_loses_a_point_in_a_power_cut() {
     for unsynced in [file("staged.log"), file(".qcow2"), file(".hashlog"), file("manifest"), Unsynced::Folders] {
         let found = (SEED..SEED + ROUNDS_MAX).find_map(|seed| {
             let cuts = under_cuts(seed, unsynced.clone());
-            match cuts.run("omitting_any_kind_of_sync_loses_a_point_in_a_power_cut", &mut Holder::new()) {
+            match cuts.run("omitting_any_kind_of_sync_loses_a_point_in_a_power_cut", &mut ReplicaHost::new()) {
                 Ok(None) => Some(String::new()),
                 Ok(Some(_)) => None,
                 Err(fault) => Some(fault),

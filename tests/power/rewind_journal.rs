@@ -14,10 +14,10 @@ use landfall_replica::folder::pins::Wants;
 use rand_chacha::ChaCha12Rng;
 
 use crate::content;
-use crate::replica::{Acked, Holder, vm};
+use crate::replica::{Acked, ReplicaHost, vm};
 
 /// The journal is pruned after this many rewind points.
-const TICKS: u64 = 8;
+const REWIND_POINTS: u64 = 8;
 
 #[derive(Debug)]
 struct Rewind;
@@ -36,19 +36,19 @@ fn newest(store: &ReplicaStore) -> u64 {
     store.manifest().newest().map_or(0, |point| point.sequence)
 }
 
-fn make(store: &mut ReplicaStore, tick: u64) -> Result<(), Refusal> {
-    store.begin_replay(tick)?.map_or(Ok(()), |replay| store.list_replayed(replay.run()?))
+fn make(store: &mut ReplicaStore, sequence: u64) -> Result<(), Refusal> {
+    store.begin_replay(sequence)?.map_or(Ok(()), |replay| store.list_replayed(replay.run()?))
 }
 
-struct Trailing(Holder);
+struct Journaling(ReplicaHost);
 
-impl Trailing {
+impl Journaling {
     fn receive(&mut self, folder: &Path, said: &mut Acked) -> Result<(), Refusal> {
         let mut store = open(folder)?;
         loop {
             let last = newest(&store);
-            match last % TICKS {
-                0 => store.trail()?.legs.iter().try_for_each(|leg| leg.give_way(UnixMillis(1)))?,
+            match last % REWIND_POINTS {
+                0 => store.journal()?.segments.iter().try_for_each(|segment| segment.give_way(UnixMillis(1)))?,
                 3 | 6 => make(&mut store, last - 1)?,
                 _ => {}
             }
@@ -57,7 +57,7 @@ impl Trailing {
     }
 }
 
-impl Workload for Trailing {
+impl Workload for Journaling {
     type Acknowledged = Acked;
 
     fn write(&mut self, folder: &Path, _: &mut ChaCha12Rng, said: &mut Acked) {
@@ -67,21 +67,22 @@ impl Workload for Trailing {
     fn check(&mut self, folder: &Path, said: &Acked) -> Result<(), String> {
         let mut store = open(folder).map_err(|refusal| refusal.to_string())?;
         let (last, all) = (newest(&store), Window { from: UnixMillis(0), to: UnixMillis(u64::MAX), rows: ROWS_MAX });
-        let rows = store.trail().unwrap().figures(all, &store.sound_points(), u64::MAX).rows;
-        let ticks: Vec<u64> = rows.iter().map(|row| row.sequence).collect();
+        let rows = store.journal().unwrap().figures(all, &store.sound_points(), u64::MAX).rows;
+        let points: Vec<u64> = rows.iter().map(|row| row.sequence).collect();
         if store.fault().is_some()
             || last < said.listed
-            || !ticks.ends_with(&Vec::from_iter(last - last % TICKS + 1..=last))
+            || !points.ends_with(&Vec::from_iter(last - last % REWIND_POINTS + 1..=last))
         {
-            return Err(format!("{said:?} and {:?} at point {last}, with the ticks {ticks:?}", store.fault()));
+            return Err(format!("{said:?} and {:?} at point {last}, with the ticks {points:?}", store.fault()));
         }
-        for tick in ticks {
+        for rewind_point in points {
             let exported = tempfile::tempdir().unwrap();
-            let pinned = make(&mut store, tick).and_then(|()| store.pin(Some(tick)));
+            let pinned = make(&mut store, rewind_point).and_then(|()| store.pin(Some(rewind_point)));
             let report = pinned.and_then(|pinned| pinned.export(exported.path(), &mut |_| Ok(())));
-            let files = report.map_err(|refusal| format!("tick {tick} is listed but incomplete: {refusal}"))?.files;
-            if !files.iter().map(|file| std::fs::read(file).unwrap()).eq(content::at_point(tick)) {
-                return Err(format!("tick {tick} is not what was sent"));
+            let files =
+                report.map_err(|refusal| format!("tick {rewind_point} is listed but incomplete: {refusal}"))?.files;
+            if !files.iter().map(|file| std::fs::read(file).unwrap()).eq(content::at_point(rewind_point)) {
+                return Err(format!("tick {rewind_point} is not what was sent"));
             }
             self.0.compared += 1;
         }
@@ -92,7 +93,7 @@ impl Workload for Trailing {
 #[test]
 fn journaled_recovery_points_survive_power_cuts_only_if_the_journal_is_fsynced() {
     let cuts = |unsynced| PowerCuts { cuts: crate::cuts(), operations: 1..=700, unsynced, ..PowerCuts::thirty(46) };
-    let (test, mut trailing) = ("every tick survives the cuts", Trailing(Holder::new()));
+    let (test, mut trailing) = ("every tick survives the cuts", Journaling(ReplicaHost::new()));
     let Some(survived) = cuts(Unsynced::Nothing).run(test, &mut trailing).unwrap() else { return };
     assert!(survived.toll.names_dropped > 0 && trailing.0.compared > crate::cuts(), "{survived:?}");
     assert!(cuts(Unsynced::Files(".ticks".to_owned())).run(test, &mut trailing).is_err());

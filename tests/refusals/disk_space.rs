@@ -8,7 +8,7 @@ use landfall_kit::content::random_bytes;
 use landfall_kit::process::{Cluster, Node, VmFolder, eventually, pair};
 use landfall_kit::say_skipped;
 use landfall_replica::folder::reclaim::MergeSizes;
-use landfall_replica::image::room::{self, Allowance, StateRoom};
+use landfall_replica::image::space::{self, Allowance, StateReserve};
 
 use crate::small_disk::{Small, newest, start};
 use crate::{LONG, SOON, cluster};
@@ -79,22 +79,22 @@ fn concurrent_disk_reservations_never_overlap_or_use_space_kept_for_cluster_stat
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path();
     let Some(_small) = small(path) else { return };
-    let _state = StateRoom::keep(&path.join("data")).unwrap();
-    assert_eq!(room::available(path), Ok(32 * MIB));
+    let _state = StateReserve::keep(&path.join("data")).unwrap();
+    assert_eq!(space::available(path), Ok(32 * MIB));
     let mut granted: Vec<_> = std::thread::scope(|scope| {
-        let writers: Vec<_> = (0..8).map(|_| scope.spawn(|| room::reserve(path, "a fold", 10 * MIB))).collect();
+        let writers: Vec<_> = (0..8).map(|_| scope.spawn(|| space::reserve(path, "a fold", 10 * MIB))).collect();
         writers.into_iter().filter_map(|writer| writer.join().unwrap().ok()).collect()
     });
     assert_eq!(granted.len(), 3);
-    let refusal = room::reserve(path, "a fold", 3 * MIB).unwrap_err();
+    let refusal = space::reserve(path, "a fold", 3 * MIB).unwrap_err();
     assert!(refusal.message.contains("MiB free, but a fold needs 3.0 MiB, and 128.0 MiB are reserved"), "{refusal}");
     assert!(Allowance::new(path, "a copy").unwrap().take(3 * MIB).is_err());
 
     fs::write(path.join("fold"), vec![1; 4 << 20]).unwrap();
     granted[0].written(4 * MIB);
-    assert_eq!(room::available(path), Ok(2 * MIB));
+    assert_eq!(space::available(path), Ok(2 * MIB));
     granted.clear();
-    assert_eq!(room::balance(path).unwrap().reserved, 0);
+    assert_eq!(space::balance(path).unwrap().reserved, 0);
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn recovery_points_made_after_failover_are_pruned_on_low_space_and_resume_once_s
 
     storage.leave(0);
     eventually(LONG, "the alert", || host.call(["doctor"]).stdout.contains("of recovery points created since"));
-    assert!(room::available(&host.storage_path()).unwrap() > 12 * MIB);
+    assert!(space::available(&host.storage_path()).unwrap() > 12 * MIB);
     assert!(format!("{:?}", host.events()).contains("points_gave_way"));
     wait_for_content(host, "work", &labelled);
     assert!(newest(host) > last && has_copies() && fs::read(&disk).unwrap() == content);
@@ -211,7 +211,7 @@ fn failback_without_enough_space_is_warned_of_early_and_refused_without_changes(
     let [Some(pool), Some(storage)] = folders.each_ref().map(|path| small(path)) else { return };
     let [pool_name, storage_name] = folders.each_ref().map(|path| path.to_string_lossy());
     let disks = protect(&p, &r, ["db", "web"]);
-    let no_room = |node: &Node, words: &[&str]| {
+    let no_space = |node: &Node, words: &[&str]| {
         eventually(LONG, "the refusal", || {
             let failure = node.try_cli([&["site"], words, &["--yes"]].concat()).unwrap_err();
             if failure.code == "no_room" { Ok(failure.message) } else { Err(failure.to_string()) }
@@ -230,7 +230,7 @@ fn failback_without_enough_space_is_warned_of_early_and_refused_without_changes(
     // Each has disk space for one VM.
     pool.leave(18 * MIB);
     storage.leave(32 * MIB);
-    let message = no_room(r1, &["failback"]);
+    let message = no_space(r1, &["failback"]);
     assert!(message.contains(&*pool_name) && message.contains(&*storage_name), "{message}");
     assert_eq!(fs::read_dir(&folders[1]).unwrap().filter(|one| one.as_ref().unwrap().path().is_dir()).count(), 0);
     assert!(r1.try_cli(["site", "report"]).is_err(), "a run has begun");
@@ -362,6 +362,6 @@ fn default_kept_points_from_before_a_failover_are_pruned_for_the_guest() {
 
     storage.leave(2 * MIB);
     eventually(LONG, "the alert", || r1.call(["doctor"]).stdout.contains("kept_points_pruned"));
-    eventually(LONG, "space for the guest", || room::available(&storage_path).unwrap() > 12 * MIB);
+    eventually(LONG, "space for the guest", || space::available(&storage_path).unwrap() > 12 * MIB);
     assert!(!kept_points(r1).contains(&oldest) && fs::read(image).unwrap() == content);
 }

@@ -112,11 +112,11 @@ fn disk_changes_too_large_for_the_data_dir_neither_crash_the_agent_nor_corrupt_i
     wait_for_content(r.first(), &disk);
 }
 
-/// Waits until the newest point at `holder` has the content of `disk`.
-fn wait_for_content(holder: &Node, disk: &Path) {
+/// Waits until the newest point at `host` has the content of `disk`.
+fn wait_for_content(host: &Node, disk: &Path) {
     let wanted = blake3::hash(&fs::read(disk).unwrap());
     let manifest =
-        holder.storage_path().join(holder.cli(["vm", "show", "work"])["uuid"].as_str().unwrap()).join("manifest");
+        host.storage_path().join(host.cli(["vm", "show", "work"])["uuid"].as_str().unwrap()).join("manifest");
     eventually(LONG, "a point with the changes", || {
         let newest = Manifest::load(&manifest).unwrap().and_then(|mut manifest| manifest.points.pop());
         newest.is_some_and(|point| wanted == point.disks[0].root.0)

@@ -46,11 +46,12 @@ async fn cut(seed: u64, how: Cut) -> String {
     // All nodes follow the same leader and have applied its claim.
     let agreed = |world: &World| {
         let Some(owner) = world.owner() else { return false };
-        let claim = world.node(owner).state().cluster.claim.as_ref().map(|claim| claim.term);
+        let leadership = world.node(owner).state().cluster.leadership.as_ref().map(|leadership| leadership.term);
         (0..NODES).all(|at| {
             let node = world.node(at);
             let leader = node.consensus.status().leader;
-            leader == Some(world.node(owner).me) && node.state().cluster.claim.as_ref().map(|claim| claim.term) == claim
+            leader == Some(world.node(owner).me)
+                && node.state().cluster.leadership.as_ref().map(|leadership| leadership.term) == leadership
         })
     };
     let took = world.until("agreement on an owner", OWNER_DEADLINE, agreed).await;

@@ -73,14 +73,18 @@ struct Seen {
 impl Seen {
     fn of(node: &Node) -> Self {
         let (state, status) = (node.state(), node.consensus.status());
-        let claim = state.cluster.claim.as_ref().map(|claim| format!("claim of {} is {}", claim.member, claim.term));
+        let leadership = state
+            .cluster
+            .leadership
+            .as_ref()
+            .map(|leadership| format!("claim of {} is {}", leadership.member, leadership.term));
         let members: Vec<String> =
             state.cluster.members.values().map(|member| format!("{}={}", member.id, member.node)).collect();
         let ids = |ids: &std::collections::BTreeSet<_>| {
             ids.iter().map(ToString::to_string).collect::<Vec<String>>().join(" ")
         };
         Self {
-            claim: claim.unwrap_or_default(),
+            claim: leadership.unwrap_or_default(),
             leader: format!("vote term {}, leader {:?}", status.vote_term, status.leader.map(|leader| leader.number())),
             members: format!("members [{}]", members.join(" ")),
             voters: format!("voters [{}], learners [{}]", ids(&status.voters), ids(&status.learners)),

@@ -258,7 +258,7 @@ impl World {
     /// Whether `site` asks the other two for their claims.
     pub fn asks_for_claims(&self, site: Site, rules: Rules) -> bool {
         let row = if matches!(site, Home) { self.sites.home.row } else { self.replica(site).row };
-        rules.has(Rule::RowOutlivesChain) || row != Row::Off
+        rules.has(Rule::RowOutlivesCascade) || row != Row::Off
     }
 
     fn restore(&mut self, site: Site) -> Option<()> {

@@ -12,7 +12,7 @@
 //! - The inner steps of a planned failover and of a hand-back, each of which is one step here.
 //! - Refusals that rest on a fresh claim. Silence or `--force` gets past them, so no property may depend on them.
 //! - Reversal, adoption, `vm disable`, `vm restore`, failovers from older points, and `site protect` at Near or Far.
-//! - `cluster recover` at Near or Far, backups from before the chain, suspicion (R17), and a Home or Near that lies.
+//! - `cluster recover` at Near or Far, backups from before the cascade, suspicion (R17), and a Home or Near that lies.
 //! - The data at Home and Near, which the rules for two sites protect. A restored Home sends without waiting here.
 //! - More than one late message at a time, apart from Home's requests to end failovers.
 

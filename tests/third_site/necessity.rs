@@ -41,7 +41,7 @@ cases! {
     ClearedMarkHolds: OUTAGE, 2, None => SilentLoss;
     HandBackClearsMark: BOTH_FAILED_OVER, 0, None => Stuck;
 
-    RowOutlivesChain: OUTAGE, 1, None => UnreportedSplitBrain;
+    RowOutlivesCascade: OUTAGE, 1, None => UnreportedSplitBrain;
     SameClaim: STEADY, 3, Delays => FalseAlert;
 
     BarPerSite: BOTH_FAILED_OVER, 1, None => LoserMayStart;

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Near forwards its newest point, also while the VM is failed over there. Far keeps an ordinary replica of Home. Home
-//! repeats its *row* to both sites, and the last message wins. The row says whether the chain is active, inactive or
+//! repeats its *row* to both sites, and the last message wins. The row says whether the cascade is active, inactive or
 //! off. Home's *destination* is the site that it sends to: Near, or Far after a move or a choice.
 //!
 //! A site *claims* a VM that runs there or is failed over there. Claims raise alerts, and bar or stop nothing. A site
@@ -28,7 +28,7 @@
 //! | No version can run | Fail over at the destination, or else at the other site |
 //! | One failover, at the destination, and nothing else runs or bars | `site failback` |
 //! | Any other failover or bar | `site resolve` at Home; if Home is lost, at the site that loses |
-//! | The destination is Far or lost, or the chain is off | `site protect --move` |
+//! | The destination is Far or lost, or the cascade is off | `site protect --move` |
 //! | Far is still marked | `site resolve` at Far |
 //! | Far lies | `peer remove Far` at both other sites, then the above |
 
@@ -39,9 +39,9 @@ pub enum Rule {
     /// Far accepts marks and change sets from Near while its row is active, and change sets from Home while it is
     /// inactive.
     OneSender,
-    /// A change of destination deactivates the chain. Home activates it once Near has acknowledged a new point.
+    /// A change of destination deactivates the cascade. Home activates it once Near has acknowledged a new point.
     ActivateAfterPoint,
-    /// A choice at Home that changes the destination deactivates the chain too.
+    /// A choice at Home that changes the destination deactivates the cascade too.
     ChoiceDeactivates,
     /// Far deactivates its own row when it hands the VM back.
     HandBackDeactivates,
@@ -81,7 +81,7 @@ pub enum Rule {
 
     // Claims.
     /// A site keeps its row, and keeps asking the other two for their claims, after `--extend-to off`.
-    RowOutlivesChain,
+    RowOutlivesCascade,
     /// A site alerts if another claims the VM, and its own claim after the answer is the same start or failover as
     /// before the question.
     SameClaim,

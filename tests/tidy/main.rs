@@ -245,7 +245,7 @@ fn every_module_has_a_doc_comment_and_a_specific_name() {
 #[test]
 fn only_the_cluster_state_code_reads_the_failover_tables_directly() {
     hold(&rules::failover_tables(&Tree::here()));
-    assert_eq!(rules::failover_tables(&planted("agent/src/a.rs", "state.promotions.get(&vm)")).len(), 1);
+    assert_eq!(rules::failover_tables(&planted("agent/src/a.rs", "state.failovers.get(&vm)")).len(), 1);
     assert!(rules::failover_tables(&planted("agent/src/a.rs", "primary.rivals.is_empty()")).is_empty());
 }
 

@@ -4,7 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 use crate::tree::{Tree, Trespass, names};
 
-/// The code's words for a host, a rewind point and a part of a trail.
+/// The code's words for a host, a rewind point and a journal segment.
 const WORDS_OF_THE_CODE: [&str; 6] = ["node", "nodes", "tick", "ticks", "leg", "legs"];
 /// The page that translates them.
 const GLOSSARY: &str = "docs/reference/glossary.md";

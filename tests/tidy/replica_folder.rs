@@ -11,7 +11,7 @@ const SRC: &str = "agent/replica/src/";
 
 /// Each module imports and calls only those after it. `folder/mod.rs` describes them.
 const ORDER: &str = "foreign forwarded copying opening replacement failovers rewind verifying reclaim receiving retention store \
-                     merging branches intake damage trail core reading chains \
+                     merging branches intake damage journal core reading chains \
                      record leftover open_check identity pins manifest layout";
 
 fn rank(module: &str) -> Option<usize> {

@@ -21,7 +21,7 @@ const ORDER: [&str; 12] = [
 ];
 
 fn replicas_order(tree: &Tree) -> Vec<Trespass> {
-    import_order(tree, &["replica_host", "replicas"], &ORDER)
+    import_order(tree, "agent/src/", &["replica_host", "replicas"], &ORDER)
 }
 
 #[test]

@@ -83,8 +83,8 @@ const STATE_ORDER: [&str; 16] = [
 /// The parts of `store/src/state/vms`. Each imports only those after it.
 const FACTS_ORDER: [&str; 12] = [
     "operation",
-    "replica",
     "third_site",
+    "replica",
     "outgoing",
     "origin",
     "history",
@@ -462,7 +462,7 @@ pub fn is_test(path: &str) -> bool {
 }
 
 /// The tables of the committed state that hold a VM's failover.
-const FAILOVER_TABLES: [&str; 6] = ["promotions", "departures", "rivals", "returns", "tests", "unknown_rights"];
+const FAILOVER_TABLES: [&str; 6] = ["failovers", "departures", "rivals", "returns", "tests", "unknown_rights"];
 
 pub fn failover_tables(tree: &Tree) -> Vec<Trespass> {
     let mut breaches = Vec::new();
@@ -470,8 +470,8 @@ pub fn failover_tables(tree: &Tree) -> Vec<Trespass> {
         tree.sources("agent/src/").chain(tree.sources("agent/decide/")).filter(|(path, _)| !is_test(path))
     {
         for (number, line) in code_lines(without_tests(text)) {
-            // A primary has a field `rivals` of its own.
-            let line = line.replace("primary.rivals", "");
+            // A primary and the result of a storage removal have fields with the same names.
+            let line = line.replace("primary.rivals", "").replace("result.failovers", "");
             let reads = |table: &&&str| line.split('.').skip(1).any(|rest| rest == **table);
             let found = FAILOVER_TABLES.iter().find(reads);
             breaches.extend(found.map(|table| Trespass::new(path, number, format!("reads {table}: use State::vm"))));

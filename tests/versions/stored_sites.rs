@@ -118,9 +118,9 @@ impl Sites {
     fn wait_for_point(&self, vm: &str, expected: &[u8]) {
         eventually(LONG, &format!("a point of {vm} with the expected data"), || {
             let folder = tempfile::tempdir().unwrap();
-            let holder = self.r.first().try_cli(["vm", "locate", vm]).map_err(|failure| failure.to_string())?;
+            let host = self.r.first().try_cli(["vm", "locate", vm]).map_err(|failure| failure.to_string())?;
             let export = ["point", "export", vm, folder.path().to_str().unwrap()];
-            self.r.node(holder["node"].as_str().unwrap()).try_cli(export).map_err(|failure| failure.to_string())?;
+            self.r.node(host["node"].as_str().unwrap()).try_cli(export).map_err(|failure| failure.to_string())?;
             (fs::read(folder.path().join("vda.raw")).unwrap() == expected).then_some(()).ok_or("other data".to_owned())
         });
     }

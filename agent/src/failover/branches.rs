@@ -8,13 +8,13 @@ use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::{PromotionId, Replica};
+use landfall_proto::model::{FailoverId, Replica};
 use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
 use landfall_replica::folder::branch::{Branch, described, described_in, remove_from};
 use landfall_replica::folder::closing::Host;
+use landfall_replica::folder::instance::has_failovers;
 use landfall_replica::folder::overwritten::marked_in;
 use landfall_replica::folder::removal::VmFolder;
-use landfall_replica::folder::run::has_failovers;
 use landfall_vm::instant::Note;
 
 use crate::codes;
@@ -36,13 +36,13 @@ impl Replicas {
         self.locations.candidate_folders(vm).into_iter().map(|(_, folder)| folder).collect()
     }
 
-    pub(super) async fn find_branch(&self, vm: VmId, id: PromotionId) -> Result<Option<Branch>, Refusal> {
+    pub(super) async fn find_branch(&self, vm: VmId, id: FailoverId) -> Result<Option<Branch>, Refusal> {
         let folders = self.folders(vm);
         blocking(move || Ok(folders.iter().flat_map(|folder| described(folder)).find(|branch| branch.id == id))).await
     }
 
     /// Returns a branch with its replica. Fails if a VM uses the branch's files, and so might be writing them.
-    async fn unused_branch(&self, vm: VmId, id: PromotionId) -> Result<(Branch, Replica, Host), Refusal> {
+    async fn unused_branch(&self, vm: VmId, id: FailoverId) -> Result<(Branch, Replica, Host), Refusal> {
         let branch = self.find_branch(vm, id).await?.ok_or_else(|| Refusal::not_found("branch", &id.to_string()))?;
         let replica = self.find_replica(vm).await?;
         let host = host_facts(&self.node, file_uses(&self.node, vm).await).await?;
@@ -54,7 +54,7 @@ impl Replicas {
     }
 
     /// Writes the disks of a branch as raw images into `folder`, and returns their paths.
-    pub async fn export_branch(&self, vm: VmId, id: PromotionId, folder: PathBuf) -> Result<Vec<String>, Refusal> {
+    pub async fn export_branch(&self, vm: VmId, id: FailoverId, folder: PathBuf) -> Result<Vec<String>, Refusal> {
         let _reading = self.read_guard(vm);
         let (branch, _, host) = self.unused_branch(vm, id).await?;
         let to = folder.clone();
@@ -69,7 +69,7 @@ impl Replicas {
     }
 
     /// Prepares the test or failover `run`, which is about to be committed, to start from the disks of the branch `id`.
-    pub async fn begin_run_from_branch(&self, vm: VmId, id: PromotionId, run: PromotionId) -> Result<(), Refusal> {
+    pub async fn begin_from_branch(&self, vm: VmId, id: FailoverId, run: FailoverId) -> Result<(), Refusal> {
         let (branch, replica, host) = self.unused_branch(vm, id).await?;
         let store = self.store(&replica).await?.lock_owned().await;
         blocking(move || store.begin_from(run, &branch, host.own_disks)).await
@@ -77,7 +77,7 @@ impl Replicas {
 
     /// Deletes a branch from any storage location at an operator's request. Returns true if this host had the branch.
     /// With `dry_run`, nothing is deleted.
-    pub async fn drop_branch(&self, vm: VmId, id: PromotionId, dry_run: bool) -> Result<bool, Refusal> {
+    pub async fn drop_branch(&self, vm: VmId, id: FailoverId, dry_run: bool) -> Result<bool, Refusal> {
         let Some(branch) = self.find_branch(vm, id).await? else { return Ok(false) };
         if dry_run {
             return Ok(true);
@@ -103,7 +103,7 @@ impl Replicas {
         blocking(move || VmFolder::discarded(&folders, &uses)).await
     }
 
-    pub(super) async fn remove_branch(&self, vm: VmId, id: PromotionId, evidence: Evidence) -> Result<bool, Refusal> {
+    pub(super) async fn remove_branch(&self, vm: VmId, id: FailoverId, evidence: Evidence) -> Result<bool, Refusal> {
         let (state, folders) = (self.node.state(), self.folders(vm));
         let replica = state.vm(vm).replica().filter(|replica| replica.is_kept_at(self.node.me));
         let mut store = match replica {

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionState;
+use landfall_proto::model::FailoverState;
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_vm::service::{VmReport, VmState};
@@ -33,7 +33,7 @@ use crate::send::senders::Senders;
 
 /// Chooses the next task of each VM and dispatches it to the responsible part.
 #[derive(Clone)]
-pub struct Failover {
+pub struct Dispatcher {
     context: FailoverContext,
     pub(crate) local: Arc<LocalVms>,
     pub(crate) disks: Arc<OwnImages>,
@@ -47,7 +47,7 @@ pub struct Failover {
     cleanup: Arc<Cleanup>,
 }
 
-impl Failover {
+impl Dispatcher {
     /// Creates the parts. No work starts until [`Self::start_workers`] is called.
     pub fn new(node: Node, replicas: Replicas, senders: Senders) -> Self {
         let context = FailoverContext { tasks: VmTasks::new(&node), node, replicas, senders };
@@ -103,7 +103,7 @@ impl Failover {
         let reports = node.vms.vms().unwrap_or_default();
         let reports: BTreeMap<VmId, &VmReport> = reports.iter().map(|report| (report.vm.id, report)).collect();
         let mut vms: BTreeSet<VmId> = reports.keys().chain(state.vms.primaries.keys()).copied().collect();
-        vms.extend(state.failovers().map(|vm| vm.id).chain(state.vms.vms_with_ended_runs()));
+        vms.extend(state.failovers().map(|vm| vm.id).chain(state.vms.vms_with_ended_instances()));
         vms.extend(state.runs.active().flat_map(|(_, run)| &run.vms).map(|row| row.vm));
         tasks.retain_errors(&vms);
         for vm in vms {
@@ -113,7 +113,7 @@ impl Failover {
             let facts = self.collect_facts(&state, &record, reports.get(&vm).copied());
             let pending_tasks = due_tasks(&state, node.me, &record, &facts);
             tasks.release_stale_error(vm, &pending_tasks);
-            self.failed_over.report_runs(&state, &record, &facts);
+            self.failed_over.report_instances(&state, &record, &facts);
             if let Some(&task) = pending_tasks.first().filter(|_| is_idle) {
                 let state = Arc::clone(&state);
                 tasks.spawn_task(self, vm, task, |this| async move {
@@ -125,7 +125,7 @@ impl Failover {
 
     fn prune_stale_state(&self, state: &State) {
         self.local.prune_lock_cache(state);
-        self.failed_over.prune_runs(state);
+        self.failed_over.prune_instances(state);
         self.failbacks.prune_write_states(state);
         self.failed_over.test_networks.prune_ended(state);
         self.context.tasks.prune_waiters();
@@ -165,7 +165,7 @@ impl Failover {
         let history = self.context.replicas.locations.cached_replica(state, vm);
         let restore = Restore::from_state(state, vm);
         let work: BoxFuture<'_, Result<(), Refusal>> = match task {
-            Task::Vacate => self.failed_over.clean_up_ended_run(vm).boxed(),
+            Task::Vacate => self.failed_over.clean_up_ended_instance(vm).boxed(),
             Task::Lock => self.restores.reconcile_lock(vm).boxed(),
             Task::EndOldCopy => self.failed_over.stop_old_copy(vm).boxed(),
             Task::GiveWay => self.failed_over.stop_superseded_vm(vm).boxed(),
@@ -173,7 +173,7 @@ impl Failover {
             Task::FindNewestPoint => self.failed_over.commit_restart_point(history.as_ref()?).boxed(),
             Task::TakeBack => self
                 .failed_over
-                .cancel_failover(run.as_ref()?, record.failover()?.state == PromotionState::Abandoning)
+                .cancel_failover(run.as_ref()?, record.failover()?.state == FailoverState::Abandoning)
                 .boxed(),
             Task::MoveIn => self.failed_over.move_in(run.as_ref()?, state.vm(vm).moves_in_as()?).boxed(),
             Task::HandToOtherHost => {
@@ -206,7 +206,9 @@ impl Failover {
             Task::Restore => self.restores.run_next_step(restore.as_ref()?).boxed(),
             Task::StartAgain => self.local.run_pending_start(vm).boxed(),
             Task::RecordStart => self.local.record_external_start(vm).boxed(),
-            Task::BringUpTest => self.failed_over.start_run(self.failed_over.desired_test(state, &record)?).boxed(),
+            Task::BringUpTest => {
+                self.failed_over.start_instance(self.failed_over.desired_test(state, &record)?).boxed()
+            }
             Task::Watch | Task::Upkeep => return None,
         };
         Some(work.await)

@@ -1,6 +1,6 @@
 //! Carries out this host's share of committed failovers, failbacks, reversals and restores.
 //!
-//! A command only commits a request. On every host, `Failover` compares the committed state with the local state and
+//! A command only commits a request. On every host, `Dispatcher` compares the committed state with the local state and
 //! starts the missing work (`dispatch`), one task per VM at a time. A step that a crash interrupted is therefore
 //! repeated, and nothing depends on the process that issued the command.
 //!
@@ -8,7 +8,7 @@
 //!
 //! | module | main type | purpose |
 //! |---|---|---|
-//! | `dispatch` | `Failover` | builds the parts, starts their workers, and chooses each VM's next task |
+//! | `dispatch` | `Dispatcher` | builds the parts, starts their workers, and chooses each VM's next task |
 //! | `cleanup` | `Cleanup` | removes stale bars and the remains of self-tests |
 //! | `split_brain` | `SplitBrain` | detects and resolves diverged versions of a VM |
 //! | `reversal` | `Reversals` | reverses the direction of replication after a failover |
@@ -31,7 +31,7 @@
 //! | reversed | the same images, now the VM's own; the old chain is closed | a chain that starts from the old disks |
 //! | home again | `run-<id>/images` next to the chain | the chain continues; the failover's images are deleted |
 //!
-//! A reversal archives the VM's old folder by renaming its `vm.toml` to `vm.toml.<promotion>`, and changes nothing else
+//! A reversal archives the VM's old folder by renaming its `vm.toml` to `vm.toml.<failover>`, and changes nothing else
 //! there. The losing side of a split brain remains as `branch-<id>/` in the replica folder, or in the VM's own folder,
 //! and its disks also become a recovery point.
 //!
@@ -50,9 +50,9 @@ mod own_disks;
 mod reversal;
 pub mod split_brain;
 
-pub use dispatch::Failover;
+pub use dispatch::Dispatcher;
+pub use hosts::instances::test_vm_id;
 pub(crate) use hosts::intended_stop::set_stays_off;
 pub(crate) use hosts::pending_starts::clear_pending_start as end_pending_start;
-pub use hosts::runs::test_vm_id;
 pub(crate) use reversal::current_host::request_reverse_replica;
 pub(crate) use reversal::former_host::last_written;

@@ -34,7 +34,7 @@ use landfall_proto::Refusal;
 use landfall_proto::calls::Calls;
 use landfall_proto::endpoint::Target;
 use landfall_proto::id::{Epoch, MemberId, NodeName, Term, VmId};
-use landfall_proto::message::control::RunFigures;
+use landfall_proto::message::control::InstanceFigures;
 use landfall_proto::model::CaLine;
 use landfall_proto::seam::Outside;
 use landfall_proto::trust::Trust;
@@ -116,8 +116,8 @@ pub struct Handles {
     pub cap_address: Option<Arc<CapAddressKeeper>>,
     /// The log of recent events.
     pub events: Events,
-    /// The cluster's CA chain as last stored in this node's enrolment. See [`Node::ca_chain`].
-    pub stored_ca_chain: Arc<ArcSwap<CaLine>>,
+    /// The cluster's CA chain as last stored in this node's enrolment. See [`Node::ca_line`].
+    pub stored_ca_line: Arc<ArcSwap<CaLine>>,
     /// Records whether the other members reject this node as removed.
     pub exclusion: Exclusion,
     /// Controls whether this node participates in consensus.
@@ -131,7 +131,7 @@ pub struct Handles {
     /// The members that are refused because of their version.
     pub outdated_members: members::levels::OutdatedMembers,
     /// The current step and error of each failover that this node is involved in.
-    pub failover_progress: Arc<Mutex<BTreeMap<VmId, RunFigures>>>,
+    pub failover_progress: Arc<Mutex<BTreeMap<VmId, InstanceFigures>>>,
     /// The progress of precomputing the hashes of all-zero disk regions.
     pub zeroes: replication::zeroes::Coverage,
     /// The limits of each storage location.
@@ -153,8 +153,8 @@ impl Node {
     }
 
     /// Returns the cluster's CA chain: the committed one, unless this node received a newer one when it rejoined.
-    pub fn ca_chain(&self) -> CaLine {
-        let (stored, state) = (self.stored_ca_chain.load_full(), self.state());
+    pub fn ca_line(&self) -> CaLine {
+        let (stored, state) = (self.stored_ca_line.load_full(), self.state());
         let committed = &state.trust.ca.line;
         if committed.changed > stored.changed { committed.clone() } else { CaLine::clone(&stored) }
     }
@@ -167,12 +167,12 @@ impl Node {
 
     /// Fails if `term` is older than the newest leader term that this node has applied (invariant R1).
     pub fn check_term(&self, term: Term) -> Result<(), Refusal> {
-        proposal_rights::check_term(self.state().cluster.claim.map(|claim| claim.term), term)
+        proposal_rights::check_term(self.state().cluster.leadership.map(|leader| leader.term), term)
     }
 
     /// Updates the in-memory copy of the stored CA chain.
-    pub fn set_ca_chain(&self, chain: CaLine) {
-        self.stored_ca_chain.store(Arc::new(chain));
+    pub fn set_ca_line(&self, line: CaLine) {
+        self.stored_ca_line.store(Arc::new(line));
     }
 
     /// Returns a timer that ticks immediately and then at multiples of `period` since this node's start. Timers with

@@ -100,7 +100,7 @@ fn record_authorized(node: &Node, status: &AuthorizationStatus, outcome: &Outcom
 /// Returns the VMs that would stop replicating without the entry for `primary`. Removes it from a copy of the state.
 pub fn preview_removal(node: &Node, primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal> {
     let before = node.state();
-    let term = before.cluster.claim.map(|claim| claim.term).ok_or_else(no_quorum_error)?;
+    let term = before.cluster.leadership.map(|leader| leader.term).ok_or_else(no_quorum_error)?;
     let mut after = (*before).clone();
     let command = Command::Deauthorize(primary.clone());
     let proposal = Proposal { request: None, at: node.outside.clock.wall(), term: Some(term), command };

@@ -48,8 +48,8 @@ pub async fn change_owner(node: &Node, to: Option<MemberId>) -> Result<(MemberId
 async fn wait_for_new_leader(node: &Node, member: MemberId) -> Option<(MemberId, Term, u64)> {
     let started = Instant::now();
     let mut states = node.consensus.watch_state();
-    let claimed = states.wait_for(|state| state.cluster.claim.is_some_and(|claim| claim.member == member));
-    let claim = timeout(MOVE_DEADLINE / 2, claimed).await.ok()?.ok()?.cluster.claim?;
+    let claimed = states.wait_for(|state| state.cluster.leadership.is_some_and(|leader| leader.member == member));
+    let leader = timeout(MOVE_DEADLINE / 2, claimed).await.ok()?.ok()?.cluster.leadership?;
     confirm::catch_up(node).await.ok()?;
-    Some((member, claim.term, started.elapsed().as_millis() as u64))
+    Some((member, leader.term, started.elapsed().as_millis() as u64))
 }

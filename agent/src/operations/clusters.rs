@@ -8,7 +8,7 @@ use landfall_api::shapes::cluster::{
     TokenStatus, ttl,
 };
 use landfall_api::shapes::node::{
-    MemberRole, NodeDetail, NodeQuarantine, NodeRemoved, NodeState, NodeStatus, StorageRoom, VmServiceState,
+    FreeSpace, MemberRole, NodeDetail, NodeQuarantine, NodeRemoved, NodeState, NodeStatus, VmServiceState,
 };
 use landfall_proto::id::{Fqdn, MemberId, NodeName};
 use landfall_proto::invitation::{self, Purpose};
@@ -74,7 +74,7 @@ pub fn status(node: &Node) -> Result<ClusterStatus, Refusal> {
         cap: found.cap.clone(),
         node: node.name.clone(),
         role: state.cluster.members.get(&node.me).map_or(MemberRole::Learner, |member| member_role(node, member)),
-        term: owner.as_ref().and(state.cluster.claim.as_ref().map(|claim| claim.term)),
+        term: owner.as_ref().and(state.cluster.leadership.as_ref().map(|leader| leader.term)),
         cap_address: cap_address::status(node, &state, owner.as_ref()),
         owner,
         quorate: has_quorum(node),
@@ -115,12 +115,12 @@ fn no_majority_warnings(node: &Node, state: &State) -> Vec<String> {
 /// Returns the leader as this host sees it. Returns `None` if no majority is reachable, or if this host was the leader
 /// and its lease has expired.
 fn current_leader(node: &Node, state: &State) -> Option<NodeName> {
-    let claim = state.cluster.claim.as_ref()?;
+    let leader = state.cluster.leadership.as_ref()?;
     // A host that is excluded from consensus would not learn of a new leader.
-    let is_elected = node.gate.is_open() && node.consensus.status().leader == Some(claim.member);
-    let has_lease = claim.member != node.me || node.owner.active_term().is_some();
+    let is_elected = node.gate.is_open() && node.consensus.status().leader == Some(leader.member);
+    let has_lease = leader.member != node.me || node.owner.active_term().is_some();
     (is_elected && has_lease && has_majority(node))
-        .then(|| state.cluster.members.get(&claim.member).map(|member| member.node.clone()))
+        .then(|| state.cluster.members.get(&leader.member).map(|member| member.node.clone()))
         .flatten()
 }
 
@@ -129,12 +129,12 @@ pub fn broker_status(node: &Node) -> Result<BrokerStatus, Refusal> {
     let state = node.state();
     let cap = state.cap().ok_or_else(no_quorum_error)?.clone();
     let owner = current_leader(node, &state);
-    let claim = state.cluster.claim.as_ref().filter(|_| owner.is_some());
+    let leader = state.cluster.leadership.as_ref().filter(|_| owner.is_some());
     let cap_address = state.cluster.found.as_ref().and_then(|found| found.cap_address.as_ref());
     Ok(BrokerStatus {
         cap,
-        owner_since: claim.map(|claim| claim.since.into()),
-        term: claim.map(|claim| claim.term),
+        owner_since: leader.map(|leader| leader.since.into()),
+        term: leader.map(|leader| leader.term),
         address: cap_address.and_then(|cap| cap.addresses().first()).map(HostAddress::ip),
         cap_address: cap_address::status(node, &state, owner.as_ref()),
         owner,
@@ -188,7 +188,8 @@ pub(super) fn member_state(node: &Node, member: MemberId) -> NodeState {
 
 /// Returns true if the leader has declared `member` down. Other hosts learn this from the leader's gossip.
 fn is_declared_down(node: &Node, member: MemberId) -> bool {
-    let Some(owner) = node.state().cluster.claim.as_ref().map(|claim| claim.member).filter(|owner| *owner != node.me)
+    let Some(owner) =
+        node.state().cluster.leadership.as_ref().map(|leader| leader.member).filter(|owner| *owner != node.me)
     else {
         return node.down.latest().contains_key(&member);
     };
@@ -265,7 +266,7 @@ pub fn show_node(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
     let local_path_of = |name| {
         node.config.storage.iter().find(|storage| member.id == node.me && storage.name == name).map(|s| s.path.clone())
     };
-    let storage = facts.iter().flat_map(|facts| facts.storage.clone()).map(|location| StorageRoom {
+    let storage = facts.iter().flat_map(|facts| facts.storage.clone()).map(|location| FreeSpace {
         path: local_path_of(location.name.clone()),
         name: location.name,
         free_bytes: location.free_bytes,
@@ -288,7 +289,7 @@ pub fn show_node(node: &Node, name: &NodeName) -> Result<NodeDetail, Refusal> {
 fn ensure_no_failovers(node: &Node, member: &Member) -> Result<(), Refusal> {
     let state = node.state();
     let mut failed_over =
-        state.failovers().filter(|vm| vm.failover().is_some_and(|promotion| promotion.holder == member.id));
+        state.failovers().filter(|vm| vm.failover().is_some_and(|failover| failover.host == member.id));
     let Some(spec) = failed_over.find_map(|vm| vm.spec()) else { return Ok(()) };
     let first_step = match member_view::liveness(node).get(&member.id) {
         Some(true) => {
@@ -373,7 +374,7 @@ pub(super) async fn wait_for_quorum(node: &Node) -> Result<ClusterStatus, Refusa
     let deadline = Instant::now() + QUORUM_TIMEOUT;
     let mut states = node.consensus.watch_state();
     let membership_applied =
-        states.wait_for(|state| state.cluster.claim.is_some() && state.cluster.members.contains(&node.me));
+        states.wait_for(|state| state.cluster.leadership.is_some() && state.cluster.members.contains(&node.me));
     drop(timeout(QUORUM_TIMEOUT, membership_applied).await);
     let mut consensus = node.consensus.watch_status();
     drop(tokio::time::timeout_at(deadline, consensus.wait_for(|status| status.leader.is_some())).await);

@@ -90,14 +90,14 @@ fn drain_status(node: &Node, member: &Member) -> NodeDrained {
         uuid: replica.vm.id,
         name: replica.vm.name.to_string(),
         stays: if let DrainAction::Stays(why) = action { Some(why) } else { None },
-        kept_by: drain::other_healthy_holder(replica, member.id, &candidates, &down)
+        kept_by: drain::other_healthy_host(replica, member.id, &candidates, &down)
             .map(|at| census::member_name(&state, at)),
     });
     NodeDrained {
         node: member.node.clone(),
         id: member.id,
         state: member_state(node, member.id),
-        owner: state.cluster.claim.is_some_and(|claim| claim.member == member.id),
+        owner: state.cluster.leadership.is_some_and(|leader| leader.member == member.id),
         remaining: remaining.collect(),
         may_be_off: false,
         running: None,

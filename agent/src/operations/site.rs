@@ -11,8 +11,8 @@ use landfall_api::shapes::failover::{
 use landfall_api::shapes::notice::{DeliveryReport, DeliveryStatus, HeartbeatDue};
 use landfall_api::shapes::peer::PeerLevel;
 use landfall_api::shapes::point::{
-    PointChoice, PointCreate, PointHolds, PointRemove, PointStatus, PointsRemoved, TrailQuery, TrailStatus, VmExports,
-    VmRestore, VmUnbar, VmUnbarred,
+    JournalQuery, JournalStatus, PointChoice, PointCreate, PointHolds, PointRemove, PointStatus, PointsRemoved,
+    VmExports, VmRestore, VmUnbar, VmUnbarred,
 };
 use landfall_api::shapes::run::{
     ConnectionRequest, ConnectionStatus, RunRequest, SiteAdopt, SiteAdopted, SiteResolve, SiteResolved,
@@ -256,7 +256,7 @@ impl SiteOperations for Agent {
         let context = self.context()?;
         let state = context.node.state();
         let vm = state.vm(resolve(&context.node, &vm).await?);
-        let Some(member) = vm.replica().map(|replica| replica.holder).or_else(|| vm.primary()?.sender) else {
+        let Some(member) = vm.replica().map(|replica| replica.host).or_else(|| vm.primary()?.sender) else {
             return Ok(Vec::new());
         };
         let MemberAnswer::History(samples) =
@@ -282,12 +282,12 @@ impl SiteOperations for Agent {
         crate::vms::actions::exports::list(&self.context()?, &vm, true).await
     }
 
-    async fn vm_trail(&self, vm: VmSelector) -> Result<TrailStatus, Refusal> {
-        self.vm_ticks(vm, TrailQuery { rows: Some(0), ..TrailQuery::default() }).await
+    async fn vm_trail(&self, vm: VmSelector) -> Result<JournalStatus, Refusal> {
+        self.vm_ticks(vm, JournalQuery { rows: Some(0), ..JournalQuery::default() }).await
     }
 
-    async fn vm_ticks(&self, vm: VmSelector, request: TrailQuery) -> Result<TrailStatus, Refusal> {
-        rewind_points::trail(&self.context()?, &vm, request).await
+    async fn vm_ticks(&self, vm: VmSelector, request: JournalQuery) -> Result<JournalStatus, Refusal> {
+        rewind_points::journal(&self.context()?, &vm, request).await
     }
 
     async fn point_make(&self, vm: VmSelector, request: PointChoice) -> Result<PointStatus, Refusal> {

@@ -11,7 +11,7 @@ use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, PassedOver, Place};
-use landfall_proto::message::control::HolderFigures;
+use landfall_proto::message::control::ReplicaFigures;
 use landfall_proto::model::{Command, Outcome, Replica, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -113,7 +113,7 @@ fn acting_primary<'a>(state: &'a State, caller: &'a Fqdn, request: &BrokerReques
         BrokerRequest::Respecify { vm, .. } => (vm.id, false, true),
         BrokerRequest::Probe | BrokerRequest::Remove { .. } => return Ok(caller),
     };
-    match state.vm(vm).extension().map(|row| &row.chain.home) {
+    match state.vm(vm).extension().map(|row| &row.cascade.home) {
         Some(home) if is_forwardable && state.vm(vm).forwarding_site() == Some(caller) => Ok(home),
         Some(home) if is_change && home == caller => state.vm(vm).refuse_direct().map(|()| caller),
         _ => Ok(caller),
@@ -153,16 +153,16 @@ async fn take_over(
     let mut retained = None;
     // A caller from another trust group is rejected when the command is applied.
     if state.site().permit(primary)?.trust_group == replica.trust_group {
-        let holder = fetch_holder_status(node, local, replica).await?;
+        let figures = fetch_replica_status(node, local, replica).await?;
         let local_site = state.cap().ok_or_else(no_quorum_error)?;
         let since_contact = peer_contact::elapsed_in_cluster(node, &replica.primary).await;
         // The points are recent, but they come from a failover at the caller and not from the primary site.
         let is_marked =
-            state.vm(replica.vm.id).extension().is_some_and(|row| row.mark.is_some() && row.chain.near == *primary);
+            state.vm(replica.vm.id).extension().is_some_and(|row| row.mark.is_some() && row.cascade.near == *primary);
         if !is_marked {
-            take_over::check_takeover(replica, &holder, since_contact, local_site, node.retention_clock.after(0))?;
+            take_over::check_takeover(replica, &figures, since_contact, local_site, node.retention_clock.after(0))?;
         }
-        retained = holder.points.last().map(|newest| newest.sequence);
+        retained = figures.points.last().map(|newest| newest.sequence);
     }
     let Place { request, vm, frequency, recovery_points, lineage, .. } = place;
     let (name, primary, old_primary) = (vm.name.clone(), primary.clone(), &replica.primary);
@@ -187,15 +187,15 @@ async fn take_over(
 }
 
 /// Fetches the status of `replica` from the node that receives it.
-async fn fetch_holder_status(
+async fn fetch_replica_status(
     node: &Node,
     local: Option<&Replicas>,
     replica: &Replica,
-) -> Result<HolderFigures, Refusal> {
+) -> Result<ReplicaFigures, Refusal> {
     let (vm, receiver) = (replica.vm.id, replica.receiver());
     let figures = match local.filter(|_| receiver == node.me) {
         Some(local) => local.stats(vm).await,
-        None => rpc::figures(vm).try_ask_member(node, receiver, STATUS_QUERY_TIMEOUT).await.and_then(|all| all.holder),
+        None => rpc::figures(vm).try_ask_member(node, receiver, STATUS_QUERY_TIMEOUT).await.and_then(|all| all.replica),
     };
     figures.ok_or_else(|| {
         let message = format!("the replica host of {} does not answer", replica.vm.name);
@@ -212,7 +212,7 @@ async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<B
     let mut states = node.consensus.watch_state();
     loop {
         tenure.mark_unchanged();
-        let (leader, claim) = (status.latest_and_update().leader, states.latest_and_update().cluster.claim);
+        let (leader, leadership) = (status.latest_and_update().leader, states.latest_and_update().cluster.leadership);
         if node.owner.active_term().is_some() {
             return self::place(node, primary, place).await;
         }
@@ -224,7 +224,7 @@ async fn place_or_forward(node: &Node, primary: &Fqdn, place: Place) -> Result<B
         let leader_changed = async {
             tokio::select! {
                 changed = status.wait_for(|status| status.leader != leader) => changed.is_ok(),
-                changed = states.wait_for(|state| state.cluster.claim != claim) => changed.is_ok(),
+                changed = states.wait_for(|state| state.cluster.leadership != leadership) => changed.is_ok(),
                 changed = tenure.changed() => changed.is_ok(),
             }
         };
@@ -309,8 +309,8 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         existing.map_or(Ok(()), |replica| placement::check_growth(replica, largest_disk, &candidates))?;
         let request = PlacementRequest { storage, bytes, largest_disk, allocated, except, allow_quarantined: false };
         let (chosen, passed_over) = choose_host(node, &candidates, &request, placement_seed(&state, &place, attempt));
-        let holder = match (chosen, existing) {
-            (Some(holder), _) => holder,
+        let host = match (chosen, existing) {
+            (Some(host), _) => host,
             (None, Some(replica)) if instead_of.is_none() => replica.receiver(),
             (None, _) => {
                 placement::check_storable_somewhere(&candidates, &request)?;
@@ -320,7 +320,7 @@ pub async fn place(node: &Node, primary: &Fqdn, place: Place) -> Result<BrokerAn
         let command = Command::Place {
             vm: Box::new(place.vm.clone()),
             primary: primary.clone(),
-            holder,
+            host,
             frequency: place.frequency,
             recovery_points: place.recovery_points,
             instead_of,
@@ -404,10 +404,10 @@ fn placement_seed(state: &State, place: &Place, attempt: u32) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
-fn explain_existing_replica(passed_over: &[PassedOver], holder: &NodeName) -> Vec<PassedOver> {
+fn explain_existing_replica(passed_over: &[PassedOver], host: &NodeName) -> Vec<PassedOver> {
     passed_over
         .iter()
-        .filter(|node| node.node != *holder)
+        .filter(|node| node.node != *host)
         .map(|node| PassedOver { reason: "the replica already exists on another host".to_owned(), ..node.clone() })
         .collect()
 }

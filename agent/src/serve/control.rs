@@ -3,7 +3,7 @@
 use landfall_proto::id::{Fqdn, MemberId, RequestId, VmId};
 use landfall_proto::message::broker::{BrokerAnswer, Location};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
-use landfall_proto::model::{Command, Member, PromotionId};
+use landfall_proto::model::{Command, FailoverId, Member};
 use landfall_proto::trust::Caller;
 use landfall_proto::verb::{Verb, vm_between};
 use landfall_proto::{Class, Refusal};
@@ -202,7 +202,7 @@ impl AgentContext {
         }
     }
 
-    async fn answer_drop_branch(&self, vm: VmId, id: PromotionId, dry_run: bool) -> ControlAnswer {
+    async fn answer_drop_branch(&self, vm: VmId, id: FailoverId, dry_run: bool) -> ControlAnswer {
         match self.replicas.drop_branch(vm, id, dry_run).await {
             Ok(true) => ControlAnswer::Done,
             Ok(false) => ControlAnswer::Refused(Refusal::not_found("branch", &id.to_string())),

@@ -8,7 +8,7 @@ use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStatus, R
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::site::{RunPlan, SiteRequest};
-use landfall_proto::model::{Goal, PromotionId, PromotionState, RunChoices, RunOptions, SiteChange, SiteRun};
+use landfall_proto::model::{FailoverId, FailoverState, Goal, RunChoices, RunOptions, SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::check_start;
@@ -138,7 +138,7 @@ pub async fn start_run(
         return status(context, RunSelector(Some(active.0)));
     }
     state.vm_records().refuse_run(&peer, goal)?;
-    let token = PromotionId(node.outside.random.u128());
+    let token = FailoverId(node.outside.random.u128());
     let is_home = goal == Goal::Failback && scope.to.is_none() && scope.departing_vms(&state, &peer).is_empty();
     let site_to_confirm = if goal == Goal::Move || is_home { state.cap().unwrap_or(&peer) } else { &peer };
     let site_to_confirm = (goal != Goal::Drill).then(|| site_to_confirm.clone());
@@ -164,7 +164,7 @@ pub async fn start_run(
 
 /// Returns a run to which planning adds the rows.
 fn empty_run(
-    token: PromotionId,
+    token: FailoverId,
     goal: Goal,
     peer: Fqdn,
     by: String,
@@ -256,19 +256,19 @@ async fn before_conflict_error(context: &AgentContext, state: &State, run: &Site
     let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
     let unrewound_rows = run.taking_part().filter(|row| !repeated_commands::may_rewind(state, run, row.vm));
     for vm in unrewound_rows.map(|row| state.vm(row.vm)) {
-        let (Some(promotion), Some(replica)) = (vm.failover(), vm.replica()) else { continue };
+        let (Some(failover), Some(replica)) = (vm.failover(), vm.replica()) else { continue };
         let wanted_point = match failover::find_point(context, state, replica, Some(before), None).await {
             Ok(point) => point,
             Err(why) => return Some(failover::unknown_age_error(replica, before, &why)),
         };
-        if wanted_point.is_none_or(|wanted_point| wanted_point.sequence < promotion.point.sequence) {
-            let (name, point) = (&replica.vm.name, promotion.point.sequence);
+        if wanted_point.is_none_or(|wanted_point| wanted_point.sequence < failover.point.sequence) {
+            let (name, point) = (&replica.vm.name, failover.point.sequence);
             let message = format!(
                 "{name} is already running here from recovery point {point}, which was not taken before {}",
                 Utc(before)
             );
-            let remedy = match promotion.state {
-                PromotionState::Running => {
+            let remedy = match failover.state {
+                FailoverState::Running => {
                     format!("first cancel that failover with {}", repeated_commands::cancel_command(state, vm.id))
                 }
                 _ => format!(

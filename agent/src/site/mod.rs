@@ -46,7 +46,7 @@ pub fn start_workers(context: &AgentContext) {
         context,
         |context| async move { run::vm_probes::watch_booting_vms(&context).await },
     );
-    node.start_loop("trails", replicas, |replicas| async move { replicas.points.watch_trails().await });
+    node.start_loop("trails", replicas, |replicas| async move { replicas.points.watch_journals().await });
     node.start_loop("room-of-guests", replicas, |replicas| async move { replicas.space.monitor_guest_space().await });
     drill_schedule::start(context);
     crate::vms::actions::selftest::start_expiry_worker(node);

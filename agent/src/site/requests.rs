@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::{FilesRequest, FoundFiles, MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::model::{PromotionId, SiteChange};
+use landfall_proto::model::{FailoverId, SiteChange};
 use landfall_proto::replica_record::ImportRequest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -58,16 +58,16 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
             MemberAnswer::Notes(replicas.export_branch(vm, id, folder.into()).await?)
         }
         MemberRequest::BeginFrom { vm, branch: id, failover: run } => {
-            replicas.begin_run_from_branch(vm, id, run).await.map(|()| empty_reply())?
+            replicas.begin_from_branch(vm, id, run).await.map(|()| empty_reply())?
         }
-        MemberRequest::GiveUpRun(vm, to) => {
-            Box::pin(failover.failed_over.abandon_lost_run(vm, to)).await.map(|()| empty_reply())?
+        MemberRequest::GiveUpInstance(vm, to) => {
+            Box::pin(failover.failed_over.abandon_lost_instance(vm, to)).await.map(|()| empty_reply())?
         }
         MemberRequest::Branches(vm) => MemberAnswer::Branches(replicas.points.list_branches(vm).await?),
         MemberRequest::RemovePoints(vm, points) => {
             MemberAnswer::Freed(removal::remove_local(context, vm, points).await?)
         }
-        MemberRequest::Room => measure_storage(context).await?,
+        MemberRequest::Space => measure_storage(context).await?,
         MemberRequest::Exports(vm) => MemberAnswer::Exports(context.node.exports.progress(vm)),
         MemberRequest::StopExports(vm) => MemberAnswer::Exports(context.node.exports.stop(vm)),
         MemberRequest::Steps => MemberAnswer::Steps(hook_scripts::list(&context.node).await),
@@ -108,7 +108,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
 
 async fn read_screenshot(
     context: &AgentContext,
-    run: PromotionId,
+    run: FailoverId,
     vm: VmId,
     offset: u64,
 ) -> Result<MemberAnswer, Refusal> {
@@ -134,7 +134,7 @@ async fn list_former_points(context: &AgentContext, vm: VmId) -> Result<MemberAn
 
 async fn measure_storage(context: &AgentContext) -> Result<MemberAnswer, Refusal> {
     let replicas = context.replicas.clone();
-    Ok(MemberAnswer::Room(blocking(move || Ok(replicas.space.storage_space())).await?))
+    Ok(MemberAnswer::Space(blocking(move || Ok(replicas.space.storage_space())).await?))
 }
 
 async fn measure_departure(context: &AgentContext, vm: VmId, to: Fqdn) -> Result<MemberAnswer, Refusal> {
@@ -194,7 +194,7 @@ pub async fn handle_peer(
             return Ok(Some(SiteAnswer::Needs(space_check::local_needs(context, from, loads).await?)));
         }
         SiteRequest::Readiness => return Ok(Some(super::report::overview::takeover_obstacles(context, from).await)),
-        SiteRequest::Room => return Ok(Some(SiteAnswer::Room(estimate::available_space(node, from)?))),
+        SiteRequest::Space => return Ok(Some(SiteAnswer::Space(estimate::available_space(node, from)?))),
         SiteRequest::Admit { vm, overcommit, .. } => {
             return context.failover.failbacks.handle_preflight(from, vm, &[], overcommit).await.map(Some);
         }

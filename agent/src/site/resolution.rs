@@ -6,7 +6,7 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::run::{ResolvedVm, SiteResolve, SiteResolved};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::model::{Promotion, Side};
+use landfall_proto::model::{Failover, Side};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -155,7 +155,7 @@ async fn select<'a>(
 ) -> Result<Vec<Choice<'a>>, Refusal> {
     let side = if state.cap() == Some(keep) { Side::Here } else { Side::There };
     let is_split = |vm: &VmRecord<'_>| {
-        (vm.rival().is_some() || vm.failover().is_some_and(Promotion::is_active_branch))
+        (vm.rival().is_some() || vm.failover().is_some_and(Failover::is_active_branch))
             && (side == Side::Here || vm.peer() == Some(keep))
     };
     if let Some((text, _)) = named.iter().find(|(_, vm)| !is_split(&state.vm(*vm))) {

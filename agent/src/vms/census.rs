@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::message::control::{Figures, HolderFigures, LocalVm, Point, PointState};
+use landfall_proto::message::control::{Figures, LocalVm, Point, PointState, ReplicaFigures};
 use landfall_proto::model::{Member, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -215,7 +215,7 @@ pub(crate) async fn fetch_vm_stats(context: &AgentContext, member: MemberId, vm:
 
 /// Returns the report of `member` on its replica of `vm`, or `None` if it does not respond. A slow node gets more time
 /// while gossip considers it live.
-pub(crate) async fn fetch_replica_report(context: &AgentContext, member: MemberId, vm: VmId) -> Option<HolderFigures> {
+pub(crate) async fn fetch_replica_report(context: &AgentContext, member: MemberId, vm: VmId) -> Option<ReplicaFigures> {
     let node = &context.node;
     if member == node.me {
         return context.replicas.stats(vm).await;
@@ -227,15 +227,15 @@ pub(crate) async fn fetch_replica_report(context: &AgentContext, member: MemberI
     };
     tokio::select! {
         biased;
-        stats = question.try_ask_member(node, member, POINTS_DEADLINE) => stats?.holder,
+        stats = question.try_ask_member(node, member, POINTS_DEADLINE) => stats?.replica,
         () = member_down => None,
     }
 }
 
 /// Returns the replica reports of the responding in-sync nodes, other than the node that receives `replica`.
-pub(crate) async fn copy_reports(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, HolderFigures)> {
+pub(crate) async fn copy_reports(context: &AgentContext, replica: &Replica) -> Vec<(MemberId, ReplicaFigures)> {
     let all = copy_stats(context, replica).await.into_iter();
-    all.filter_map(|(member, stats)| Some((member, stats.holder?))).collect()
+    all.filter_map(|(member, stats)| Some((member, stats.replica?))).collect()
 }
 
 /// Returns the full statistics of the responding in-sync nodes, other than the node that receives `replica`.

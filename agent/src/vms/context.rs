@@ -6,7 +6,7 @@ use landfall_proto::message::control::Figures;
 
 use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::decide::vms::health::reversal_error;
-use crate::failover::Failover;
+use crate::failover::Dispatcher;
 use crate::node::Node;
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
@@ -22,7 +22,7 @@ pub struct AgentContext {
     /// The senders that replicate this node's VMs.
     pub senders: Senders,
     /// Carries out this node's part of each failover.
-    pub failover: Failover,
+    pub failover: Dispatcher,
     /// The hosts that were skipped during replica placement, and why.
     pub placements: Placements,
     /// The files that store this node's key and enrolment.
@@ -36,16 +36,16 @@ pub struct AgentContext {
 impl AgentContext {
     /// Returns this node's statistics for `vm`, as its sender and as its replica host.
     pub async fn vm_stats(&self, vm: VmId) -> Figures {
-        let mut holder = self.replicas.stats(vm).await;
-        if let Some((holder, fault)) =
-            holder.as_mut().zip(reversal_error(self.failover.admissions.run_status(vm).as_ref()))
+        let mut figures = self.replicas.stats(vm).await;
+        if let Some((figures, fault)) =
+            figures.as_mut().zip(reversal_error(self.failover.admissions.run_status(vm).as_ref()))
         {
-            holder.fault = Some(fault.to_string());
+            figures.fault = Some(fault.to_string());
         }
-        let scrub = holder.as_ref().and(self.replicas.statistics.scrub_status(vm));
+        let scrub = figures.as_ref().and(self.replicas.statistics.scrub_status(vm));
         Figures {
             read_back_at: Since(scrub.map(|scrub| scrub.verified_at)),
-            holder,
+            replica: figures,
             sender: match self.node.state().vm(vm).makes_own_points() {
                 true => self.senders.sender_status(vm),
                 false => self.senders.peer_sender_status(vm),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::site::{GuestSigns, Sample};
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::decide::operations::delivery::Deliveries;
@@ -43,7 +43,7 @@ pub struct MonitorState {
     /// Whether this node's notifications arrive.
     pub deliveries: Deliveries,
     /// The guests that are booting on this node for a site-wide operation, such as a drill, keyed by failover ID.
-    pub guests: BTreeMap<PromotionId, BootingGuest>,
+    pub guests: BTreeMap<FailoverId, BootingGuest>,
     /// The last day's statistics for each VM that this node sends or receives, oldest first.
     pub history: BTreeMap<VmId, VecDeque<Sample>>,
     /// The last answers about all VMs that have a third site, and when they were requested.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_replica::image::durable::fault;
 
 use crate::vm_path::owner::PRIVATE_FOLDER;
@@ -18,17 +18,17 @@ pub(crate) const REPLICAS_FOLDER: &str = "replicas";
 const RETIRED_FOLDER: &str = "retired";
 
 /// Returns the path of the definition of `vm` that the failover `id` retired.
-pub(crate) fn definition_path(replicas: &Path, vm: VmId, id: PromotionId) -> PathBuf {
+pub(crate) fn definition_path(replicas: &Path, vm: VmId, id: FailoverId) -> PathBuf {
     replicas.join(RETIRED_FOLDER).join(format!("{vm}.{id}.xml"))
 }
 
 /// Returns the path of the definition of `vm` that the service at `vm_path` retired for the failover `id`.
-pub fn definition_file(vm_path: &Path, vm: VmId, id: PromotionId) -> PathBuf {
+pub fn definition_file(vm_path: &Path, vm: VmId, id: FailoverId) -> PathBuf {
     definition_path(&vm_path.join(PRIVATE_FOLDER).join(REPLICAS_FOLDER), vm, id)
 }
 
 /// Reads the definition of `vm` that the service at `vm_path` retired for the failover `id`. Performs blocking I/O.
-pub fn retired_definition(vm_path: &Path, vm: VmId, id: PromotionId) -> Option<String> {
+pub fn retired_definition(vm_path: &Path, vm: VmId, id: FailoverId) -> Option<String> {
     fs::read_to_string(definition_file(vm_path, vm, id)).ok()
 }
 
@@ -93,8 +93,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let vm = VmId(uuid::Uuid::from_u128(1));
         let (path, description) = (root.path().join("vda"), root.path().join(PRIVATE_FOLDER).join(REPLICAS_FOLDER));
-        let (image, description) =
-            (fs::File::create(&path).unwrap(), definition_path(&description, vm, PromotionId(1)));
+        let (image, description) = (fs::File::create(&path).unwrap(), definition_path(&description, vm, FailoverId(1)));
         fs::create_dir_all(description.parent().unwrap()).unwrap();
         let disk = format!("<disk><source file='{}'/><target dev='vda'/></disk>", path.display());
         fs::write(description, format!("<domain><devices>{disk}</devices></domain>")).unwrap();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use landfall_proto::id::{DiskTarget, Epoch, Fqdn, Revision, StorageName, VmId};
 use landfall_proto::message::control::Consistency;
-use landfall_proto::model::{GuestNetwork, PromotionId, StepOutcome, VmSpec};
+use landfall_proto::model::{FailoverId, GuestNetwork, StepOutcome, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use serde::{Deserialize, Serialize};
 
@@ -98,7 +98,7 @@ pub trait VmService: Send + Sync + 'static {
 
     /// Unregisters a stopped VM that the failover `id` has moved elsewhere. Keeps its images, and saves its definition
     /// under another name. Idempotent.
-    async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+    async fn retire(&self, vm: VmId, id: FailoverId) -> Result<(), Refusal> {
         let _ = (vm, id);
         Err(unsupported_error("unregister the old copy of a VM", "VmService::retire"))
     }

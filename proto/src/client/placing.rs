@@ -6,7 +6,7 @@ use super::BrokerClient;
 use crate::id::Epoch;
 use crate::level::Since;
 use crate::message::broker::{BrokerAnswer, BrokerRequest, Location, PassedOver, Place};
-use crate::model::{Frequency, PromotionId, VmSpec};
+use crate::model::{FailoverId, Frequency, VmSpec};
 use crate::refusal::Refusal;
 
 /// A request for a replica: [`Place`] without its request id, which the client adds.
@@ -20,8 +20,8 @@ pub struct ReplicaRequest {
     pub recovery_points: u8,
     /// The epoch of an earlier placement to replace, because its node is unreachable and has acknowledged nothing.
     pub instead_of: Option<Epoch>,
-    /// The promotion (failover) that the primary runs under, or `None` if the VM has never failed over.
-    pub lineage: Option<PromotionId>,
+    /// The failover that the primary runs under, or `None` if the VM has never failed over.
+    pub lineage: Option<FailoverId>,
 }
 
 impl BrokerClient {

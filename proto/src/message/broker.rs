@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Fqdn, MemberId, NodeName, Position, RequestId, VmId};
 use crate::level::Since;
-use crate::model::{Frequency, PromotionId, VmSpec};
+use crate::model::{FailoverId, Frequency, VmSpec};
 use crate::refusal::Refusal;
 
 /// A request to the broker.
@@ -56,8 +56,8 @@ pub struct Place {
     pub recovery_points: u8,
     /// The epoch of an earlier placement to replace, because its node is unreachable and has acknowledged nothing.
     pub instead_of: Option<Epoch>,
-    /// The promotion (failover) that the primary runs under, or `None` if the VM has never failed over.
-    pub lineage: Option<PromotionId>,
+    /// The failover that the primary runs under, or `None` if the VM has never failed over.
+    pub lineage: Option<FailoverId>,
     /// The allocated size of the VM's images in bytes. Unallocated ranges of a thin disk need no space.
     pub allocated: Since<2, Option<u64>>,
 }

@@ -10,14 +10,14 @@ pub use crate::message::cycle::{Compared, InFlight, Statistics};
 pub use crate::message::difference::{DIFFERENCE_RANGES_MAX, DiskDifference};
 pub use crate::message::faults::{FAULT_TEXT_MAX, FAULTS_MAX, StagingFaults};
 use crate::message::index::{IndexAnswer, IndexRequest};
-pub use crate::message::local::{FilesUse, LocalImage, LocalVm, RunFigures, StoredFiles, VmFiles};
+pub use crate::message::local::{FilesUse, InstanceFigures, LocalImage, LocalVm, StoredFiles, VmFiles};
 pub use crate::message::point::{Consistency, Point, PointState, ProofFigures};
 pub use crate::message::reach::Reach;
 use crate::message::reading::Note;
 use crate::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-pub use crate::message::statistics::{Figures, HolderFigures, SenderFigures};
+pub use crate::message::statistics::{Figures, ReplicaFigures, SenderFigures};
 pub use crate::message::traffic::Traffic;
-use crate::model::{Answer, Command, HandOff, LogMark, PointName, PromotionId, Return, Right, Succession};
+use crate::model::{Answer, Command, FailoverId, HandOff, LogMark, PointName, Return, Right, Succession};
 use crate::refusal::Refusal;
 
 /// A request between agents. Requests marked *peer* are accepted from paired clusters.
@@ -92,7 +92,7 @@ pub enum ControlRequest {
         /// The VM.
         vm: VmId,
         /// The ID of the planned failover.
-        id: PromotionId,
+        id: FailoverId,
         /// The position in the caller's log that orders this handover.
         order: Position,
         /// The recovery point at which the VM was released.
@@ -144,8 +144,8 @@ pub enum ControlRequest {
     DropBranch {
         /// The VM.
         vm: VmId,
-        /// The promotion (failover) that created the branch.
-        id: PromotionId,
+        /// The failover that created the branch.
+        id: FailoverId,
         /// Only check whether the node has the branch.
         look: bool,
     },
@@ -156,7 +156,7 @@ pub enum ControlRequest {
         /// The failover that is being reversed.
         back: Return,
         /// The earlier failover that the VM ran under before this one, if any.
-        parent: Option<PromotionId>,
+        parent: Option<FailoverId>,
         /// Only report the problems that prevent the reversal.
         check: bool,
     },
@@ -164,10 +164,10 @@ pub enum ControlRequest {
     Branch {
         /// The VM.
         vm: VmId,
-        /// The promotion (failover) that created the branch.
-        id: PromotionId,
+        /// The failover that created the branch.
+        id: FailoverId,
         /// The earlier failover that the VM ran under before this one, if any.
-        parent: Option<PromotionId>,
+        parent: Option<FailoverId>,
         /// The recovery point that the branch started from.
         point: PointName,
     },
@@ -179,7 +179,7 @@ pub enum ControlRequest {
         /// The VM.
         vm: VmId,
         /// The failover that created the receiver's branch.
-        id: PromotionId,
+        id: FailoverId,
         /// Only report the outcome.
         look: bool,
     },
@@ -189,7 +189,7 @@ pub enum ControlRequest {
         /// The VM.
         vm: VmId,
         /// The failover that created the caller's branch.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Asks the owner (leader) to make another member the owner.
     HandOver {
@@ -313,7 +313,7 @@ pub enum ControlAnswer {
     /// The response to `Runs`. `None` means unknown.
     Runs(Option<bool>),
     /// The response to `Run`.
-    Run(Option<Box<RunFigures>>),
+    Run(Option<Box<InstanceFigures>>),
     /// The response to `ReachBack`.
     ReachedBack {
         /// The control port.
@@ -341,7 +341,7 @@ pub enum ControlAnswer {
     },
     /// The response to `Branches`: the failover that created the branch, the failover before it, and the branch's
     /// starting point.
-    Branch(Option<(PromotionId, Option<PromotionId>, PointName)>),
+    Branch(Option<(FailoverId, Option<FailoverId>, PointName)>),
     /// The response to `HandOver`.
     HandedOver {
         /// The new owner.

@@ -1,4 +1,4 @@
-//! Messages of `landfall-data/1`, used from a sender to the replica host (holder) and between nodes that copy a
+//! Messages of `landfall-data/1`, used from a sender to the replica host and between nodes that copy a
 //! replica.
 //!
 //! Each bidirectional stream is a session for one VM. The client sends [`Hello`] and receives [`Welcome`]. It then
@@ -83,7 +83,7 @@ pub enum Hello {
         /// The VM's disks.
         disks: Vec<DiskSpec>,
         /// The failover at the sender's site that has created the points, if any.
-        failover: Option<crate::model::PromotionId>,
+        failover: Option<crate::model::FailoverId>,
     },
 }
 

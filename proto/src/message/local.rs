@@ -8,7 +8,7 @@ use crate::refusal::Refusal;
 
 /// A node's progress on a failover.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunFigures {
+pub struct InstanceFigures {
     /// The current step: `preparing`, `starting`, `running`, `stopped`, `stopping` or `sending`.
     pub step: String,
     /// The ID of the running VM, if it differs from the replicated VM's ID.

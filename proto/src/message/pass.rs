@@ -1,9 +1,9 @@
-//! Messages on `landfall-data/1` that forward change sets from the replica host (holder) to a node with another copy.
+//! Messages on `landfall-data/1` that forward change sets from the replica host to a node with another copy.
 //!
-//! The holder opens a stream with [`PassHello`] in a [`Hello`](super::data::Hello). The other node sends a
+//! The replica host opens a stream with [`PassHello`] in a [`Hello`](super::data::Hello). The other node sends a
 //! [`PassAnswer`] for the hello and for each [`PassRequest::End`] and [`PassRequest::Apply`]. Other frames are only
-//! answered on failure, which ends the stream. A node applies a staged change set only after the holder confirms that
-//! the whole in-sync set has staged it.
+//! answered on failure, which ends the stream. A node applies a staged change set only after the replica host confirms
+//! that the whole in-sync set has staged it.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ pub struct PassHello {
     pub cluster: Fingerprint,
     /// The sender's epoch in the primary cluster.
     pub sender: SenderEpoch,
-    /// The newest point that the holder lists.
+    /// The newest point that the replica host lists.
     pub newest: Tip,
     /// A change set that the replica host has fully staged but not listed, and may have acknowledged. The other node
     /// discards any different staged change set.

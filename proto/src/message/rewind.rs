@@ -1,4 +1,4 @@
-//! Messages for rewind and restore: a replica's rewind journal (trail) and its rewind points (ticks), labelled recovery
+//! Messages for rewind and restore: a replica's rewind journal and its rewind points, labelled recovery
 //! points, and the differences that a restore fetches.
 
 use serde::{Deserialize, Serialize};
@@ -67,7 +67,7 @@ pub enum RewindRequest {
 #[non_exhaustive]
 pub enum RewindAnswer {
     /// The response to `List`.
-    Listing(Box<TrailListing>),
+    Listing(Box<JournalListing>),
     /// The response to `Make`, `Find` and `Create`. The disks are only filled in for `Make`.
     Point(Point, Vec<(DiskSpec, Root)>),
     /// The response to `Make` while the point is still being built.
@@ -84,32 +84,32 @@ pub enum RewindAnswer {
 
 /// A VM's rewind journal and recovery points on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrailListing {
+pub struct JournalListing {
     /// The node.
     pub node: NodeName,
     /// The site's `rewind` setting, in seconds.
     pub rewind_seconds: Option<u64>,
     /// A summary of the rewind journal.
-    pub trail: TrailFigures,
+    pub journal: JournalFigures,
     /// The recovery points, oldest first.
     pub points: Vec<Point>,
     /// The labels of the recovery points.
     pub labels: Vec<Label>,
 }
 
-/// A summary of a rewind journal (trail).
+/// A summary of a rewind journal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrailFigures {
+pub struct JournalFigures {
     /// The arrival times of the first and last rewind points.
     pub span: Option<(UnixMillis, UnixMillis)>,
     /// The number of rewind points.
-    pub ticks: u64,
+    pub rewind_points: u64,
     /// The disk space that the journal uses.
     pub stored_bytes: u64,
     /// The most recent periods without a usable rewind point, oldest first.
     pub gaps: Vec<Gap>,
     /// The rewind points in the requested window, oldest first.
-    pub rows: Vec<TickRow>,
+    pub rows: Vec<RewindRow>,
 }
 
 /// A period that the rewind journal does not cover.
@@ -123,15 +123,15 @@ pub struct Gap {
     pub is_damage: bool,
 }
 
-/// One or more consecutive rewind points (ticks).
+/// One or more consecutive rewind points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TickRow {
+pub struct RewindRow {
     /// The sequence number of the row's last rewind point.
     pub sequence: u64,
     /// The arrival time of the row's last rewind point.
     pub at: UnixMillis,
     /// The number of rewind points in the row.
-    pub ticks: u64,
+    pub rewind_points: u64,
     /// The total bytes changed.
     pub bytes: u64,
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, Root};
 use crate::message::data::DataRequest;
-use crate::model::{DiskSpec, PointName, PromotionId, Round, VmSpec};
+use crate::model::{DiskSpec, FailoverId, PointName, Round, VmSpec};
 use crate::refusal::Refusal;
 
 /// The maximum number of leaves (64 KiB ranges of a disk) per request, chosen so that their data fits into a frame.
@@ -47,7 +47,7 @@ pub enum RoundRequest {
     /// Verifies and completes the branch.
     Verify,
     /// Announces that the old copy is about to be overwritten. Fails unless this branch is complete.
-    Overwrite(PromotionId),
+    Overwrite(FailoverId),
     /// Announces the size of the upload in bytes. Fails if there is not enough disk space.
     Reserve(u64),
     /// Opens disks of a pinned point for a restore. Each pair is a disk's name in the point and its current name.
@@ -85,7 +85,7 @@ pub struct OfferedPoint {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OldCopyBranch {
     /// The branch's ID.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// Whether the failover started from exactly this content, in which case the branch expires.
     pub was_sent: bool,
     /// Whether the upload is complete.
@@ -118,7 +118,7 @@ pub enum RoundAnswer {
 
 /// A placeholder for images that need not be saved as a branch, because an operator discarded their content or a
 /// recovery point has it.
-pub const NO_BRANCH: OldCopyBranch = OldCopyBranch { id: PromotionId(0), was_sent: true, is_whole: true };
+pub const NO_BRANCH: OldCopyBranch = OldCopyBranch { id: FailoverId(0), was_sent: true, is_whole: true };
 
 /// The sequence number for content that was read directly from a VM's disks and is in no recovery point.
 pub const UNSTORED: u64 = 0;

@@ -6,8 +6,8 @@ use super::admission::{Admission, Freshness, Verdict};
 use crate::id::{Fqdn, MemberId, StorageName, UnixMillis, VmId, VmName};
 use crate::message::point::Point;
 use crate::message::rewind::{RewindAnswer, RewindRequest};
-use crate::message::room::{RoomNeed, SiteRoom, VmLoad, VmUsage};
-use crate::model::{Boot, DiskSpec, GuestNetwork, PointName, PromotionId, Proven, SiteRun, StepFile, VmPlan};
+use crate::message::space::{SiteSpace, SpaceNeed, VmLoad, VmUsage};
+use crate::model::{Boot, DiskSpec, FailoverId, GuestNetwork, PointName, Proven, SiteRun, StepFile, VmPlan};
 use crate::refusal::Refusal;
 
 /// A request from a paired cluster. It only concerns VMs that are replicated between the two clusters.
@@ -30,7 +30,7 @@ pub enum SiteRequest {
         check: bool,
     },
     /// Asks for the progress of the receiver's half of a run.
-    Half(PromotionId),
+    Half(FailoverId),
     /// Starts a failback of the caller's VMs. A run that lists no VMs covers all except those it excludes.
     Failback {
         /// The run that the caller's operator requested.
@@ -39,7 +39,7 @@ pub enum SiteRequest {
         check: bool,
     },
     /// Cancels a run at an operator's request.
-    Cancel(PromotionId),
+    Cancel(FailoverId),
     /// Plans a move of the run's VMs to the receiver. The list has the disks of VMs that are not replicated now.
     Rehearse(Box<SiteRun>, Vec<(VmId, Vec<DiskSpec>)>),
     /// Asks whether the receiver would abandon its branch of a VM in favor of the caller's.
@@ -68,7 +68,7 @@ pub enum SiteRequest {
         overcommit: bool,
     },
     /// Asks how much disk space the receiver has for the caller's replicas.
-    Room,
+    Space,
     /// Asks whether the receiver started a VM during its failback.
     Takeover {
         /// The VM.
@@ -94,7 +94,7 @@ pub enum SiteRequest {
         /// The VM.
         vm: VmId,
         /// The failover.
-        failover: PromotionId,
+        failover: FailoverId,
         /// How long ago it began.
         age_ms: u64,
     },
@@ -132,11 +132,11 @@ pub enum SiteAnswer {
     /// The response to `Rewind`.
     Rewind(RewindAnswer),
     /// The response to `Needs`, with one entry per file system.
-    Needs(Vec<RoomNeed>),
+    Needs(Vec<SpaceNeed>),
     /// The response to `Admit`.
     Admission(Admission),
-    /// The response to `Room`.
-    Room(SiteRoom),
+    /// The response to `Space`.
+    Space(SiteSpace),
     /// The response to `Takeover`: when the VM was started.
     Takeover(Option<UnixMillis>),
     /// Answers `Readiness` with the obstacles.
@@ -158,14 +158,14 @@ pub enum MemberRequest {
     /// Requests a chunk of a VM's screenshot from a run.
     Screenshot {
         /// The run.
-        run: PromotionId,
+        run: FailoverId,
         /// The VM.
         vm: VmId,
         /// The byte offset to continue at.
         offset: u64,
     },
     /// Delivers Ethernet frames, each with its network segment, to the node's VMs in a drill.
-    Frames(PromotionId, Vec<(String, Vec<u8>)>),
+    Frames(FailoverId, Vec<(String, Vec<u8>)>),
     /// Asks for a VM's replication samples from the last day.
     History(VmId),
     /// Asks whether the guest of a test failover responds.
@@ -187,7 +187,7 @@ pub enum MemberRequest {
         /// The VM.
         vm: VmId,
         /// The branch.
-        branch: PromotionId,
+        branch: FailoverId,
         /// The folder to write to.
         folder: String,
     },
@@ -196,14 +196,14 @@ pub enum MemberRequest {
         /// The VM.
         vm: VmId,
         /// The branch.
-        branch: PromotionId,
+        branch: FailoverId,
         /// The test or failover.
-        failover: PromotionId,
+        failover: FailoverId,
     },
     /// Deletes recovery points of a VM at an operator's request.
     RemovePoints(VmId, Vec<PointName>),
     /// Asks for the free space in the node's storage locations.
-    Room,
+    Space,
     /// Lists the node's hook scripts.
     Steps,
     /// Operates on a proxied TCP connection to the node's test copy of a VM in a drill.
@@ -219,7 +219,7 @@ pub enum MemberRequest {
     /// Asks how much disk space the node would need to receive a VM from the given site.
     Arrival(VmLoad, Fqdn),
     /// Hands a failed-over VM that an operator declared lost on this node to another host. `None` is a dry run.
-    GiveUpRun(VmId, Option<MemberId>),
+    GiveUpInstance(VmId, Option<MemberId>),
     /// Asks whether a VM would start on the node.
     Verdict(VmId, Freshness),
     /// Asks whether the node could fail back these disks of a VM in rounds, without a replica.
@@ -231,7 +231,7 @@ pub enum MemberRequest {
     /// Asks for a VM's size and write volume.
     Usage(VmId),
     /// Asks whether the node still has files of a VM's test failover.
-    HasTestFiles(VmId, PromotionId),
+    HasTestFiles(VmId, FailoverId),
     /// Asks when a VM last ran on the node.
     LastRun(VmId),
     /// Asks which other VMs on the node use these images of a VM.
@@ -310,7 +310,7 @@ pub struct ConnectionNews {
 
 /// The disk space at one storage location of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StorageRoom {
+pub struct FreeSpace {
     /// The location.
     pub storage: StorageName,
     /// The bytes that are free.
@@ -323,7 +323,7 @@ pub struct StorageRoom {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptBranch {
     /// The branch's ID.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// The recovery point that backs the branch's images, if any.
     pub point: Option<u64>,
     /// The branch's image files.
@@ -374,7 +374,7 @@ pub struct Signs {
     /// Why the VM does not run from its original images.
     pub note: Option<String>,
     /// The branch that preserves the writes of the VM's old copy.
-    pub branch: Option<PromotionId>,
+    pub branch: Option<FailoverId>,
     /// The result of probing the guest.
     pub guest: GuestSigns,
 }
@@ -436,8 +436,8 @@ pub enum MemberAnswer {
     Branches(Vec<KeptBranch>),
     /// The response to `RemovePoints`: the bytes freed.
     Freed(u64),
-    /// The response to `Room`.
-    Room(Vec<StorageRoom>),
+    /// The response to `Space`.
+    Space(Vec<FreeSpace>),
     /// The response to `Steps`.
     Steps(Vec<StepFile>),
     /// The response to `Connection`.
@@ -447,9 +447,9 @@ pub enum MemberAnswer {
     /// The response to `Exports` and `StopExports`.
     Exports(Vec<ExportFigures>),
     /// The response to `Departure`.
-    Departure(VmLoad, Vec<RoomNeed>),
+    Departure(VmLoad, Vec<SpaceNeed>),
     /// The response to `Arrival`.
-    Arrival(Vec<RoomNeed>),
+    Arrival(Vec<SpaceNeed>),
     /// The response to `Verdict`.
     Verdict(Box<Verdict>),
     /// The response to `Usage`.

@@ -1,4 +1,4 @@
-//! The replication statistics that a node reports for a VM, as its replica host (holder) or its sender.
+//! The replication statistics that a node reports for a VM, as its replica host or its sender.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use crate::message::cycle::{Compared, InFlight, Statistics};
 use crate::message::point::Point;
 use crate::message::reading::ReadingFigures;
 use crate::message::traffic::Traffic;
-use crate::model::PromotionId;
+use crate::model::FailoverId;
 use crate::refusal::Refusal;
 
 /// One node's replication statistics for a VM. They change often, so they are fetched on demand instead of being stored
@@ -16,7 +16,7 @@ use crate::refusal::Refusal;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Figures {
     /// Present if the node is the VM's replica host.
-    pub holder: Option<HolderFigures>,
+    pub replica: Option<ReplicaFigures>,
     /// Present if the node is the VM's sender.
     pub sender: Option<SenderFigures>,
     /// The node's traffic for the VM since replication was enabled, even if the node is no longer the sender.
@@ -27,7 +27,7 @@ pub struct Figures {
 
 /// The statistics of a replica host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HolderFigures {
+pub struct ReplicaFigures {
     /// The epoch of the replica's assignment.
     pub epoch: Epoch,
     /// Listed points and points known to be elsewhere, oldest first.
@@ -41,7 +41,7 @@ pub struct HolderFigures {
     #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub damage: Option<String>,
     /// The saved branches that are stored next to the replica.
-    pub branches: Vec<PromotionId>,
+    pub branches: Vec<FailoverId>,
 }
 
 /// The statistics of a sender.

@@ -5,15 +5,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Fqdn, Position, UnixMillis};
 use crate::level::{Form, Since};
-use crate::model::{PointName, PromotionId};
+use crate::model::{FailoverId, PointName};
 
 /// A reversal: a VM that used to run in this cluster is now replicated to it. The node with the VM's old disks becomes
 /// the replica host, and imports those disks before receiving changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Return {
-    /// The promotion (failover) that the new primary runs under.
-    pub id: PromotionId,
-    /// The recovery point that the promotion started from.
+    /// The failover that the new primary runs under.
+    pub id: FailoverId,
+    /// The recovery point that the failover started from.
     pub point: PointName,
     /// Whether the local disks must be saved as a branch, because the VM was not handed over.
     pub branch: bool,
@@ -33,10 +33,10 @@ pub enum Side {
 /// A split brain, seen from the primary: the replica cluster runs a branch of the VM without a handover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rival {
-    /// The promotion (failover) that created the branch.
-    pub id: PromotionId,
-    /// The promotion that the VM runs under in this cluster, or `None` if it had never failed over before.
-    pub parent: Option<PromotionId>,
+    /// The failover that created the branch.
+    pub id: FailoverId,
+    /// The failover that the VM runs under in this cluster, or `None` if it had never failed over before.
+    pub parent: Option<FailoverId>,
     /// The cluster that runs the branch.
     pub from: Fqdn,
     /// The recovery point that the branch started from.
@@ -51,7 +51,7 @@ pub struct Rival {
 
 impl Rival {
     /// Returns the undecided branch `id` at the cluster `from`. The commit that records it sets `since`.
-    pub fn new(from: &Fqdn, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> Self {
+    pub fn new(from: &Fqdn, id: FailoverId, parent: Option<FailoverId>, point: PointName) -> Self {
         Self { id, parent, from: from.clone(), point, since: UnixMillis(0), keep: None, yielded: false }
     }
 }
@@ -60,7 +60,7 @@ impl Rival {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Divergence {
     /// The failover.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// At the site that the VM left: when the failover began by this site's clock, once the other site has reported it.
     pub failed_over_at: Option<UnixMillis>,
     /// Set if that version may be in production.
@@ -112,7 +112,7 @@ pub struct UnknownRight {
     /// The time of the recovery, by the recovering node's clock.
     pub since: UnixMillis,
     /// Whether the VM's node was dropped in the recovery, so the VM may still be running on it.
-    pub lost_run: bool,
+    pub lost_instance: bool,
     /// The cluster that an operator gave the right to, pending the other cluster's response.
     pub decided: Option<Side>,
 }
@@ -128,7 +128,7 @@ pub enum Right {
     /// The responder is the primary and has released the right.
     Released {
         /// The ID of the planned failover.
-        id: PromotionId,
+        id: FailoverId,
         /// The position of the planned failover in the primary's log (`Departure::order`).
         order: Position,
         /// The recovery point at which the right was released.
@@ -140,7 +140,7 @@ pub enum Right {
     /// The responder has a replica and has taken the right.
     Taken {
         /// The ID of the planned failover, which both clusters share.
-        id: PromotionId,
+        id: FailoverId,
         /// The position of the planned failover in the primary's log (`Departure::order`).
         order: Position,
         /// The recovery point that the VM started from.
@@ -149,9 +149,9 @@ pub enum Right {
     /// The responder runs a branch without having the right.
     Branch {
         /// The ID of the failover that created the branch.
-        id: PromotionId,
+        id: FailoverId,
         /// The earlier failover that the VM ran under before this one, if any.
-        parent: Option<PromotionId>,
+        parent: Option<FailoverId>,
         /// The recovery point that the branch started from.
         point: PointName,
     },

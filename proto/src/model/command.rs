@@ -13,8 +13,8 @@ use crate::id::{
 };
 use crate::level::{Level, Since};
 use crate::model::{
-    AuthorizationEntry, Bandwidth, CaLine, FailoverStep, Found, Frequency, HandOff, LogMark, MemberList, NetworkChange,
-    Peer, PromotionId, Replica, Right, Succession, Ticket, VmSpec,
+    AuthorizationEntry, Bandwidth, CaLine, FailoverId, FailoverStep, Found, Frequency, HandOff, LogMark, MemberList,
+    NetworkChange, Peer, Replica, Right, Succession, Ticket, VmSpec,
 };
 use crate::refusal::Refusal;
 
@@ -26,7 +26,7 @@ pub struct Proposal {
     /// The proposer's wall clock time. Applying a command must not read any other clock.
     pub at: UnixMillis,
     /// The term of the proposing owner (leader). The proposal is rejected once a newer claim is applied. `None` only
-    /// for [`Command::Found`] and [`Command::Claim`], which need no owner.
+    /// for [`Command::Found`] and [`Command::Lead`], which need no owner.
     pub term: Option<Term>,
     /// The command to apply.
     pub command: Command,
@@ -39,7 +39,7 @@ pub enum Command {
     Found(Box<Found>),
     /// Makes this member, the Raft leader, the owner, which serves the cluster's client access point (CAP). The entry's
     /// position becomes the term.
-    Claim(MemberId),
+    Lead(MemberId),
     /// A no-op that checks that writes still commit and apply.
     Probe,
     /// Stores a join token or pairing code.
@@ -106,15 +106,15 @@ pub enum Command {
         /// The primary's CAP name, verified from its certificate.
         primary: Fqdn,
         /// The chosen node.
-        holder: MemberId,
+        host: MemberId,
         /// The change set interval.
         frequency: Frequency,
         /// The number of older recovery points to retain.
         recovery_points: u8,
-        /// The epoch of an unreachable replica host that has acknowledged nothing. The replica then moves to `holder`.
+        /// The epoch of an unreachable replica host that has acknowledged nothing. The replica then moves to `host`.
         instead_of: Option<Epoch>,
-        /// The promotion (failover) that the primary runs under, or `None` if the VM has never failed over.
-        lineage: Option<PromotionId>,
+        /// The failover that the primary runs under, or `None` if the VM has never failed over.
+        lineage: Option<FailoverId>,
         /// The allocated size of the primary's images in bytes.
         allocated: Since<2, Option<u64>>,
     },
@@ -229,7 +229,7 @@ pub enum Command {
     Reshape(Box<VmSpec>),
     /// Claims the sender role for the node that now has the VM. If the current sender has not released the role and is
     /// not `down`, the claimant is recorded as a rival.
-    ClaimSender {
+    AcquireSender {
         /// The VM.
         vm: VmId,
         /// The claiming node.
@@ -272,7 +272,7 @@ pub enum Command {
         /// The sender's bandwidth limit. An unlimited schedule removes the limit.
         limit: Option<Bandwidth>,
     },
-    /// Makes this member step down as owner (leader). No command is executed until another node commits a `Claim`.
+    /// Makes this member step down as owner (leader). No command is executed until another node commits a `Lead`.
     Yield(MemberId),
     /// Starts or stops draining a node. A drained node gets no new replicas, and its replicas are moved away.
     Drain {
@@ -335,8 +335,8 @@ pub enum Command {
         frequency: Frequency,
         /// The number of older recovery points to retain. Never lowers the current number.
         recovery_points: u8,
-        /// The promotion (failover) that the primary runs under, or `None` if the VM has never failed over.
-        lineage: Option<PromotionId>,
+        /// The failover that the primary runs under, or `None` if the VM has never failed over.
+        lineage: Option<FailoverId>,
         /// The replaced primary's newest point, which is retained.
         retains: Since<4, Option<u64>>,
     },
@@ -377,7 +377,7 @@ pub enum Outcome {
     /// The command was applied and returns no data.
     Done,
     /// The member has become the owner (leader).
-    Claimed {
+    Leads {
         /// The new owner's term.
         term: Term,
         /// Whether there was no previous owner or it yielded, so no other node still holds the owner's resources, such

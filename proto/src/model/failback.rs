@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{PointName, PromotionId, VmSpec};
+use super::{FailoverId, PointName, VmSpec};
 use crate::id::{MemberId, NodeName, UnixMillis};
 use crate::refusal::Refusal;
 
@@ -51,14 +51,14 @@ pub enum FailbackStep {
     /// At the recovery site: offers the point that the home site fetches next.
     Offer {
         /// The ID that both sites' halves of the failback share (`SiteRun::token`).
-        token: PromotionId,
+        token: FailoverId,
         /// The point.
         point: PointName,
         /// Whether the VM is off and blocked from starting, and the point has all its writes.
         is_last: bool,
     },
     /// At the recovery site: the home site is about to overwrite its old copy, which is saved in this branch.
-    Overwrite(PromotionId),
+    Overwrite(FailoverId),
     /// At the home site: a step by the host that has the VM's disks.
     Home(MemberId, HomeStep),
 }
@@ -85,7 +85,7 @@ pub const HOME_DEFINITION_MAX: usize = 48 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HomeDefinition {
     /// The failover that moved the VM away.
-    pub left_by: PromotionId,
+    pub left_by: FailoverId,
     /// The node that the VM ran on.
     pub node: NodeName,
     /// The domain's XML.

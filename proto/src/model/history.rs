@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Fqdn, MemberId, NodeName, StorageName, TrustGroup, UnixMillis, VmId};
-use crate::model::{FailoverStep, Loss, PointName, PromotionId, Return, SeenDisk, TakenIn, VmSpec};
+use crate::model::{FailoverId, FailoverStep, Loss, PointName, Return, SeenDisk, TakenIn, VmSpec};
 use crate::refusal::Refusal;
 
 /// A state change for one VM. Requires format level 5.
@@ -16,11 +16,11 @@ pub enum HistoryStep {
     /// A step requested by the other site. Rejected if that site is suspect and the step would stop the VM here.
     Obey(Box<FailoverStep>),
     /// Reopens a split-brain decision, because the other site refuses to abandon this branch.
-    Reopen(PromotionId),
+    Reopen(FailoverId),
     /// Starts a test failover of a VM that currently runs at this site.
     Test {
         /// The test's ID.
-        id: PromotionId,
+        id: FailoverId,
         /// The recovery point to start from.
         point: PointName,
         /// The node that has the point.
@@ -39,21 +39,21 @@ pub enum HistoryStep {
         /// The failover that is being reversed.
         back: Return,
         /// The earlier failover that the VM ran under before this one, if any.
-        parent: Option<PromotionId>,
+        parent: Option<FailoverId>,
         /// The site that runs the VM, verified from its certificate.
         from: Fqdn,
         /// The node that receives the initial replication.
-        holder: MemberId,
+        host: MemberId,
     },
     /// Moves a VM that was failed over to its home site back into its original images. The VM is off, and this point
     /// has all its writes.
     MoveIn(PointName),
     /// Like [`FailoverStep::Returned`], with the point that the replica host imported from the old disks.
-    TakenIn(PromotionId, TakenIn),
+    TakenIn(FailoverId, TakenIn),
     /// A step of the VM while it is failed over to this site.
     Stay(StayStep),
     /// Like [`FailoverStep::Depart`], but proceeds even if the other site lacks the memory.
-    DepartOvercommitted(PromotionId),
+    DepartOvercommitted(FailoverId),
     /// A step of the VM's failback.
     Failback(super::FailbackStep),
 }
@@ -68,7 +68,7 @@ pub enum StayStep {
         epoch: Epoch,
         /// The run that produces the replica's next points. `None` after a cancelled failover, when the primary
         /// produces them again.
-        run: Option<PromotionId>,
+        run: Option<FailoverId>,
         /// The earlier point.
         from: PointName,
         /// The point's new number.
@@ -84,27 +84,27 @@ pub enum StayStep {
     /// Requests a lossless restart of the VM on another host.
     PlanRestart {
         /// The ID of the new run.
-        id: PromotionId,
+        id: FailoverId,
         /// The destination host.
         to: MemberId,
     },
     /// Cancels a planned restart.
-    RecallRestart(PromotionId),
+    RecallRestart(FailoverId),
     /// Moves the VM and its replica to another host. Unless the restart was planned, the previous host is lost.
     Restart {
         /// The replica's expected epoch.
         epoch: Epoch,
         /// The new run.
-        id: PromotionId,
+        id: FailoverId,
         /// The destination host, which has a copy of the replica.
         to: MemberId,
     },
     /// Records the newest point on the destination host, which the new run starts from.
-    RestartFrom(PromotionId, PointName),
+    RestartFrom(FailoverId, PointName),
     /// Applies a change, provided that the given run is still current.
-    Change(PromotionId, StayChange),
+    Change(FailoverId, StayChange),
     /// Records that the named host has stopped its instance of the VM from an ended run.
-    Vacated(PromotionId, NodeName),
+    Vacated(FailoverId, NodeName),
 }
 
 /// A change to a failed-over VM during its run on one host.
@@ -116,7 +116,7 @@ pub enum StayChange {
     /// Records whether the VM is intentionally off.
     StayOff(bool),
     /// Carries out a planned restart unless it was cancelled. The VM is off, and its points have all its writes.
-    HandOver(PromotionId),
+    HandOver(FailoverId),
     /// Returns the VM to its previous location, because its host failed to start it with this error. The host has
     /// blocked the VM from starting and verified that it never ran.
     GiveBack(Box<Refusal>),
@@ -130,7 +130,7 @@ pub struct OldCopy {
     /// The failover.
     pub back: Return,
     /// The earlier failover that the VM ran under before `back`, if any.
-    pub parent: Option<PromotionId>,
+    pub parent: Option<FailoverId>,
 }
 
 /// A VM's origin. It is shared with the replica site, which may have to run the VM next.
@@ -148,7 +148,7 @@ pub struct Provenance {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rewind {
     /// The ID of the new failover.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// The recovery point to start from.
     pub point: PointName,
     /// The data lost by starting from that point.

@@ -46,7 +46,8 @@ pub enum HoldReason {
     /// A branch is based on the point.
     Branch,
     /// A segment of the rewind journal starts at the point.
-    Trail,
+    #[serde(rename = "trail")]
+    Journal,
     /// Replication has ended, so no newer point displaces this point.
     Former,
     /// The point predates a failover that is not completed.

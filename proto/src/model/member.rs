@@ -183,7 +183,7 @@ pub struct Succession {
 pub struct CaLine {
     /// The oldest retained CA (DER), which may be retired.
     pub first: Vec<u8>,
-    /// The successors, oldest first. At most [`crate::authority::CHAIN_MAX`].
+    /// The successors, oldest first. At most [`crate::authority::SUCCESSIONS_MAX`].
     pub after: Vec<Succession>,
     /// Whether a rotation is in progress. If so, the last two CAs are trusted; otherwise only the last.
     pub rotating: bool,

@@ -11,6 +11,7 @@ mod command;
 mod disks;
 mod external;
 mod failback;
+mod failover;
 mod history;
 mod hold;
 mod member;
@@ -18,7 +19,6 @@ mod network;
 pub mod notified;
 mod plan;
 mod primary_limits;
-mod promotion;
 mod recovery;
 mod relationship;
 mod site;
@@ -33,16 +33,16 @@ pub use command::{Answer, Command, Outcome, Proposal};
 pub use disks::{DiskId, ExcludedDisk, Exclusions, ImageName, KnownDisk, Overlap, SameDisk, SeenDisk, TakenIn};
 pub use external::{External, HOST_MAX, HostPort};
 pub use failback::{FailbackStep, HOME_DEFINITION_MAX, HomeContent, HomeDefinition, HomeStep, Round};
+pub use failover::{
+    Departure, DepartureState, Failover, FailoverId, FailoverKind, FailoverState, FailoverStep, HandOff, Loss,
+    LossIfDied, PointName, TestFailover,
+};
 pub use history::{Dating, HistoryStep, Label, OldCopy, Provenance, Rewind, StayChange, StayStep};
 pub use hold::{HeldPoint, Hold, HoldReason};
 pub use member::{CaLine, Found, LogMark, Member, MemberList, Peer, Succession, Timing};
 pub use network::{GuestAdapter, GuestNetwork, NetworkChange, NetworkRule, Readdressing, RuleServers};
 pub use plan::{Attachment, Boot, KeptPoint, Profile, Protection, Proven, VmPlan};
 pub use primary_limits::{Allowance, Networks, Quota};
-pub use promotion::{
-    Departure, DepartureState, FailoverKind, FailoverStep, HandOff, Loss, LossIfDied, PointName, Promotion,
-    PromotionId, PromotionState, TestRun,
-};
 pub use recovery::{BehindReport, RecoveryStep, ReportedRestore};
 pub use relationship::{Compression, Frequency, Handover, Joiner, Primary, Replica, Stop, StorageStep};
 pub use site::{

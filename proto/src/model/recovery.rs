@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Command, PointName, PromotionId, SiteChange};
+use super::{Command, FailoverId, PointName, SiteChange};
 use crate::id::{Epoch, UnixMillis, VmId};
 
 /// A primary's report that a VM's disks are older than its replica, and that replication waits for an operator.
@@ -33,9 +33,9 @@ pub enum RecoveryStep {
         until: UnixMillis,
     },
     /// Makes a failback read the VM's live disks. Holds the failback's ID and the number of the newest point.
-    ServeDisks(PromotionId, u64),
+    ServeDisks(FailoverId, u64),
     /// The saved images (branch) with this ID are no longer the newest state of the VM at this site.
-    ForgetImages(PromotionId),
+    ForgetImages(FailoverId),
     /// Retains the last point before a restore until the given time, if a slot is free.
     KeepPrevious(PointName, UnixMillis),
     /// Records the VM's latest restore, or forgets it.

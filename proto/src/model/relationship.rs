@@ -101,7 +101,7 @@ pub struct Replica {
     /// The number of points retained in addition to the newest, 0-24.
     pub recovery_points: u8,
     /// The replica host, which receives the change sets.
-    pub holder: MemberId,
+    pub host: MemberId,
     /// The nodes that have every acknowledged byte. Includes the replica host once it has a complete point.
     pub in_sync: BTreeSet<MemberId>,
     /// The log position at which the replica host was assigned. Data for any other epoch is rejected.
@@ -131,7 +131,7 @@ impl Replica {
     /// Returns the node that the primary should send to: the node that rebuilds the replica, if any, or else the
     /// replica host.
     pub fn receiver(&self) -> MemberId {
-        self.seeding.unwrap_or(self.holder)
+        self.seeding.unwrap_or(self.host)
     }
 
     /// Returns true if `member` receives the replica or is in its in-sync set.

@@ -9,8 +9,8 @@ use crate::codes;
 use crate::id::{DiskTarget, Epoch, Fqdn, MemberId, NodeName, UnixMillis, VmId, VmName};
 use crate::level::{Form, Since};
 use crate::model::{
-    Boot, Dating, FailoverStep, GuestNetwork, HistoryStep, Label, LaunchImage, NetworkRule, PointName, Profile,
-    PromotionId, Protection, Proven, Provenance, Rewind, RuleServers, SeenDisk, VmPlan,
+    Boot, Dating, FailoverId, FailoverStep, GuestNetwork, HistoryStep, Label, LaunchImage, NetworkRule, PointName,
+    Profile, Protection, Proven, Provenance, Rewind, RuleServers, SeenDisk, VmPlan,
 };
 use crate::refusal::{Class, Refusal, quoted};
 
@@ -128,7 +128,7 @@ pub struct Progress {
     /// The capture time of `point`.
     pub taken_at: Option<UnixMillis>,
     /// The ID of the VM's failover or test.
-    pub failover: Option<PromotionId>,
+    pub failover: Option<FailoverId>,
     /// When the VM was first seen running.
     pub started_at: Option<UnixMillis>,
     /// When the guest responded, and to which probe.
@@ -140,7 +140,7 @@ pub struct Progress {
     #[serde(default, deserialize_with = "crate::received_text::clean")]
     pub note: Option<String>,
     /// The branch that preserves the writes of the VM's old copy.
-    pub branch: Option<PromotionId>,
+    pub branch: Option<FailoverId>,
     /// The error that currently blocks the VM, and when it first occurred.
     pub obstacle: Option<(Refusal, UnixMillis)>,
     /// Why the VM failed or was excluded.
@@ -204,7 +204,7 @@ pub struct RunOptions {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteRun {
     /// A random ID that both halves share.
-    pub token: PromotionId,
+    pub token: FailoverId,
     /// The kind of operation.
     pub goal: Goal,
     /// The other site.
@@ -348,7 +348,7 @@ pub enum SiteChange {
         /// The VM.
         vm: VmId,
         /// The failover that brought the VM home.
-        failover: PromotionId,
+        failover: FailoverId,
         /// The disks to exclude.
         disks: Vec<DiskTarget>,
     },
@@ -393,7 +393,7 @@ pub enum SiteChange {
         /// The VM.
         vm: VmId,
         /// The failover in which the VM left.
-        failover: PromotionId,
+        failover: FailoverId,
         /// The volumes. An empty list unblocks.
         volumes: Vec<LaunchImage>,
     },
@@ -452,10 +452,10 @@ pub enum SiteChange {
         /// The VM.
         vm: VmId,
         /// The move or restore.
-        operation: PromotionId,
+        operation: FailoverId,
     },
     /// Clears the pending start that a move or restore recorded for a VM.
-    Settle(VmId, PromotionId),
+    Settle(VmId, FailoverId),
     /// Unblocks a VM whose partially written images are consistent again, or were given up by an operator.
     Unbar(VmId),
     /// Records whether a peer has subnet mapping rules for this site's VMs.
@@ -471,7 +471,7 @@ pub enum SiteChange {
         /// The VM.
         vm: VmId,
         /// The failover.
-        failover: PromotionId,
+        failover: FailoverId,
         /// When the VM was started. `None` withdraws the claim.
         at: Option<UnixMillis>,
     },

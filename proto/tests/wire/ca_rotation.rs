@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use landfall_proto::alpn::Alpn;
-use landfall_proto::authority::{self, Authority, CHAIN_MAX, Unfit};
+use landfall_proto::authority::{self, Authority, SUCCESSIONS_MAX, Unfit};
 use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::id::{Position, UnixMillis};
 use landfall_proto::model::{CaLine, Succession};
@@ -96,7 +96,7 @@ async fn peer_that_missed_ca_rotations_verifies_chain_in_handshake() {
     r.update_trust(&r1, &[&p]);
     p.update_trust(&p1, &[&r]);
     [&r1, &p1].into_iter().for_each(Agent::serve);
-    let cas: Vec<Authority> = (0..CHAIN_MAX as u64).map(|number| ca(&r, 70 + number)).collect();
+    let cas: Vec<Authority> = (0..SUCCESSIONS_MAX as u64).map(|number| ca(&r, 70 + number)).collect();
     let all: Vec<&Authority> = std::iter::once(&r.authority).chain(&cas).collect();
     let line = line(&all, false);
     let newest = all[all.len() - 1];

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::process::Command;
 
-use landfall_proto::authority::{CHAIN_MAX, SUCCESSION_CERTIFICATE};
+use landfall_proto::authority::{SUCCESSION_CERTIFICATE, SUCCESSIONS_MAX};
 use landfall_proto::codec::{self, CodecError, FORMAT};
 use landfall_proto::frame;
 use landfall_proto::id::{Fqdn, NodeName, PrimaryPattern, StorageName, VmName};
@@ -122,7 +122,7 @@ fn largest_member_list_fits_in_control_frame() {
     let step = || Succession { ca: vec![0xff; SUCCESSION_CERTIFICATE], warrant: vec![0xff; SUCCESSION_CERTIFICATE] };
     let line = CaLine {
         first: vec![0xff; SUCCESSION_CERTIFICATE],
-        after: (0..CHAIN_MAX).map(|_| step()).collect(),
+        after: (0..SUCCESSIONS_MAX).map(|_| step()).collect(),
         rotating: true,
         changed: position,
     };

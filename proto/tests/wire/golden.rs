@@ -16,8 +16,8 @@ use landfall_proto::level::{Level, Since};
 use landfall_proto::message::broker::{BrokerAnswer, BrokerRequest, Location, PassedOver, Place};
 use landfall_proto::message::control::{
     CaKey, Compared, Consistency, ControlAnswer, ControlRequest, DiskDifference, FAULTS_MAX, Figures, FilesUse,
-    HandOffRequest, HolderFigures, InFlight, LocalImage, LocalVm, News, Point, PointState, ProofFigures, Reach,
-    RunFigures, SenderFigures, StagingFaults, Statistics, StoredFiles, Traffic, VmFiles,
+    HandOffRequest, InFlight, InstanceFigures, LocalImage, LocalVm, News, Point, PointState, ProofFigures, Reach,
+    ReplicaFigures, SenderFigures, StagingFaults, Statistics, StoredFiles, Traffic, VmFiles,
 };
 use landfall_proto::message::data::{
     ChangeSet, Content, CopyAnswer, CopyListing, CopyRequest, DataAnswer, DataRequest, Extent, Hello, Packed, Staged,
@@ -32,10 +32,10 @@ use landfall_proto::message::rewind::{FetchHello, FetchPlace, FetchUse};
 use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Answer, AuthorizationEntry, CaLine, CapAddress, Command, Departure,
-    DepartureState, DiskSpec, FailoverKind, FailoverStep, Family, Found, Frequency, HandOff, Handover, HomeDefinition,
-    Joiner, Launch, LaunchImage, LogMark, Loss, LossIfDied, Member, MemberList, NetworkChange, NetworkRule, Outcome,
-    Peer, PointName, Primary, Promotion, PromotionId, PromotionState, Proposal, Replica, Return, Right, Rival, Side,
-    Stop, Succession, TestRun, Ticket, TicketKind, Timing, VmSpec,
+    DepartureState, DiskSpec, Failover, FailoverId, FailoverKind, FailoverState, FailoverStep, Family, Found,
+    Frequency, HandOff, Handover, HomeDefinition, Joiner, Launch, LaunchImage, LogMark, Loss, LossIfDied, Member,
+    MemberList, NetworkChange, NetworkRule, Outcome, Peer, PointName, Primary, Proposal, Replica, Return, Right, Rival,
+    Side, Stop, Succession, TestFailover, Ticket, TicketKind, Timing, VmSpec,
 };
 use landfall_proto::refusal::{Class, Refusal};
 use serde::Serialize;
@@ -45,7 +45,7 @@ use crate::{golden_extension, golden_site};
 
 fn back() -> Return {
     let point = PointName { sequence: 12, root: Root([6; 32]) };
-    Return { id: promotion_id(), point, branch: true }
+    Return { id: failover_id(), point, branch: true }
 }
 
 fn rival() -> Rival {
@@ -269,7 +269,7 @@ fn place() -> Place {
         frequency: Frequency::FiveMinutes,
         recovery_points: 24,
         instead_of: Some(epoch(9)),
-        lineage: Some(promotion_id()),
+        lineage: Some(failover_id()),
         allocated: Since::default(),
     }
 }
@@ -282,7 +282,7 @@ fn replica() -> Replica {
         storage: "default".parse().unwrap(),
         frequency: Frequency::HalfMinute,
         recovery_points: 4,
-        holder: id(2),
+        host: id(2),
         in_sync: [id(2), id(5)].into(),
         epoch: epoch(44),
         seeding: Some(id(6)),
@@ -355,11 +355,11 @@ fn placing() -> Command {
     Command::Place {
         vm: Box::new(spec()),
         primary: cap(),
-        holder: id(2),
+        host: id(2),
         frequency: Frequency::HalfMinute,
         recovery_points: 4,
         instead_of: Some(epoch(3)),
-        lineage: Some(promotion_id()),
+        lineage: Some(failover_id()),
         allocated: Since::default(),
     }
 }
@@ -377,7 +377,7 @@ fn commands() -> Vec<Command> {
     let changes = BTreeMap::from([("a".to_owned(), Some("1".to_owned())), ("b".to_owned(), None)]);
     let mut commands = vec![
         Command::Found(Box::new(found())),
-        Command::Claim(id(1)),
+        Command::Lead(id(1)),
         Command::Probe,
         Command::AddTicket(ticket(TicketKind::Join { witness: true, replaces: Some(node("r1")) })),
         Command::AddTicket(ticket(TicketKind::Pair)),
@@ -414,12 +414,12 @@ fn commands() -> Vec<Command> {
         },
         Command::Disable(vm_id),
         Command::Reshape(Box::new(spec())),
-        Command::ClaimSender { vm: vm_id, member: member_id, epoch: SenderEpoch::from_number(4), down: true },
+        Command::AcquireSender { vm: vm_id, member: member_id, epoch: SenderEpoch::from_number(4), down: true },
         Command::ReleaseSender { vm: vm_id, member: member_id },
         Command::Pause(vm_id),
         Command::Resume(vm_id),
         Command::Resync(vm_id),
-        Command::Failover { vm: vm_id, step: Box::new(FailoverStep::Depart { id: promotion_id() }) },
+        Command::Failover { vm: vm_id, step: Box::new(FailoverStep::Depart { id: failover_id() }) },
         Command::Network(Box::new(network_changes()[0].clone())),
         Command::Adjust {
             vm: vm_id,
@@ -438,17 +438,17 @@ fn commands() -> Vec<Command> {
 }
 
 fn fourth_level() -> [Command; 3] {
-    let definition = Box::new(HomeDefinition { left_by: promotion_id(), node: node("p1"), xml: "<domain/>".into() });
+    let definition = Box::new(HomeDefinition { left_by: failover_id(), node: node("p1"), xml: "<domain/>".into() });
     let AuthorizationEntry { primary, storage, .. } = entry();
     let (trusted, quota, networks) = (Some(true), "14M".parse().ok(), "br0,br1".parse().ok());
     let amendment =
         landfall_proto::model::Amendment { trusted, storage: Some(storage), trust_group: None, quota, networks };
     let (loss, if_died) = (Loss { millis: 1500, bytes: 4096 }, LossIfDied { at: UnixMillis(9), millis: 700 });
-    let (epoch, id, point, if_died) = (epoch(4), promotion_id(), point_name(), Since(Some(if_died)));
+    let (epoch, id, point, if_died) = (epoch(4), failover_id(), point_name(), Since(Some(if_died)));
     [
         Command::RetainDefinition { vm: vm(), definition },
         Command::Amend(primary, Box::new(amendment)),
-        Command::Failover { vm: vm(), step: Box::new(FailoverStep::Promote { epoch, id, point, loss, if_died }) },
+        Command::Failover { vm: vm(), step: Box::new(FailoverStep::Unplanned { epoch, id, point, loss, if_died }) },
     ]
 }
 
@@ -493,8 +493,8 @@ fn ca_commands() -> [Command; 5] {
     ]
 }
 
-pub fn promotion_id() -> PromotionId {
-    PromotionId(7 << 100)
+pub fn failover_id() -> FailoverId {
+    FailoverId(7 << 100)
 }
 
 pub fn point_name() -> PointName {
@@ -502,11 +502,11 @@ pub fn point_name() -> PointName {
 }
 
 fn failover_steps() -> Vec<FailoverStep> {
-    let (epoch, id, point, order, from) = (epoch(4), promotion_id(), point_name(), at(9), cap());
+    let (epoch, id, point, order, from) = (epoch(4), failover_id(), point_name(), at(9), cap());
     vec![
         FailoverStep::Test { epoch, id, point },
         FailoverStep::EndTest { id },
-        FailoverStep::Promote { epoch, id, point, loss: Loss { millis: 1500, bytes: 4096 }, if_died: Since(None) },
+        FailoverStep::Unplanned { epoch, id, point, loss: Loss { millis: 1500, bytes: 4096 }, if_died: Since(None) },
         FailoverStep::Start { id },
         FailoverStep::Complete { id },
         FailoverStep::Withdraw { id },
@@ -542,26 +542,26 @@ fn failover_steps() -> Vec<FailoverStep> {
 #[test]
 fn failover_types_match_golden_bytes() {
     check_all("failover_step", &failover_steps());
-    let promotion = |kind, order, state| Promotion {
-        id: promotion_id(),
-        parent: Some(PromotionId(6)),
+    let failover = |kind, order, state| Failover {
+        id: failover_id(),
+        parent: Some(FailoverId(6)),
         kind,
         point: point_name(),
-        holder: id(2),
+        host: id(2),
         order,
         state,
         started_at: UnixMillis(5),
         loss: Loss { millis: 1500, bytes: 4096 },
     };
-    let promotions = [
-        promotion(FailoverKind::Planned, Some(at(9)), PromotionState::Running),
-        promotion(FailoverKind::Unplanned, None, PromotionState::Withdrawing),
-        promotion(FailoverKind::Unplanned, None, PromotionState::Completed),
-        promotion(FailoverKind::Planned, Some(at(9)), PromotionState::Reversing),
-        promotion(FailoverKind::Unplanned, None, PromotionState::Abandoning),
+    let failovers = [
+        failover(FailoverKind::Planned, Some(at(9)), FailoverState::Running),
+        failover(FailoverKind::Unplanned, None, FailoverState::Withdrawing),
+        failover(FailoverKind::Unplanned, None, FailoverState::Completed),
+        failover(FailoverKind::Planned, Some(at(9)), FailoverState::Reversing),
+        failover(FailoverKind::Unplanned, None, FailoverState::Abandoning),
     ];
-    check("promotion", &promotions);
-    let test = TestRun { id: promotion_id(), point: point_name(), node: id(2), started_at: UnixMillis(5) };
+    check("promotion", &failovers);
+    let test = TestFailover { id: failover_id(), point: point_name(), node: id(2), started_at: UnixMillis(5) };
     check("test_run", &[test]);
     let point = point_name();
     let states = [
@@ -571,7 +571,7 @@ fn failover_types_match_golden_bytes() {
         DepartureState::Departed(point),
     ];
     check_all("departure_state", &states);
-    let departure = |state| Departure { id: promotion_id(), order: at(9), state, started_at: UnixMillis(5) };
+    let departure = |state| Departure { id: failover_id(), order: at(9), state, started_at: UnixMillis(5) };
     check("departure", &states.map(departure));
     check_all("hand_off", &[HandOff::Taken, HandOff::Declined, HandOff::Open]);
     check_all("hand_off_wish", &[HandOffRequest::Take, HandOffRequest::Decline, HandOffRequest::Look]);
@@ -592,7 +592,7 @@ fn raft_commands_and_their_results_match_golden_bytes() {
     check_all("network_change", &network_changes());
     let outcomes = [
         Outcome::Done,
-        Outcome::Claimed { term: Term::from_number(1), vacant: true },
+        Outcome::Leads { term: Term::from_number(1), vacant: true },
         Outcome::Joined(id(2)),
         Outcome::Set(Revision::from_number(3)),
         Outcome::Stopped(vec![vm()]),
@@ -606,10 +606,10 @@ fn raft_commands_and_their_results_match_golden_bytes() {
     let (order, point) = (at(80), point_name());
     let rights = [
         Right::Kept { at: at(81) },
-        Right::Released { id: promotion_id(), order, point },
+        Right::Released { id: failover_id(), order, point },
         Right::NotTaken,
-        Right::Taken { id: promotion_id(), order, point },
-        Right::Branch { id: promotion_id(), parent: Some(promotion_id()), point },
+        Right::Taken { id: failover_id(), order, point },
+        Right::Branch { id: failover_id(), parent: Some(failover_id()), point },
         Right::Unknown,
     ];
     check_all("right", &rights);
@@ -674,7 +674,7 @@ fn control_requests_match_golden_bytes() {
         ControlRequest::Clock,
         ControlRequest::HandOff {
             vm: vm(),
-            id: promotion_id(),
+            id: failover_id(),
             order: at(9),
             point: point_name(),
             wish: HandOffRequest::Decline,
@@ -687,11 +687,11 @@ fn control_requests_match_golden_bytes() {
         ControlRequest::Prove { vm: vm(), point: Some(12), begin: true },
         ControlRequest::Difference { vm: vm(), from: 3, to: 5, limit: 100 },
         ControlRequest::Return { vm: vm(), back: back(), parent: None, check: true },
-        ControlRequest::Branch { vm: vm(), id: promotion_id(), parent: None, point: back().point },
+        ControlRequest::Branch { vm: vm(), id: failover_id(), parent: None, point: back().point },
         ControlRequest::Branches(vm()),
-        ControlRequest::Abandon { vm: vm(), id: promotion_id(), look: true },
-        ControlRequest::GiveUp { vm: vm(), id: promotion_id() },
-        ControlRequest::DropBranch { vm: vm(), id: promotion_id(), look: false },
+        ControlRequest::Abandon { vm: vm(), id: failover_id(), look: true },
+        ControlRequest::GiveUp { vm: vm(), id: failover_id() },
+        ControlRequest::DropBranch { vm: vm(), id: failover_id(), look: false },
         ControlRequest::HandOver { to: Some(id(2)) },
         ControlRequest::Hears,
         ControlRequest::CouldHoldAddress,
@@ -738,7 +738,7 @@ fn control_answers_match_golden_bytes() {
         },
         ControlAnswer::HandOff(HandOff::Open),
         ControlAnswer::Runs(Some(true)),
-        ControlAnswer::Run(Some(Box::new(RunFigures {
+        ControlAnswer::Run(Some(Box::new(InstanceFigures {
             step: "running".to_owned(),
             run_vm: Some(vm()),
             prepared_bytes: 1 << 20,
@@ -759,11 +759,11 @@ fn control_answers_match_golden_bytes() {
             left_out: 2,
         }]),
         ControlAnswer::Return { blockers: vec![refusal()] },
-        ControlAnswer::Branch(Some((promotion_id(), None, back().point))),
+        ControlAnswer::Branch(Some((failover_id(), None, back().point))),
         ControlAnswer::HandedOver { owner: id(2), term, gap_ms: 90 },
         ControlAnswer::Hears(true),
         ControlAnswer::Renewed(vec![0x30, 0x82]),
-        ControlAnswer::Right(Right::Branch { id: promotion_id(), parent: None, point: point_name() }),
+        ControlAnswer::Right(Right::Branch { id: failover_id(), parent: None, point: point_name() }),
         ControlAnswer::Recalled { noted: Some(LogMark { vote: 4, index: 300 }), led: None },
         ControlAnswer::Rotates { missed: vec![node("r3")], position: at(9) },
         ControlAnswer::CaKey(CaKey(vec![0x30, 0x2e])),
@@ -871,8 +871,8 @@ fn proof() -> ProofFigures {
 fn figures() -> Figures {
     let points = [PointState::Listed, PointState::Unconfirmed, PointState::Unreachable, PointState::Damaged]
         .map(|state| Point { state, consistency: Consistency::Off, ..point() });
-    let holder = HolderFigures {
-        branches: vec![promotion_id()],
+    let figures = ReplicaFigures {
+        branches: vec![failover_id()],
         epoch: epoch(4),
         points: points.into(),
         received: Traffic { sent_bytes: 1 << 33, wire_bytes: 1 << 32 },
@@ -914,7 +914,7 @@ fn figures() -> Figures {
     };
     Figures {
         read_back_at: Since(None),
-        holder: Some(holder),
+        replica: Some(figures),
         sender: Some(sender),
         traffic: Traffic { sent_bytes: 1 << 36, wire_bytes: 1 << 35 },
     }

@@ -2,31 +2,31 @@
 
 use landfall_proto::codec;
 use landfall_proto::extension::{
-    Chain, ChainState, ClaimReport, ExtensionAnswer, ExtensionRecord, ExtensionRequest, ExtensionStep, FailoverReport,
-    OutageMark,
+    Cascade, CascadeState, ClaimReport, ExtensionAnswer, ExtensionRecord, ExtensionRequest, ExtensionStep,
+    FailoverReport, OutageMark,
 };
 use landfall_proto::id::{Fqdn, Position, SenderEpoch, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::SenderFigures;
 use landfall_proto::message::data::Hello;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::model::{PromotionId, SiteChange};
+use landfall_proto::model::{FailoverId, SiteChange};
 use landfall_proto::refusal::{Class, Refusal};
 use serde::Serialize;
 
 use crate::golden::{check_all, epoch, point, point_name, refusal, spec, vm};
 use crate::golden_site::seen_disks;
 
-const FAILOVER: PromotionId = PromotionId(71);
-const EARLIER: PromotionId = PromotionId(70);
+const FAILOVER: FailoverId = FailoverId(71);
+const EARLIER: FailoverId = FailoverId(70);
 const MARK: OutageMark = OutageMark { failover: FAILOVER, is_home_suspect: true };
 
 fn site(name: &str) -> Fqdn {
     format!("{name}.contoso.com").parse().unwrap()
 }
 
-fn chain() -> Chain {
-    Chain { home: site("home"), near: site("near"), far: site("far"), state: ChainState::Active }
+fn cascade() -> Cascade {
+    Cascade { home: site("home"), near: site("near"), far: site("far"), state: CascadeState::Active }
 }
 
 fn failover() -> FailoverReport {
@@ -50,7 +50,7 @@ fn claim() -> ClaimReport {
 }
 
 pub fn record() -> ExtensionRecord {
-    ExtensionRecord { chain: chain(), mark: Some(MARK), marked: vec![EARLIER], yielded: Some(failover()) }
+    ExtensionRecord { cascade: cascade(), mark: Some(MARK), marked: vec![EARLIER], yielded: Some(failover()) }
 }
 
 fn steps() -> Vec<ExtensionStep> {
@@ -61,7 +61,7 @@ fn steps() -> Vec<ExtensionStep> {
         ExtensionStep::Activate(UnixMillis(73)),
         ExtensionStep::Over(site("far"), FAILOVER),
         ExtensionStep::Overrule(Some((site("far"), failover()))),
-        ExtensionStep::Follow(chain()),
+        ExtensionStep::Follow(cascade()),
         ExtensionStep::Yield(FAILOVER),
         ExtensionStep::End(FAILOVER, Position::from_number(74)),
         ExtensionStep::Fence(FAILOVER, Position::from_number(75)),
@@ -78,7 +78,7 @@ fn steps() -> Vec<ExtensionStep> {
 fn requests() -> Vec<ExtensionRequest> {
     let (failover, disks) = (Some(FAILOVER), seen_disks());
     vec![
-        ExtensionRequest::Claims(vec![(vm(), Some(chain())), (vm(), None)]),
+        ExtensionRequest::Claims(vec![(vm(), Some(cascade())), (vm(), None)]),
         ExtensionRequest::CheckPairing(site("far")),
         ExtensionRequest::ReachesHome(vm()),
         ExtensionRequest::Fence { vm: vm(), failover: FAILOVER, position: Position::from_number(75) },
@@ -129,7 +129,7 @@ pub fn hello() -> Hello {
 
 #[test]
 fn third_site_messages_match_golden_bytes() {
-    check_all("chain_state", &[ChainState::Active, ChainState::Inactive, ChainState::Off]);
+    check_all("chain_state", &[CascadeState::Active, CascadeState::Inactive, CascadeState::Off]);
     check_all("extension_step", &steps());
     check_all("extension_request", &requests());
     check_all("extension_answer", &answers());

@@ -1,12 +1,12 @@
 //! The golden bytes of `storage import`, and the JSON of a replica's `record` file.
 
-use landfall_proto::extension::ChainState;
+use landfall_proto::extension::CascadeState;
 use landfall_proto::id::{MemberId, Position, UnixMillis};
 use landfall_proto::model::{
-    Adapter, AdapterKind, Addresses, Attachment, BehindReport, Boot, DiskId, DiskSpec, Divergence, FailoverKind,
-    Frequency, GuestAdapter, GuestNetwork, ImageName, KnownDisk, Label, Launch, LaunchImage, Loss, OldCopy, Profile,
-    Promotion, PromotionState, Provenance, Readdressing, ReportedRestore, Return, RuleServers, SecondVersion, VmPlan,
-    VmSpec,
+    Adapter, AdapterKind, Addresses, Attachment, BehindReport, Boot, DiskId, DiskSpec, Divergence, Failover,
+    FailoverKind, FailoverState, Frequency, GuestAdapter, GuestNetwork, ImageName, KnownDisk, Label, Launch,
+    LaunchImage, Loss, OldCopy, Profile, Provenance, Readdressing, ReportedRestore, Return, RuleServers, SecondVersion,
+    VmPlan, VmSpec,
 };
 use landfall_proto::replica_record::{
     FailoverRecord, FolderImport, ForkRecord, FoundFolder, FoundFolders, ImportReport, ImportRequest, ImportStep,
@@ -15,7 +15,7 @@ use landfall_proto::replica_record::{
 };
 use landfall_proto::unusual_change::ChangeHold;
 
-use crate::golden::{cap, check_all, epoch, point_name, promotion_id, vm};
+use crate::golden::{cap, check_all, epoch, failover_id, point_name, vm};
 use crate::golden_extension;
 
 /// A record with every field set. Released versions have written such files, so never edit this one: give a new field a
@@ -74,16 +74,16 @@ fn points() -> PointsRecord {
         labels: vec![Label { point, text: "upgrade".into(), until: UnixMillis(32), undoes: true }],
         dates: vec![(point, UnixMillis(33))],
         stays: vec![StayRecord { from: 12, since: UnixMillis(34), next: Some(14) }],
-        fork: Some(ForkRecord { from: point, number: 16, run: Some(promotion_id()), first: 14, at: UnixMillis(35) }),
+        fork: Some(ForkRecord { from: point, number: 16, run: Some(failover_id()), first: 14, at: UnixMillis(35) }),
         cancelled: vec![(8, 10, UnixMillis(36))],
         disks: [(1, vec![KnownDisk { id, target: parse("vda"), image: Some(ImageName([5; 8])) }])].into(),
         rewind_seconds: Some(3600),
         last_images: Some(LastImagesRecord {
-            branch: promotion_id(),
+            branch: failover_id(),
             base: point,
             newer_than: 13,
             at: UnixMillis(37),
-            resumed_by: Some(promotion_id()),
+            resumed_by: Some(failover_id()),
         }),
         restore: Some(ReportedRestore { target: point, replaced: point, finished_at: Some(UnixMillis(38)) }),
         behind: Some(BehindReport { point: 7, newest: 8 }),
@@ -92,16 +92,16 @@ fn points() -> PointsRecord {
 }
 
 fn failover() -> FailoverRecord {
-    let id = promotion_id();
+    let id = failover_id();
     FailoverRecord {
-        promotion: Promotion {
+        row: Failover {
             id,
             parent: Some(id),
             kind: FailoverKind::Unplanned,
             point: point_name(),
-            holder: MemberId::from_number(3),
+            host: MemberId::from_number(3),
             order: Some(Position::from_number(40)),
-            state: PromotionState::Running,
+            state: FailoverState::Running,
             started_at: UnixMillis(41),
             loss: Loss { millis: 42, bytes: 4096 },
         },
@@ -123,8 +123,8 @@ fn failover() -> FailoverRecord {
 }
 
 fn record() -> ReplicaRecord {
-    let back = Return { id: promotion_id(), point: point_name(), branch: true };
-    let old_copies = vec![OldCopy { site: cap(), back, parent: Some(promotion_id()) }];
+    let back = Return { id: failover_id(), point: point_name(), branch: true };
+    let old_copies = vec![OldCopy { site: cap(), back, parent: Some(failover_id()) }];
     ReplicaRecord {
         installation: Some(u128::MAX),
         settings: vec!["keep_days=7".into()],
@@ -139,7 +139,7 @@ fn record() -> ReplicaRecord {
         points: points(),
         lineage: LineageRecord {
             is_known: true,
-            descends_from: Some(promotion_id()),
+            descends_from: Some(failover_id()),
             provenance: Some(Provenance { vm: vm(), home: Some(cap()), old_copies }),
             last_handover: Some(Position::from_number(50)),
         },
@@ -164,18 +164,18 @@ pub fn steps() -> [ImportStep; 4] {
         newest: 17,
         is_trusted: true,
         resumption: Some(Resumption::Images),
-        next_run: promotion_id(),
+        next_instance: failover_id(),
     };
     [
         ImportStep::Import(Box::new(import)),
         ImportStep::Trust,
         ImportStep::Home(cap()),
-        ImportStep::Confirm(cap(), Some(promotion_id())),
+        ImportStep::Confirm(cap(), Some(failover_id())),
     ]
 }
 
 pub fn request() -> ImportRequest {
-    let placed = Some((spec("web"), Some(promotion_id())));
+    let placed = Some((spec("web"), Some(failover_id())));
     ImportRequest { vm: vm(), storage: parse("default"), home: Some(cap()), placed, is_trusted: false, dry_run: true }
 }
 
@@ -220,7 +220,7 @@ fn replica_metadata_json_of_released_version_parses_to_same_value() {
 fn replica_metadata_serializes_to_golden_json() {
     let golden = String::from_iter(extended_json().split_whitespace());
     assert_eq!(serde_json::to_string(&extended_record()).unwrap(), golden);
-    let states = [ChainState::Active, ChainState::Inactive, ChainState::Off];
+    let states = [CascadeState::Active, CascadeState::Inactive, CascadeState::Off];
     assert_eq!(serde_json::to_string(&states).unwrap(), r#"["active","inactive","off"]"#);
     assert_eq!(serde_json::to_string(&STANDINGS).unwrap(), r#"["current","moved","ended","local","unfinished"]"#);
 }

@@ -8,7 +8,7 @@ use landfall_proto::model::{
     DiskSpec, FailbackStep, HomeContent, HomeStep, RecoveryStep, ReportedRestore, Round, RunChoices,
 };
 
-use crate::golden::{check_all, point_name, promotion_id, refusal, spec};
+use crate::golden::{check_all, failover_id, point_name, refusal, spec};
 
 fn round() -> Round {
     Round { point: point_name(), taken_at: UnixMillis(41) }
@@ -30,8 +30,8 @@ fn failback_commands_match_golden_bytes() {
     ];
     check_all("home_step", &at_home);
     let steps = [
-        FailbackStep::Offer { token: promotion_id(), point: point_name(), is_last: true },
-        FailbackStep::Overwrite(promotion_id()),
+        FailbackStep::Offer { token: failover_id(), point: point_name(), is_last: true },
+        FailbackStep::Overwrite(failover_id()),
         FailbackStep::Home(MemberId::from_number(3), HomeStep::Define),
     ];
     check_all("failback_step", &steps);
@@ -48,7 +48,7 @@ fn failback_data_transfer_messages_match_golden_bytes() {
         RoundRequest::Measure(1, known()),
         RoundRequest::Upload(DataRequest::End { extents: 2 }),
         RoundRequest::Verify,
-        RoundRequest::Overwrite(promotion_id()),
+        RoundRequest::Overwrite(failover_id()),
         RoundRequest::Reserve(4096),
         RoundRequest::OpenTarget(point_name(), vec![("vda".parse().unwrap(), "sda".parse().unwrap())]),
     ];
@@ -63,7 +63,7 @@ fn failback_data_transfer_messages_match_golden_bytes() {
     };
     let answers = [
         RoundAnswer::Point(Box::new(point)),
-        RoundAnswer::Branch(OldCopyBranch { id: promotion_id(), was_sent: true, is_whole: false }),
+        RoundAnswer::Branch(OldCopyBranch { id: failover_id(), was_sent: true, is_whole: false }),
         RoundAnswer::Hashes(vec![[5; 32]]),
         RoundAnswer::Extents(vec![DataRequest::End { extents: 2 }]),
         RoundAnswer::Bytes(4096),
@@ -108,8 +108,8 @@ fn vm_restore_requests_and_commands_match_golden_bytes() {
         &[
             RecoveryStep::Pin(point, until),
             relist,
-            RecoveryStep::ServeDisks(promotion_id(), 7),
-            RecoveryStep::ForgetImages(promotion_id()),
+            RecoveryStep::ServeDisks(failover_id(), 7),
+            RecoveryStep::ForgetImages(failover_id()),
             RecoveryStep::KeepPrevious(point, until),
             RecoveryStep::Restore(Some(ReportedRestore { target: point, replaced: point, finished_at: Some(until) })),
         ],

@@ -5,13 +5,13 @@ use landfall_proto::level::{Form, Since};
 use landfall_proto::message::admission::{Admission, Demand, Freshness, Supply, Verdict};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::rewind::{
-    Gap, RestoreRequest, RewindAnswer, RewindRequest, TickRow, TrailFigures, TrailListing, Which, Window,
+    Gap, JournalFigures, JournalListing, RestoreRequest, RewindAnswer, RewindRequest, RewindRow, Which, Window,
 };
-use landfall_proto::message::room::{DiskLoad, HostRoom, RoomNeed, SiteRoom, VmLoad, VmUsage, Writes};
 use landfall_proto::message::site::{
-    ConnectionNews, ConnectionVerb, ExportFigures, FilesRequest, FoundFiles, GuestSigns, KeptBranch, MemberAnswer,
-    MemberRequest, RunPlan, Sample, SharedFile, Signs, SiteAnswer, SiteRequest, StorageRoom,
+    ConnectionNews, ConnectionVerb, ExportFigures, FilesRequest, FoundFiles, FreeSpace, GuestSigns, KeptBranch,
+    MemberAnswer, MemberRequest, RunPlan, Sample, SharedFile, Signs, SiteAnswer, SiteRequest,
 };
+use landfall_proto::message::space::{DiskLoad, HostSpace, SiteSpace, SpaceNeed, VmLoad, VmUsage, Writes};
 use landfall_proto::model::{
     Addresses, Attachment, Boot, Command, Consent, Dating, DiskSpec, Divergence, FailoverStep, FailoverTime, Frequency,
     Goal, GuestAdapter, GuestNetwork, HeldPoint, HistoryStep, HoldReason, ImageName, Label, Loss, Moment, NetworkRule,
@@ -20,7 +20,7 @@ use landfall_proto::model::{
     StepOutcome, TakenIn, VersionActivity, VmPlan,
 };
 
-use crate::golden::{cap, check_all, epoch, node, point_name, promotion_id, refusal, spec, vm, vm_files};
+use crate::golden::{cap, check_all, epoch, failover_id, node, point_name, refusal, spec, vm, vm_files};
 use crate::{golden_extension, golden_import};
 
 const BOOT: Boot = Boot { order: 2, port: Some(5432) };
@@ -44,12 +44,12 @@ fn progress() -> Progress {
         node: Some(node("r1")),
         point: Some(point_name()),
         taken_at: Some(UnixMillis(33)),
-        failover: Some(promotion_id()),
+        failover: Some(failover_id()),
         started_at: Some(UnixMillis(34)),
         proof: Some((UnixMillis(35), "port 5432".into())),
         verified: Some((UnixMillis(36), 900)),
         note: Some("a note".into()),
-        branch: Some(promotion_id()),
+        branch: Some(failover_id()),
         obstacle: Some((refusal(), UnixMillis(37))),
         fault: Some(refusal()),
     }
@@ -58,7 +58,7 @@ fn progress() -> Progress {
 fn run() -> SiteRun {
     let (before, start_at) = (Some(UnixMillis(38)), Some(UnixMillis(39)));
     SiteRun {
-        token: promotion_id(),
+        token: failover_id(),
         goal: Goal::Failback,
         peer: cap(),
         arrives: true,
@@ -114,7 +114,7 @@ fn unusual_changes() -> [SiteChange; 4] {
 
 #[expect(clippy::too_many_lines, reason = "one sample for each variant")]
 fn other_changes() -> Vec<SiteChange> {
-    let step = Some(Box::new(FailoverStep::Reverse { id: promotion_id() }));
+    let step = Some(Box::new(FailoverStep::Reverse { id: failover_id() }));
     let dating = Dating { vm: vm(), epoch: epoch(3), add: vec![(point_name(), UnixMillis(32))], drop: vec![4] };
     let rule = NetworkRule { peer: cap(), from: "10.1.0.0/16".parse().unwrap(), to: "10.9.0.0/16".parse().unwrap() };
     let outcome = StepOutcome { name: "10-dns".into(), code: Some(2), millis: 40, output: "refused".into() };
@@ -133,9 +133,9 @@ fn other_changes() -> Vec<SiteChange> {
         SiteChange::End(1),
         SiteChange::Findings(1, run().findings.unwrap()),
         SiteChange::Arrived { vm: vm(), epoch: epoch(3), point: point_name(), keep: true, drop: vec![4] },
-        SiteChange::ExcludedAgain { vm: vm(), failover: promotion_id(), disks: vec!["vdb".parse().unwrap()] },
+        SiteChange::ExcludedAgain { vm: vm(), failover: failover_id(), disks: vec!["vdb".parse().unwrap()] },
         SiteChange::Dated(MemberId::from_number(3), vec![dating]),
-        SiteChange::History(vm(), HistoryStep::Reopen(promotion_id())),
+        SiteChange::History(vm(), HistoryStep::Reopen(failover_id())),
         SiteChange::GoBack { run: 1, vm: vm(), progress: Box::default(), rewind: rewind() },
         SiteChange::BeginPart { run: Box::new(run()), offset: 200, total: 500 },
         SiteChange::Gone(run().peer, vec![vm()]),
@@ -143,7 +143,7 @@ fn other_changes() -> Vec<SiteChange> {
         SiteChange::Unexempt(run().peer, 9),
         SiteChange::Provenances(run().peer, vec![provenance()]),
         SiteChange::Stuck(vm(), true),
-        SiteChange::Bar { host: MemberId::from_number(3), vm: vm(), failover: promotion_id(), volumes: volumes() },
+        SiteChange::Bar { host: MemberId::from_number(3), vm: vm(), failover: failover_id(), volumes: volumes() },
         SiteChange::Barred { host: MemberId::from_number(3), vm: vm(), volumes: volumes(), failure: Some(refusal()) },
         SiteChange::GuestNetworks(cap(), guest_networks()),
         SiteChange::AddRule(rule, RuleServers { gateways: vec![[10, 9, 0, 1].into()], dns: vec![[9; 4].into()] }),
@@ -157,22 +157,22 @@ fn other_changes() -> Vec<SiteChange> {
             progress: Box::default(),
         },
         SiteChange::Disks { vm: vm(), since: 5, disks: seen_disks() },
-        SiteChange::Owe { host: MemberId::from_number(3), vm: vm(), operation: promotion_id() },
-        SiteChange::Settle(vm(), promotion_id()),
+        SiteChange::Owe { host: MemberId::from_number(3), vm: vm(), operation: failover_id() },
+        SiteChange::Settle(vm(), failover_id()),
         SiteChange::Unbar(vm()),
         SiteChange::HasRules(run().peer, true),
         SiteChange::InPlace(1),
         SiteChange::PauseFor(vm(), 60_000),
         SiteChange::EndPause(vm()),
-        SiteChange::TakenOver { vm: vm(), failover: promotion_id(), at: Some(UnixMillis(5)) },
+        SiteChange::TakenOver { vm: vm(), failover: failover_id(), at: Some(UnixMillis(5)) },
         SiteChange::Allow(vm(), Consent::Overwrite),
         SiteChange::BeginWith { run: Box::new(run()), offset: 0, total: 1, choices: crate::golden_rounds::choices() },
-        SiteChange::Recovery(vm(), RecoveryStep::ForgetImages(promotion_id())),
+        SiteChange::Recovery(vm(), RecoveryStep::ForgetImages(failover_id())),
         SiteChange::Exclude(vm(), vec!["vdb".parse().unwrap()]),
         SiteChange::Diverged(
             vm(),
             Divergence {
-                id: promotion_id(),
+                id: failover_id(),
                 failed_over_at: Some(UnixMillis(5)),
                 second: Some(SecondVersion::RanThrough),
             },
@@ -210,14 +210,14 @@ fn volumes() -> Vec<landfall_proto::model::LaunchImage> {
 }
 
 fn provenance() -> landfall_proto::model::Provenance {
-    let back = landfall_proto::model::Return { id: promotion_id(), point: point_name(), branch: true };
+    let back = landfall_proto::model::Return { id: failover_id(), point: point_name(), branch: true };
     let old = landfall_proto::model::OldCopy { site: run().peer, back, parent: None };
     landfall_proto::model::Provenance { vm: vm(), home: Some(run().peer), old_copies: vec![old] }
 }
 
 fn rewind() -> Box<Rewind> {
     Box::new(Rewind {
-        id: promotion_id(),
+        id: failover_id(),
         point: point_name(),
         loss: Loss { millis: 7, bytes: 4096 },
         node: MemberId::from_number(3),
@@ -227,8 +227,8 @@ fn rewind() -> Box<Rewind> {
 }
 
 fn history_steps() -> [HistoryStep; 24] {
-    let changed = |change| HistoryStep::Stay(StayStep::Change(promotion_id(), change));
-    let (id, point, node) = (promotion_id(), point_name(), MemberId::from_number(3));
+    let changed = |change| HistoryStep::Stay(StayStep::Change(failover_id(), change));
+    let (id, point, node) = (failover_id(), point_name(), MemberId::from_number(3));
     [
         HistoryStep::Recover(Box::new(FailoverStep::Start { id })),
         HistoryStep::Obey(Box::new(FailoverStep::Abandon { id, decided_there: true })),
@@ -242,7 +242,7 @@ fn history_steps() -> [HistoryStep; 24] {
             back: landfall_proto::model::Return { id, point, branch: true },
             parent: Some(id),
             from: run().peer,
-            holder: node,
+            host: node,
         },
         HistoryStep::MoveIn(point),
         HistoryStep::TakenIn(id, TakenIn { point: 5, is_abandoned: true, disks: seen_disks() }),
@@ -285,9 +285,9 @@ fn load() -> VmLoad {
     }
 }
 
-fn needs() -> Vec<RoomNeed> {
+fn needs() -> Vec<SpaceNeed> {
     let folder = "/srv".into();
-    vec![RoomNeed {
+    vec![SpaceNeed {
         node: "r1".parse().unwrap(),
         file_system: 8,
         folder,
@@ -305,9 +305,9 @@ fn site_requests() -> Vec<SiteRequest> {
         SiteRequest::Proofs(vec![(vm(), PROVEN)]),
         SiteRequest::Boot(vm(), BOOT),
         SiteRequest::Arrive { run: Box::new(run()), check: true },
-        SiteRequest::Half(promotion_id()),
+        SiteRequest::Half(failover_id()),
         SiteRequest::Failback { run: Box::new(run()), check: false },
-        SiteRequest::Cancel(promotion_id()),
+        SiteRequest::Cancel(failover_id()),
         SiteRequest::Rehearse(Box::new(run()), vec![(vm(), disks())]),
         SiteRequest::Obeys(vm()),
         SiteRequest::Gone(vec![vm()]),
@@ -319,12 +319,12 @@ fn site_requests() -> Vec<SiteRequest> {
         SiteRequest::HasRules(true),
         SiteRequest::Needs(vec![load()]),
         SiteRequest::Admit { vm: vm(), overcommit: true },
-        SiteRequest::Room,
+        SiteRequest::Space,
         SiteRequest::Takeover { vm: vm(), is_believed: true },
         SiteRequest::FailbackWith { run: Box::new(run()), dry_run: true, choices: crate::golden_rounds::choices() },
         SiteRequest::CheckStorage(vm()),
         SiteRequest::Readiness,
-        SiteRequest::FailedOver { vm: vm(), failover: promotion_id(), age_ms: 60_000 },
+        SiteRequest::FailedOver { vm: vm(), failover: failover_id(), age_ms: 60_000 },
         SiteRequest::Activity(vm()),
         SiteRequest::AdmitAfter(vm(), vec![vm()]),
     ];
@@ -350,9 +350,9 @@ fn site_answers() -> Vec<SiteAnswer> {
         SiteAnswer::Rewind(RewindAnswer::Making),
         SiteAnswer::Needs(needs()),
         SiteAnswer::Admission(admission()),
-        SiteAnswer::Room(SiteRoom {
+        SiteAnswer::Space(SiteSpace {
             copies: 2,
-            hosts: vec![HostRoom { node: node("r1"), free_bytes: 9 }],
+            hosts: vec![HostSpace { node: node("r1"), free_bytes: 9 }],
             keep_days: Since(None),
         }),
         SiteAnswer::Takeover(Some(UnixMillis(5))),
@@ -368,8 +368,8 @@ fn job_requests() -> Vec<MemberRequest> {
     let (file_system, folder) = (Some("/dev/sda1".into()), Some("/srv/back".into()));
     vec![
         MemberRequest::Signs(vec![vm()]),
-        MemberRequest::Screenshot { run: promotion_id(), vm: vm(), offset: 4096 },
-        MemberRequest::Frames(promotion_id(), vec![("br0".into(), vec![0xff; 14])]),
+        MemberRequest::Screenshot { run: failover_id(), vm: vm(), offset: 4096 },
+        MemberRequest::Frames(failover_id(), vec![("br0".into(), vec![0xff; 14])]),
         MemberRequest::History(vm()),
         MemberRequest::Guest(vm()),
         MemberRequest::Files(FilesRequest { vm: vm(), point: 5, path: "/etc".into(), file_system, folder }),
@@ -378,10 +378,10 @@ fn job_requests() -> Vec<MemberRequest> {
         MemberRequest::Former(vm()),
         MemberRequest::Branches(vm()),
         MemberRequest::SeenBy(vm(), UnixMillis(34)),
-        MemberRequest::ExportBranch { vm: vm(), branch: promotion_id(), folder: "/srv/back".into() },
-        MemberRequest::BeginFrom { vm: vm(), branch: promotion_id(), failover: landfall_proto::model::PromotionId(5) },
+        MemberRequest::ExportBranch { vm: vm(), branch: failover_id(), folder: "/srv/back".into() },
+        MemberRequest::BeginFrom { vm: vm(), branch: failover_id(), failover: landfall_proto::model::FailoverId(5) },
         MemberRequest::RemovePoints(vm(), vec![point_name()]),
-        MemberRequest::Room,
+        MemberRequest::Space,
         MemberRequest::Steps,
         MemberRequest::Connection(vm(), ConnectionVerb::Open(80)),
         MemberRequest::Rewind(vm(), RewindRequest::Label(label())),
@@ -390,12 +390,12 @@ fn job_requests() -> Vec<MemberRequest> {
         MemberRequest::Verdict(vm(), Freshness::Now),
         MemberRequest::Exports(vm()),
         MemberRequest::StopExports(vm()),
-        MemberRequest::GiveUpRun(vm(), Some(MemberId::from_number(2))),
+        MemberRequest::GiveUpInstance(vm(), Some(MemberId::from_number(2))),
         MemberRequest::TakesRounds(vm(), disks()),
         MemberRequest::IsFree(vm()),
         MemberRequest::DropBitmaps(vm()),
         MemberRequest::Usage(vm()),
-        MemberRequest::HasTestFiles(vm(), promotion_id()),
+        MemberRequest::HasTestFiles(vm(), failover_id()),
         MemberRequest::LastRun(vm()),
         MemberRequest::ImageUsers(vm(), vec![SharedFile { inode: 7, name: "a".into(), modified: (5, 6) }]),
         MemberRequest::CheckStorage(vm()),
@@ -416,11 +416,11 @@ fn job_answers() -> Vec<MemberAnswer> {
         is_sent: false,
         written_percent: Some(40),
         note: Some("a note".into()),
-        branch: Some(promotion_id()),
+        branch: Some(failover_id()),
         guest: GuestSigns::Silent("port 80".into()),
     };
     let files = vec!["/srv/vda.qcow2".into()];
-    let branch = KeptBranch { id: promotion_id(), point: Some(5), files, expires_at: Some(UnixMillis(33)) };
+    let branch = KeptBranch { id: failover_id(), point: Some(5), files, expires_at: Some(UnixMillis(33)) };
     vec![
         MemberAnswer::Signs(vec![signs]),
         MemberAnswer::Bytes(vec![0x89, b'P']),
@@ -436,7 +436,7 @@ fn job_answers() -> Vec<MemberAnswer> {
         MemberAnswer::Former("default".parse().unwrap(), Vec::new()),
         MemberAnswer::Branches(vec![branch]),
         MemberAnswer::Freed(4096),
-        MemberAnswer::Room(vec![StorageRoom { storage: "default".parse().unwrap(), free: 9, reserve: 5 }]),
+        MemberAnswer::Space(vec![FreeSpace { storage: "default".parse().unwrap(), free: 9, reserve: 5 }]),
         MemberAnswer::Steps(vec![StepFile { name: "10-dns".into(), hash: [7; 32], fault: Some(refusal()) }]),
         MemberAnswer::Connection(ConnectionNews { connection: 3, sent: 9, received: vec![1], has_ended: true }),
         MemberAnswer::Rewind(listing()),
@@ -519,10 +519,10 @@ fn label() -> Label {
 fn listing() -> RewindAnswer {
     let (from, to) = (UnixMillis(31), UnixMillis(32));
     let (gaps, rows) =
-        (vec![Gap { from, to, is_damage: true }], vec![TickRow { sequence: 5, at: to, ticks: 2, bytes: 9 }]);
-    let trail = TrailFigures { span: Some((from, to)), ticks: 3, stored_bytes: 4096, gaps, rows };
+        (vec![Gap { from, to, is_damage: true }], vec![RewindRow { sequence: 5, at: to, rewind_points: 2, bytes: 9 }]);
+    let journal = JournalFigures { span: Some((from, to)), rewind_points: 3, stored_bytes: 4096, gaps, rows };
     let (node, points, labels) = ("r1".parse().unwrap(), vec![crate::golden::point()], vec![label()]);
-    RewindAnswer::Listing(Box::new(TrailListing { node, rewind_seconds: Some(60), trail, points, labels }))
+    RewindAnswer::Listing(Box::new(JournalListing { node, rewind_seconds: Some(60), journal, points, labels }))
 }
 
 #[test]
@@ -560,10 +560,10 @@ fn point_in_time_recovery_messages_match_golden_bytes() {
     ];
     check_all("rewind_answer", &answers);
     use HoldReason::{
-        Asked, Branch, Chosen, Failover, Former, Kept, Newest, Read, RecoveryPoint, Replaced, Run, Test, Trail, Undo,
+        Asked, Branch, Chosen, Failover, Former, Journal, Kept, Newest, Read, RecoveryPoint, Replaced, Run, Test, Undo,
     };
     let uses = [Newest, RecoveryPoint, Read, Chosen, Test, Failover, Run];
-    let others = [Asked, Kept, HoldReason::Label, Undo, Replaced, Branch, Trail, Former];
+    let others = [Asked, Kept, HoldReason::Label, Undo, Replaced, Branch, Journal, Former];
     let apart = [HoldReason::BeforeFailover, HoldReason::Start, HoldReason::Cancelled];
     check_all("hold_reason", &[&uses[..], &others, &apart, &[HoldReason::UnusualChange]].concat());
 }

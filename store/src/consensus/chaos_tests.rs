@@ -66,8 +66,8 @@ fn assert_log_not_rolled_back(cluster: &TestCluster, all: &[MemberId], id: Membe
 async fn try_mark(cluster: &TestCluster, id: MemberId) -> Option<()> {
     let half = Duration::from_millis(500);
     let node = cluster.node(id);
-    if node.state().cluster.claim.is_none_or(|claim| claim.member != id) {
-        tokio::time::timeout(half, cluster.propose_as(id, None, Command::Claim(id))).await.ok()?.ok()?.ok()?;
+    if node.state().cluster.leadership.is_none_or(|leader| leader.member != id) {
+        tokio::time::timeout(half, cluster.propose_as(id, None, Command::Lead(id))).await.ok()?.ok()?.ok()?;
     }
     let marks = Command::Mark(node.status().marks(id), Default::default());
     tokio::time::timeout(half, cluster.propose_as(id, node.state().term(), marks)).await.ok()?.ok()?.ok()?;
@@ -117,8 +117,8 @@ async fn leader_survives_follower_restored_from_old_backup() {
 async fn try_set(cluster: &TestCluster, id: MemberId, value: u64) -> Option<Revision> {
     let half = Duration::from_millis(500);
     let node = cluster.node(id);
-    if node.state().cluster.claim.is_none_or(|claim| claim.member != id) {
-        tokio::time::timeout(half, cluster.propose_as(id, None, Command::Claim(id))).await.ok()?.ok()?.ok()?;
+    if node.state().cluster.leadership.is_none_or(|leader| leader.member != id) {
+        tokio::time::timeout(half, cluster.propose_as(id, None, Command::Lead(id))).await.ok()?.ok()?.ok()?;
     }
     let changes = [("maximum_active_transfers".to_owned(), Some(value.to_string()))].into();
     let set = Command::Set { changes, expect: None, by: "chaos".to_owned() };
@@ -165,7 +165,7 @@ async fn node_releases_disk_store_on_shutdown_and_recovers_state_on_restart() {
         assert_eq!(node.state().term(), term, "life {life}");
         let propose = |term, command| node.propose(Proposal { request: None, at: UnixMillis(1), term, command });
         propose(None, Command::Found(Box::new(founding()))).await.unwrap().answer.unwrap();
-        propose(None, Command::Claim(ONE)).await.unwrap().answer.unwrap();
+        propose(None, Command::Lead(ONE)).await.unwrap().answer.unwrap();
         for number in 0..50 {
             let changes = [("apply_vm_limit".to_owned(), Some((life * 50 + number).to_string()))].into();
             let set = Command::Set { changes, expect: None, by: "test".to_owned() };

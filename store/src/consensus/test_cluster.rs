@@ -236,8 +236,8 @@ impl TestCluster {
     }
 
     pub(super) async fn claim(&self, id: MemberId) -> Term {
-        match self.propose_as(id, None, Command::Claim(id)).await {
-            Ok(Ok(Outcome::Claimed { term, .. })) => term,
+        match self.propose_as(id, None, Command::Lead(id)).await {
+            Ok(Ok(Outcome::Leads { term, .. })) => term,
             other => panic!("claim: {other:?}"),
         }
     }

@@ -89,7 +89,7 @@ async fn acknowledged_commits_survive_power_loss_on_all_nodes() {
     }
     for round in 0..12u64 {
         let leader = cluster.wait_for_leader(&all).await;
-        if cluster.node(leader).state().cluster.claim.is_none_or(|claim| claim.member != leader) {
+        if cluster.node(leader).state().cluster.leadership.is_none_or(|leadership| leadership.member != leader) {
             cluster.claim(leader).await;
         }
         for step in 0..(3 + round % 5) {
@@ -201,7 +201,7 @@ async fn witness_with_newest_log_leads_until_data_node_catches_up() {
     cluster.node(witness).set_heartbeats(true);
     cluster.claim(two).await;
     assert_eq!(transfers(&cluster.node(two)), 42);
-    let refused = cluster.propose_as(two, None, Command::Claim(witness)).await.unwrap();
+    let refused = cluster.propose_as(two, None, Command::Lead(witness)).await.unwrap();
     assert_eq!(refused.unwrap_err().code, "witness");
 }
 
@@ -313,7 +313,7 @@ async fn forced_recovery_from_quorum_loss_starts_single_voter_cluster_with_same_
     cluster.start(two).await;
     assert_eq!(cluster.wait_for_leader(&[two]).await, two);
     let state = cluster.node(two).state();
-    assert_eq!((state.cluster.incarnation, state.cluster.claim), (1, None));
+    assert_eq!((state.cluster.incarnation, state.cluster.leadership), (1, None));
     assert_eq!(state.settings.values, before.settings.values);
     assert!(state.revision() > before.revision());
     assert_eq!(cluster.node(two).status().voters, BTreeSet::from([two]));

@@ -27,7 +27,7 @@ impl State {
                 }
                 Ok(Outcome::Done)
             }
-            Command::Claim(member) => self.cluster.claim_cap(entry, *member),
+            Command::Lead(member) => self.cluster.take_leadership(entry, *member),
             Command::Raise(level) => {
                 self.settings.adopt_safe_defaults(entry, self.cluster.level, *level);
                 self.cluster.raise_level(entry, *level);
@@ -62,10 +62,10 @@ impl State {
                 let peer = self.peers.unpair(cap)?;
                 Ok(Outcome::Stopped(self.edit(entry).forget_peer(&peer)))
             }
-            Command::Place { vm, primary, holder, frequency, recovery_points, instead_of, lineage, allocated } => {
+            Command::Place { vm, primary, host, frequency, recovery_points, instead_of, lineage, allocated } => {
                 let mut request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
                 request.allocated = allocated.0;
-                self.edit(entry).place_replica(&request, *holder, *instead_of)
+                self.edit(entry).place_replica(&request, *host, *instead_of)
             }
             Command::TakeOver { vm, primary, frequency, recovery_points, lineage, retains } => {
                 let request = PlaceRequest::new(vm, primary, *frequency, *recovery_points, *lineage);
@@ -77,7 +77,7 @@ impl State {
             Command::Leave { vm, epoch, member } => self.edit(entry).remove_in_sync(*vm, *epoch, *member),
             Command::Acknowledged { vm, epoch } => self.edit(entry).record_first_point(*vm, *epoch),
             Command::Handover { vm, epoch, to } => self.edit(entry).set_handover(*vm, *epoch, *to),
-            Command::Assign { vm, epoch, to } => self.edit(entry).assign_holder(*vm, *epoch, *to),
+            Command::Assign { vm, epoch, to } => self.edit(entry).assign_host(*vm, *epoch, *to),
             Command::Seed { vm, epoch, to } => self.edit(entry).begin_seeding(*vm, *epoch, *to),
             Command::Seeded { vm, epoch } => self.edit(entry).finish_seeding(*vm, *epoch),
             Command::RemoveReplica { vm, primary } => self.edit(entry).remove_replica(*vm, primary.as_ref()),
@@ -95,8 +95,8 @@ impl State {
             }
             Command::Disable(vm) => self.edit(entry).disable_replication(*vm),
             Command::Reshape(vm) => self.edit(entry).update_primary_spec(vm),
-            Command::ClaimSender { vm, member, epoch, down } => {
-                self.edit(entry).claim_sender(*vm, *member, *epoch, *down)
+            Command::AcquireSender { vm, member, epoch, down } => {
+                self.edit(entry).acquire_sender(*vm, *member, *epoch, *down)
             }
             Command::ReleaseSender { vm, member } => self.edit(entry).release_sender(*vm, *member),
             Command::Pause(vm) => self.edit(entry).pause_replication(*vm),
@@ -160,8 +160,8 @@ impl State {
             SiteChange::ExcludedAgain { vm, failover: id, disks } => {
                 self.edit(entry).record_excluded_again(*vm, *id, disks)
             }
-            SiteChange::Dated(holder, all) => {
-                all.iter().for_each(|dating| self.edit(entry).record_point_dates(*holder, dating))
+            SiteChange::Dated(replica_host, all) => {
+                all.iter().for_each(|dating| self.edit(entry).record_point_dates(*replica_host, dating))
             }
             SiteChange::History(vm, step) => return self.edit(entry).apply_history_step(*vm, step),
             SiteChange::GoBack { run, vm, progress, rewind: to } => {

@@ -6,13 +6,13 @@ use landfall_proto::id::{
     Epoch, Fingerprint, Fqdn, MemberId, NodeName, Position, RequestId, SenderEpoch, UnixMillis, VmId,
 };
 use landfall_proto::model::{
-    Answer, AuthorizationEntry, CaLine, Command, DiskSpec, Found, Frequency, Goal, Member, MemberList, Outcome, Peer,
-    PromotionId, Proposal, Replica, RunOptions, RunVm, SiteRun, Ticket, TicketKind, Timing, VmSpec,
+    Answer, AuthorizationEntry, CaLine, Command, DiskSpec, FailoverId, Found, Frequency, Goal, Member, MemberList,
+    Outcome, Peer, Proposal, Replica, RunOptions, RunVm, SiteRun, Ticket, TicketKind, Timing, VmSpec,
 };
 use uuid::Uuid;
 
 use crate::state::State;
-use crate::state::vms::operation::rights::Survivor;
+use crate::state::vms::values::Survivor;
 
 pub(crate) const R1: MemberId = Found::FOUNDER;
 pub(crate) const HOUR: u64 = 3_600_000;
@@ -36,7 +36,7 @@ pub(crate) fn vm(number: u128) -> VmSpec {
 }
 
 /// Returns a new run of one VM that arrives from the site `p`.
-pub(crate) fn site_run(goal: Goal, token: PromotionId, row: RunVm) -> SiteRun {
+pub(crate) fn site_run(goal: Goal, token: FailoverId, row: RunVm) -> SiteRun {
     SiteRun {
         token,
         goal,
@@ -124,7 +124,7 @@ impl Bench {
     pub(crate) fn founded_as(found: Found) -> Self {
         let mut bench = Self { state: State::default(), log: Vec::new(), at: 1_000_000, index: 1 };
         bench.ok(Command::Found(Box::new(found)));
-        bench.ok(Command::Claim(R1));
+        bench.ok(Command::Lead(R1));
         bench
     }
 
@@ -163,7 +163,7 @@ impl Bench {
         self.index += 1;
         let survivor = Survivor { member, points: points.iter().copied().collect(), at: UnixMillis(self.at) };
         self.state.begin_next_incarnation(self.index, &survivor).unwrap();
-        self.ok(Command::Claim(member));
+        self.ok(Command::Lead(member));
     }
 
     pub(crate) fn run(&mut self, command: Command) -> Answer {
@@ -212,11 +212,11 @@ impl Bench {
         }
     }
 
-    pub(crate) fn place_command(&self, number: u128, primary: char, holder: MemberId) -> Command {
+    pub(crate) fn place_command(&self, number: u128, primary: char, host: MemberId) -> Command {
         Command::Place {
             vm: Box::new(vm(number)),
             primary: cap(primary),
-            holder,
+            host,
             frequency: Frequency::FiveMinutes,
             recovery_points: 4,
             instead_of: None,
@@ -225,17 +225,17 @@ impl Bench {
         }
     }
 
-    /// Places VM `number` of p at `holder` and returns its epoch.
-    pub(crate) fn place(&mut self, number: u128, holder: MemberId) -> Epoch {
-        match self.ok(self.place_command(number, 'p', holder)) {
+    /// Places VM `number` of p at `host` and returns its epoch.
+    pub(crate) fn place(&mut self, number: u128, host: MemberId) -> Epoch {
+        match self.ok(self.place_command(number, 'p', host)) {
             Outcome::Placed { replica, created: true } => replica.epoch,
             other => panic!("{other:?}"),
         }
     }
 
     /// Like [`Bench::place`], with a first point that is also copied to the hosts in `also`.
-    pub(crate) fn acknowledged(&mut self, number: u128, holder: MemberId, also: &[MemberId]) -> Epoch {
-        let epoch = self.place(number, holder);
+    pub(crate) fn acknowledged(&mut self, number: u128, host: MemberId, also: &[MemberId]) -> Epoch {
+        let epoch = self.place(number, host);
         self.ok(Command::Acknowledged { vm: vm(number).id, epoch });
         also.iter().for_each(|member| self.copied(number, *member));
         epoch
@@ -268,7 +268,7 @@ impl Bench {
     }
 
     pub(crate) fn claims(&self, number: u128, member: MemberId, epoch: SenderEpoch, down: bool) -> Command {
-        Command::ClaimSender { vm: vm(number).id, member, epoch, down }
+        Command::AcquireSender { vm: vm(number).id, member, epoch, down }
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) const RESTORE_ANYWHERE: Level = Level(6);
 pub(super) const FAILED_OVER_RECORDS: Level = Level(7);
 /// The committed state records when a failed-over VM's instance on a host has ended, and a host hands back a VM that it
 /// cannot start.
-pub(super) const ENDED_RUNS: Level = Level(7);
+pub(super) const ENDED_INSTANCES: Level = Level(7);
 /// The home site fetches a failback's changes in rounds, and a replica host serves a restore during replication.
 pub(super) const ROUNDS: Level = Level(7);
 /// A failed-over VM keeps its recovery points until its next destination has one, and uses them to move back into its

@@ -38,7 +38,7 @@ use crate::state::vms::replica::placement::new_replica;
 use crate::state::vms::spec::check_vm;
 use crate::{codes, limits};
 
-pub use cluster::{Claim, Cluster};
+pub use cluster::{Cluster, Leadership};
 pub use peers::Peers;
 pub use recovery::GivenUp;
 pub use runs::{Runs, departure_in, with_force};
@@ -51,17 +51,17 @@ pub use trust::ca::ROTATION_MOST;
 pub use trust::{CaState, Rotation, Trust};
 pub use vms::history::ancestry::{DiskRow, append_excluded_disks};
 pub use vms::history::holds::{CHANGE_HISTORY_DAYS, LATEST_HOLDS, REPLACED_POINT_MS};
-pub use vms::history::retention::{check_room_for_label, is_relisting};
+pub use vms::history::retention::{check_label_limit, is_relisting};
 pub use vms::operation::failover::{FILLED_BY, KEEP_OR_CANCEL};
 pub use vms::operation::reversal::{NO_PRIMARY, keep_what_runs_at, not_final};
-pub use vms::operation::rights::Survivor;
+
 pub use vms::operation::site_runs::Start;
 pub use vms::operation::split_brain::{ONLY_FROM_AWAY, choice_remedy};
 pub use vms::outgoing::pause::check_start;
 pub use vms::phase::Phase;
 pub use vms::record::{VmRecord, VmRecords, Vms};
 pub use vms::replica::imports::UNKNOWN_HOME;
-pub use vms::third_site::chain::ChainRole;
+pub use vms::third_site::cascade::CascadeRole;
 pub use vms::values::*;
 
 /// The committed state as of one entry of the log.
@@ -124,10 +124,10 @@ impl State {
         if self.cluster.found.is_none() {
             return Err(Refusal::new(Class::Refused, codes::NOT_FOUNDED, "this site has not been initialized"));
         }
-        if matches!(proposal.command, Command::Claim(_)) {
+        if matches!(proposal.command, Command::Lead(_)) {
             return Ok(());
         }
-        let current = self.cluster.claim.map(|claim| claim.term);
+        let current = self.cluster.leadership.map(|leader| leader.term);
         if current.is_some() && (proposal.term == current || planted::is(Bug::StaleTermAccepted)) {
             return Ok(());
         }

@@ -84,7 +84,7 @@ impl World {
             0..=3 => Command::Place {
                 vm: spec,
                 primary,
-                holder: one,
+                host: one,
                 frequency: Frequency::HalfMinute,
                 recovery_points: step.two % 27,
                 instead_of: step.current.then_some(current),
@@ -122,7 +122,7 @@ impl World {
             22 => {
                 let vm = vm(100 + u128::from(step.vm)).id;
                 let epoch = state.vm(vm).primary().map(|primary| primary.sender_epoch).unwrap_or_default();
-                Command::ClaimSender { vm, member: one, epoch, down: step.two.is_multiple_of(2) }
+                Command::AcquireSender { vm, member: one, epoch, down: step.two.is_multiple_of(2) }
             }
             23 => Command::ReleaseSender { vm: vm(100 + u128::from(step.vm)).id, member: one },
             kind => {
@@ -161,8 +161,8 @@ impl World {
         let names: std::collections::BTreeSet<_> = state.cluster.members.values().map(|member| &member.node).collect();
         assert_eq!(names.len(), state.cluster.members.len(), "names are unique");
         for (id, replica) in state.vms.replicas.iter() {
-            assert!(hosts.contains(&replica.holder), "one holder, which is a data host: {command:?} {replica:?}");
-            assert!(!replica.acknowledged || replica.in_sync.contains(&replica.holder), "{command:?}: {replica:?}");
+            assert!(hosts.contains(&replica.host), "one holder, which is a data host: {command:?} {replica:?}");
+            assert!(!replica.acknowledged || replica.in_sync.contains(&replica.host), "{command:?}: {replica:?}");
             assert!(replica.in_sync.iter().all(|member| hosts.contains(member)));
             assert!(replica.seeding.is_none_or(|node| hosts.contains(&node) && !replica.in_sync.contains(&node)));
             assert!(replica.handover.as_ref().is_none_or(|handover| hosts.contains(&handover.to)));
@@ -202,8 +202,8 @@ impl World {
         }
         if old.acknowledged {
             assert!(new.acknowledged);
-            let seeded = old.seeding == Some(new.holder);
-            assert!(old.in_sync.contains(&new.holder) || seeded, "{command:?}: {old:?} -> {new:?}");
+            let seeded = old.seeding == Some(new.host);
+            assert!(old.in_sync.contains(&new.host) || seeded, "{command:?}: {old:?} -> {new:?}");
         }
     }
 }

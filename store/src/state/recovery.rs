@@ -10,7 +10,7 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 use crate::state::State;
-use crate::state::vms::operation::rights::Survivor;
+use crate::state::vms::values::Survivor;
 
 /// The members, replicas and VMs that `cluster recover` would lose or reset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl State {
         let is_outdated =
             |replica: &&Replica| !replica.in_sync.contains(&me) && survivor.points.contains(&replica.vm.id);
         let names = |replicas: Vec<&Replica>| replicas.into_iter().map(|replica| replica.vm.name.to_string()).collect();
-        let runs = self.vms.failovers.iter().filter(|(_, promotion)| promotion.holder != me);
+        let runs = self.vms.failovers.iter().filter(|(_, failover)| failover.host != me);
         GivenUp {
             members: self
                 .cluster

@@ -109,7 +109,7 @@ impl<'a> Site<'a> {
     }
 
     /// Fails unless this site and the sites `near` and `far` all support a third site.
-    pub fn check_chain_levels(self, near: &Fqdn, far: &Fqdn) -> Result<(), Refusal> {
+    pub fn check_cascade_levels(self, near: &Fqdn, far: &Fqdn) -> Result<(), Refusal> {
         for site in [near, far] {
             self.peers
                 .require_peer(site)

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::rows::{RowError, RowReader, RowWriter};
 use crate::state::State;
-use crate::state::cluster::Claim;
+use crate::state::cluster::Leadership;
 use crate::state::part::split_row;
 use crate::state::trust::CaState;
 
@@ -38,7 +38,7 @@ pub(super) struct Head {
     incarnation: u16,
     found: Option<Found>,
     ca: CaState,
-    claim: Option<Claim>,
+    leadership: Option<Leadership>,
     members_changed: Position,
     revision: Revision,
     floor: Revision,
@@ -55,7 +55,7 @@ impl State {
             incarnation: cluster.incarnation,
             found: cluster.found.clone(),
             ca: trust.ca.clone(),
-            claim: cluster.claim,
+            leadership: cluster.leadership,
             members_changed: cluster.members_changed,
             revision: settings.revision,
             floor: settings.floor,
@@ -84,7 +84,7 @@ impl State {
             incarnation: cluster.incarnation,
             found: cluster.found,
             ca: trust.ca,
-            claim: cluster.claim,
+            leadership: cluster.leadership,
             members_changed: cluster.members_changed,
             revision: settings.revision,
             floor: settings.floor,

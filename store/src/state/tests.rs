@@ -21,12 +21,12 @@ fn cluster_initialization_is_idempotent_and_rejects_different_id() {
 fn commands_before_initialization_or_with_stale_term_are_rejected() {
     let proposal = |term, command| Proposal { request: None, at: UnixMillis(1), term, command };
     let mut state = State::default();
-    for command in [Command::Probe, Command::Claim(R1), Command::RevokeTicket(1)] {
+    for command in [Command::Probe, Command::Lead(R1), Command::RevokeTicket(1)] {
         assert_eq!(state.apply(Position::new(0, 1), &proposal(None, command)).unwrap_err().code, "not_founded");
     }
     let mut bench = Bench::founded();
     let old = bench.state.term();
-    bench.ok(Command::Claim(R1));
+    bench.ok(Command::Lead(R1));
     assert!(bench.state.term() > old, "a claim is a new term, also by the same member");
     assert_eq!(bench.apply(proposal(old, Command::Probe)).unwrap_err().code, "stale_term");
     assert_eq!(bench.apply(proposal(None, Command::Probe)).unwrap_err().code, "stale_term");
@@ -37,9 +37,9 @@ fn commands_before_initialization_or_with_stale_term_are_rejected() {
 fn witness_or_non_member_cannot_claim_leadership() {
     let mut bench = Bench::founded();
     let witness = bench.witness("rw", 9);
-    assert_eq!(bench.refused(Command::Claim(witness)), "witness");
-    assert_eq!(bench.refused(Command::Claim(MemberId::from_number(77))), "not_a_member");
-    assert_eq!(bench.state.cluster.claim.unwrap().member, R1);
+    assert_eq!(bench.refused(Command::Lead(witness)), "witness");
+    assert_eq!(bench.refused(Command::Lead(MemberId::from_number(77))), "not_a_member");
+    assert_eq!(bench.state.cluster.leadership.unwrap().member, R1);
 }
 
 #[test]

@@ -39,18 +39,18 @@ pub fn rows(stage: &Stage) -> Vec<Row> {
 /// Kills the replica host, after making sure that it is not the leader: another row measures elections.
 fn lost(stage: &Stage, vm: &VmFolder) -> Duration {
     let (p1, owner) = (stage.p.node("p1"), stage.owner());
-    let holder = || owner.cli(["vm", "locate", VM])["node"].as_str().expect("a holder").to_owned();
-    if holder() == owner.name() {
+    let host = || owner.cli(["vm", "locate", VM])["node"].as_str().expect("a holder").to_owned();
+    if host() == owner.name() {
         let other = stage.r.nodes().iter().find(|node| node.name() != owner.name()).expect("another node");
         owner.cli(["vm", "move", VM, "--to", other.name(), "--wait"]);
     }
     let last = cycles(p1, VM).last().map_or(0, |cycle| cycle.point);
     // Twice: the first may have been under way to where the replica was.
     let last = cycle_after(p1, VM, cycle_after(p1, VM, last).point);
-    let lost = holder();
+    let lost = host();
     let killed = SystemTime::now();
     stage.r.node(&lost).lose();
-    let home = as_soon_as(LONG, "a new home", || Some(holder()).filter(|home| *home != lost));
+    let home = as_soon_as(LONG, "a new home", || Some(host()).filter(|home| *home != lost));
     let took = event_after(stage.r.node(&home), "replica_receiving", &vm.uuid().to_string(), killed);
     cycle_after(p1, VM, last.point);
     took

@@ -14,7 +14,7 @@ use costs::{Metered, Spent};
 use guests::Guest;
 use landfall_kit::process::{Cluster, eventually, pair};
 use landfall_kit::volume::Volume;
-use landfall_replica::image::room::STATE_BYTES;
+use landfall_replica::image::space::STATE_BYTES;
 
 use crate::machine::{Machine, path};
 use crate::site::{Host, Site};
@@ -24,7 +24,7 @@ const TEST: &str = "cost follows the change";
 const VMS: [&str; 2] = ["volume", "image"];
 
 /// In MiB: the home site's disk space beyond that for its state, the data of each VM, and each VM's burst of writes.
-const ROOM: u64 = 20;
+const SPACE: u64 = 20;
 const DATA: u64 = 60;
 const NIGHT: u64 = 32;
 /// What the cycles of an idle VM, the logs and the agents' state add to a flow, in MiB.
@@ -150,7 +150,7 @@ impl Scenario<'_> {
             node.start_and_wait();
         }
         eventually(LONG, "the limit", || self.home.node.try_cli(["settings", "set", "bandwidth_limit=200"]));
-        self.measure("rest of a night, after kills", NIGHT + ROOM / 2, 0, |story| story.type_for_each("vm resume VM"));
+        self.measure("rest of a night, after kills", NIGHT + SPACE / 2, 0, |story| story.type_for_each("vm resume VM"));
 
         self.measure("added disk", NIGHT, 0, |story| story.guests[1].attach(NIGHT));
         self.measure("grown disk", 0, NIGHT, |story| story.guests[1].grow("vdb", 2 * NIGHT));
@@ -214,8 +214,8 @@ fn costs_of(data: u64, flows: impl FnOnce(&mut Scenario<'_>)) -> Option<Vec<Cost
     let site = crate::site(TEST, &["p1", "r1"])?;
     let volume = Volume::new(TEST, data << 20)?;
     let [home, away] = site.hosts() else { panic!("two hosts") };
-    let r = one_host(&site, away, R_CAP, [STATE_BYTES + (ROOM << 20), 4 << 30]);
-    let p = one_host(&site, home, P_CAP, [STATE_BYTES + (ROOM << 20), ROOM << 20]);
+    let r = one_host(&site, away, R_CAP, [STATE_BYTES + (SPACE << 20), 4 << 30]);
+    let p = one_host(&site, home, P_CAP, [STATE_BYTES + (SPACE << 20), SPACE << 20]);
     pair(&p, &r);
     allow_return(&p);
     r.first().cli(["settings", "set", "replication_enabled=true", "keep_days=0"]);
@@ -244,9 +244,9 @@ fn assert_proportional_cost(data: u64) {
         let Cost { flow, changed, compared, home, away, sent } = cost;
         let within =
             |what: &str, mibs: u64, most: u64| assert!(mibs <= most, "{flow}: {what} {mibs} MiB, more than {most}");
-        within("a root holds", home.root.max(away.root), ROOM * 3 / 4);
+        within("a root holds", home.root.max(away.root), SPACE * 3 / 4);
         if [FIRST_ROUND, LAST_ROUND].contains(&flow) {
-            within("home's storage holds", home.storage, ROOM / 2);
+            within("home's storage holds", home.storage, SPACE / 2);
             // Each disk is read once. Differing blocks are also read to check them, to size them, to write them and to
             // verify them.
             within("home reads", home.read, (8 * changed + compared) * 9 / 8 + NOISE);

@@ -271,9 +271,9 @@ impl History<'_> {
 
     fn move_disk(&mut self, vm: usize, copy: &Running) -> bool {
         let is_plain = |vm: usize| !self.vms[vm].second.is_excluded();
-        let has_room =
+        let has_space =
             |(other, to): &(usize, Running)| to.host == copy.host && !to.disks.contains_key(SECOND) && is_plain(*other);
-        let to = self.random.one_of(self.undisturbed().into_iter().filter(has_room));
+        let to = self.random.one_of(self.undisturbed().into_iter().filter(has_space));
         let (Some(image), Some((other, to)), true) = (copy.disks.get(SECOND), to, is_plain(vm)) else { return false };
         let host = self.world.host(copy.host);
         let content = self.ledger.disks_on(vm, copy.host)[SECOND].clone();

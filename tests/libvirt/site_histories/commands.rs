@@ -143,7 +143,7 @@ impl History<'_> {
             "NODE" => self.random.one_of(cluster.nodes()).filter(|_| cluster.nodes().len() > 1)?.name().to_owned(),
             "POINT" => {
                 let listed = self.random.one_of(ask("point", "list")?.as_array()?)?["point"].to_string();
-                self.tick(name, side).unwrap_or(listed)
+                self.rewind_point(name, side).unwrap_or(listed)
             }
             "BRANCH" => self.random.one_of(ask("failover", "status")?["branches"].as_array()?)?.as_str()?.to_owned(),
             "TIME" => ago(Duration::from_secs(3)),

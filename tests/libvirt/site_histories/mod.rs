@@ -223,8 +223,8 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
     let mut history = History::new(&world, seed, is_whole);
     history.record(&format!("LANDFALL_SEED={seed} on {hosts:?}"));
     // Without a rewind journal, change sets are applied differently.
-    let has_trail = !seed.is_multiple_of(4);
-    for side in (0..2).filter(|_| has_trail) {
+    let has_journal = !seed.is_multiple_of(4);
+    for side in (0..2).filter(|_| has_journal) {
         world.clusters[side].first().cli(["settings", "set", "rewind=8h"]);
     }
     for _ in 0..2 {
@@ -233,7 +233,7 @@ fn history(seed: u64, hosts: &[&str], steps: usize) {
     history.check();
     history.write();
     history.arrive();
-    assert!(!has_trail || (0..3).any(|_| history.rewind()), "no restore succeeds");
+    assert!(!has_journal || (0..3).any(|_| history.rewind()), "no restore succeeds");
     // Consecutive seeds start with each outage in turn, and then with no outage.
     let first = seed as usize % (OUTAGES.len() + 1);
     let mut outages = OUTAGES.into_iter().cycle().skip(first).take(OUTAGES.len());

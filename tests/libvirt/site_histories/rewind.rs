@@ -8,20 +8,20 @@ use crate::machine::uuid;
 use crate::stage::{LONG, now, number_after};
 
 impl History<'_> {
-    fn tick_numbers(&self, vm: &str, side: usize) -> Vec<String> {
-        let trail = self.world.clusters[side].first().try_cli(["point", "list", &uuid(vm), "--from", "1h"]);
-        trail
+    fn rewind_point_numbers(&self, vm: &str, side: usize) -> Vec<String> {
+        let journal = self.world.clusters[side].first().try_cli(["point", "list", &uuid(vm), "--from", "1h"]);
+        journal
             .iter()
-            .filter_map(|trail| trail["rows"].as_array())
+            .filter_map(|journal| journal["rows"].as_array())
             .flatten()
             .map(|row| row["point"].to_string())
             .collect()
     }
 
     /// Returns a random rewind point of `vm`, half of the time.
-    pub(super) fn tick(&self, vm: &str, side: usize) -> Option<String> {
-        let ticks = self.tick_numbers(vm, side);
-        ticks.get(self.aside(2 * ticks.len() + 1)).cloned()
+    pub(super) fn rewind_point(&self, vm: &str, side: usize) -> Option<String> {
+        let points = self.rewind_point_numbers(vm, side);
+        points.get(self.aside(2 * points.len() + 1)).cloned()
     }
 
     /// Restores a VM to before its last writes, and sometimes undoes that. Returns true if it was restored.
@@ -35,7 +35,7 @@ impl History<'_> {
         self.arrive();
         let then = self.ledger.disks(number).clone();
         let time = now();
-        if self.tick_numbers(&self.vms[number].name, self.vms[number].keeper).is_empty() {
+        if self.rewind_point_numbers(&self.vms[number].name, self.vms[number].keeper).is_empty() {
             return false;
         }
         self.write();

@@ -20,7 +20,7 @@ pub const IMAGES: &str = "/var/lib/libvirt/images";
 /// The name prefix of the helper domains through which Landfall opens a volume.
 pub const HELPER: &str = "landfall-helper-";
 /// The size of a storage location that is not full. Only written data uses memory.
-const ROOM: &str = "size=8G";
+const SPACE: &str = "size=8G";
 
 /// Sites are numbered, and the VMs start at site 0. Hosts are numbered consecutively across both sites.
 pub struct World {
@@ -89,7 +89,7 @@ impl World {
         let world = Self { clusters, site };
         for number in 0..names.len() {
             let (host, storage) = (world.host(number), world.node(number).storage_path());
-            host.mount_over(&storage, &["-t", "tmpfs", "-o", ROOM, "tmpfs"]);
+            host.mount_over(&storage, &["-t", "tmpfs", "-o", SPACE, "tmpfs"]);
             fs::create_dir_all(world.within(number, Path::new(IMAGES))).unwrap();
         }
         std::thread::scope(|scope| {
@@ -233,7 +233,7 @@ impl World {
         eventually(LONG, "the storage to take its size", || {
             let used = self.host(host).run("df", &["-k", "--output=used", path(&storage)]);
             let full = format!("size={}k", used.split_whitespace().last().unwrap().parse::<u64>().unwrap() + 4);
-            let options = format!("remount,{}", if is_full { &full } else { ROOM });
+            let options = format!("remount,{}", if is_full { &full } else { SPACE });
             outcome(self.host(host).command("mount").args(["-o", &options, path(&storage)]))
         });
     }

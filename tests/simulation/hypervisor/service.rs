@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use landfall_kit::ledger::Stopper;
 use landfall_kit::sim::WALL_START;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::{DiskSpec, Launch, PromotionId, VmSpec};
+use landfall_proto::model::{DiskSpec, FailoverId, Launch, VmSpec};
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, FileUse, User};
@@ -81,7 +81,7 @@ impl Host {
 
     /// Returns the newest saved definition of each VM that has left this host, unless the VM is a primary here again.
     fn set_aside(&self) -> Vec<Definition> {
-        let any = retired::definition_file(&self.vm_path(), VmId(uuid::Uuid::nil()), PromotionId(0));
+        let any = retired::definition_file(&self.vm_path(), VmId(uuid::Uuid::nil()), FailoverId(0));
         let files = fs::read_dir(folder_of(&any)).into_iter().flatten().flatten();
         let mut files: Vec<PathBuf> = files.map(|file| file.path()).collect();
         files.sort_by_cached_key(|file| file.metadata().unwrap().modified().unwrap());
@@ -302,7 +302,7 @@ impl VmService for Service {
         self.reach().map(|mut all| all.adopted(self.host, vm))
     }
 
-    async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+    async fn retire(&self, vm: VmId, id: FailoverId) -> Result<(), Refusal> {
         sleep(CALL).await;
         let date = UNIX_EPOCH + Duration::from_millis(WALL_START.0) + self.reach()?.now();
         self.with(|host| {

@@ -207,8 +207,8 @@ impl History {
             "NODE" => self.world.nodes[self.random.one_of(self.world.hosts_of(site))?].name.clone(),
             "LOST" => {
                 let state = self.world.state(site)?;
-                let holder = &state.cluster.members.get(&state.vm(self.id(vm)).failover()?.holder)?.node;
-                Some(holder.to_string()).filter(|holder| *holder != self.world.nodes[host].name)?
+                let replica_host = &state.cluster.members.get(&state.vm(self.id(vm)).failover()?.host)?.node;
+                Some(replica_host.to_string()).filter(|replica_host| *replica_host != self.world.nodes[host].name)?
             }
             "TIME" => date(Duration::from_secs(self.now().as_secs().saturating_sub(3 + self.random.below(50) as u64)))
                 .to_string(),
@@ -303,7 +303,7 @@ impl History {
         let is_own_site = line.split(' ').nth(2).is_some_and(|word| cap(site).starts_with(&word.to_lowercase()));
         let is_recovered = named
             .zip(self.world.state(site))
-            .is_some_and(|(vm, state)| state.vm(self.id(vm)).unknown_right().is_some_and(|mark| mark.lost_run));
+            .is_some_and(|(vm, state)| state.vm(self.id(vm)).unknown_right().is_some_and(|mark| mark.lost_instance));
         let (vms, permit) = match line {
             _ if is_recovered && line.contains("--keep here") => {
                 return Vec::from_iter(named.map(|vm| (vm, Permit::Restart { site })));

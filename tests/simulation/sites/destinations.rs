@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use landfall_proto::model::PromotionState;
+use landfall_proto::model::FailoverState;
 use tokio::time::sleep;
 
 use super::commands::date;
@@ -31,8 +31,8 @@ impl History {
     }
 
     fn is_reversing(&self) -> bool {
-        let promotion = self.world.state(AWAY).and_then(|state| state.vm(self.id(DB)).failover().cloned());
-        promotion.is_some_and(|promotion| promotion.state == PromotionState::Reversing)
+        let failover = self.world.state(AWAY).and_then(|state| state.vm(self.id(DB)).failover().cloned());
+        failover.is_some_and(|failover| failover.state == FailoverState::Reversing)
     }
 
     /// Waits for the reversal, and checks that the third site has a point at that moment.

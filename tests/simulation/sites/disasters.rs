@@ -158,10 +158,10 @@ impl History {
         self.wait_until(60 * A_WHILE, |history| history.arrivals > arrivals || history.is_idle()).await;
         self.watch();
         assert!(self.arrivals > arrivals, "the clean point is lost");
-        let holder = self.world.state(AWAY).unwrap().vm(self.id(DB)).replica().unwrap().holder;
-        let holder = self.world.state(AWAY).unwrap().cluster.members.get(&holder).unwrap().node.to_string();
-        let holder = self.world.nodes.iter().position(|node| node.name == holder).unwrap();
-        let events = self.world.call(holder, "event tail --no-follow").await.stdout;
+        let replica_host = self.world.state(AWAY).unwrap().vm(self.id(DB)).replica().unwrap().host;
+        let replica_host = self.world.state(AWAY).unwrap().cluster.members.get(&replica_host).unwrap().node.to_string();
+        let replica_host = self.world.nodes.iter().position(|node| node.name == replica_host).unwrap();
+        let events = self.world.call(replica_host, "event tail --no-follow").await.stdout;
         assert!(events.contains("which is now also point"), "the restored blocks were replicated again: {events}");
         self.until_db_runs_at(HOME).await;
     }

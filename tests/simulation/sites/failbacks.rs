@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use landfall_proto::model::{HomeContent, RunStep};
-use landfall_replica::image::room::STATE_BYTES;
+use landfall_replica::image::space::STATE_BYTES;
 use landfall_store::State;
 use tokio::time::sleep;
 

@@ -51,7 +51,7 @@ impl Filesystems {
     }
 
     /// Limits the free space of such a folder to `free` bytes; `None` removes the limit. In a `data_dir`, the agent
-    /// reserves `room::STATE_BYTES` of that space. Does nothing without root.
+    /// reserves `space::STATE_BYTES` of that space. Does nothing without root.
     pub fn limit(&self, folder: &Path, free: Option<u64>) {
         if self.is_mounted() {
             let stats = rustix::fs::statvfs(folder).unwrap();

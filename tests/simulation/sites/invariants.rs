@@ -97,7 +97,7 @@ impl History {
     fn record_vms_kept_off(&self) {
         for (site, vm) in self.world.sites().flat_map(|site| self.vms().map(move |vm| (site, self.id(vm)))) {
             let is_kept_off = self.world.state(site).is_some_and(|state| {
-                state.vm(vm).stays_off() && state.vm(vm).failover().is_some_and(|promotion| !promotion.state.is_over())
+                state.vm(vm).stays_off() && state.vm(vm).failover().is_some_and(|failover| !failover.state.is_over())
             });
             for host in self.world.hosts_of(site).into_iter().filter(|_| is_kept_off) {
                 self.hypervisors().kept_off(host, vm);
@@ -147,16 +147,16 @@ impl History {
         let Arrival::SetBack { by, lost_since, replaced } = arrival else { return true };
         let Some(state) = self.world.state(self.world.nodes[*host].site) else { return false };
         let announced = match by {
-            Permit::Failover { .. } => state.vm(self.id(*vm)).failover().map(|promotion| {
+            Permit::Failover { .. } => state.vm(self.id(*vm)).failover().map(|failover| {
                 // The loss counts from the command. Its point may be read back before the failover is committed.
                 let typed_at = self.failovers_typed_at.iter().map(|at| WALL_START.0 + at.as_millis() as u64);
-                let typed_at = typed_at.rev().find(|at| *at <= promotion.started_at.0);
+                let typed_at = typed_at.rev().find(|at| *at <= failover.started_at.0);
                 // An unknown loss promises nothing.
                 let announced =
-                    promotion.loss.known_millis().map_or(0, |age| typed_at.unwrap_or(promotion.started_at.0) - age);
+                    failover.loss.known_millis().map_or(0, |age| typed_at.unwrap_or(failover.started_at.0) - age);
                 // The ledger learns of a restore when its VM starts. If the site is lost before that, the restore's own
                 // plan has announced the loss of the writes after its target.
-                self.watch.restored.get(&promotion.point.root).map_or(announced, |target| announced.min(*target))
+                self.watch.restored.get(&failover.point.root).map_or(announced, |target| announced.min(*target))
             }),
             Permit::Restart { .. } => self.watch.announced.get(vm).map(|at| WALL_START.0 + at.as_millis() as u64),
             _ => {

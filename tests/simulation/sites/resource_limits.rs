@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use landfall_replica::image::room::STATE_BYTES;
+use landfall_replica::image::space::STATE_BYTES;
 
 use super::world::INTERVAL;
 use super::{History, STEPS, VMS, run_history};

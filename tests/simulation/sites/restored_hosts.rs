@@ -402,8 +402,8 @@ fn failover_does_not_start_from_undo_point_of_host_restored_from_backup() {
                 let plan = history.expect(AWAY, &format!("site failover {} --dry-run", cap(HOME)), 0).await;
                 assert!(plan.contains("went back in time"), "{plan}");
                 history.expect(AWAY, &format!("site failover {} --yes", cap(HOME)), 0).await;
-                let promotion = history.world.state(AWAY).unwrap().vm(history.id(0)).failover().cloned();
-                assert_eq!(promotion.unwrap().point.sequence, newer[0].0);
+                let failover = history.world.state(AWAY).unwrap().vm(history.id(0)).failover().cloned();
+                assert_eq!(failover.unwrap().point.sequence, newer[0].0);
             }
         })
         .await

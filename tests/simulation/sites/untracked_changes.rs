@@ -245,15 +245,17 @@ fn replaced_point_is_pinned_while_the_replica_site_has_no_quorum() {
             history.expect(AWAY, "settings set copies=1", 0).await;
             history.pass(A_WHILE).await;
             let state = history.world.state(AWAY).unwrap();
-            let holder = &state.cluster.members.get(&state.vm(history.id(DB)).replica().unwrap().holder).unwrap().node;
-            let (holder, others): (Vec<usize>, Vec<usize>) = history
+            let replica_host =
+                &state.cluster.members.get(&state.vm(history.id(DB)).replica().unwrap().host).unwrap().node;
+            let (replica_host, others): (Vec<usize>, Vec<usize>) = history
                 .world
                 .hosts_of(AWAY)
                 .into_iter()
-                .partition(|host| history.world.nodes[*host].name == holder.as_str());
+                .partition(|host| history.world.nodes[*host].name == replica_host.as_str());
             history.world.power_off(&others).await;
             history.pass(INTERVAL).await;
-            let newest = |history: &History| points_in(&history.replica_folder(holder[0], DB)).pop().unwrap().sequence;
+            let newest =
+                |history: &History| points_in(&history.replica_folder(replica_host[0], DB)).pop().unwrap().sequence;
             let before = newest(history);
             history.overwrite_images(0, DB, &backup, true);
             history.pass(2 * A_WHILE).await;

@@ -124,7 +124,8 @@ pub struct FailoverStatus {
     /// Whether this cluster has the right to run the VM.
     pub right_to_run: bool,
     /// The failover's ID, as 32 hex digits.
-    pub promotion: Option<String>,
+    #[serde(rename = "promotion")]
+    pub id: Option<String>,
     /// The recovery point from which the VM started.
     pub point: Option<u64>,
     /// When `point` was last read back and verified, or null if it is unverified.
@@ -169,7 +170,8 @@ pub struct FailoverStatus {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FailoverBranch {
     /// The ID of the failover that created the branch, as 32 hex digits.
-    pub promotion: String,
+    #[serde(rename = "promotion")]
+    pub id: String,
     /// The site that runs the branch.
     pub at: Fqdn,
     /// The recovery point from which the branch started.

@@ -202,7 +202,7 @@ answers! { fake, asked;
     PeerLevel => read(&json!({"level": 9}));
     VmAcknowledged => Self::new(samples::vm(), vec![5]);
     VmUnbarred => read(&json!({"uuid": samples::VM, "summary": "It may start."}));
-    TrailStatus => read(&json!({
+    JournalStatus => read(&json!({
         "uuid": samples::VM, "node": "r1", "ticks": 0, "stored_bytes": 0, "gaps": [], "rows": [], "points": [], "labels": []
     }));
     PointsRemoved => read(&json!({"uuid": samples::VM, "points": [], "kept": [], "freed_bytes": 0, "silent": []}));

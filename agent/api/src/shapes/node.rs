@@ -109,13 +109,14 @@ pub struct NodeDetail {
     /// The last applied log position that the host reports.
     pub applied: Option<Position>,
     /// The storage locations that the host reports.
-    pub storage: Vec<StorageRoom>,
+    pub storage: Vec<FreeSpace>,
 }
 
 /// The free space at one of a host's storage locations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct StorageRoom {
+#[cfg_attr(feature = "schema", schemars(rename = "StorageRoom"))]
+pub struct FreeSpace {
     /// The name of the storage location.
     pub name: StorageName,
     /// The location's directory, or null if only the free space is known.

@@ -1,5 +1,5 @@
-//! Types for recovery points, the rewind journal (*trail*) and its rewind points (*ticks*), restores, exports and
-//! seeds. A seed is an initial replication carried on a drive instead of the network.
+//! Types for recovery points, the rewind journal (*rewind journal*) and its rewind points (*ticks*), restores, exports
+//! and seeds. A seed is an initial replication carried on a drive instead of the network.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::{Consistency, Point, PointState};
-use landfall_proto::message::rewind::{ROWS_MAX, TrailListing, Which, Window};
+use landfall_proto::message::rewind::{JournalListing, ROWS_MAX, Which, Window};
 use landfall_proto::model::{HeldPoint, HoldReason};
 use serde::{Deserialize, Serialize};
 
@@ -258,7 +258,8 @@ pub struct ExportedFile {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-pub struct TrailQuery {
+#[cfg_attr(feature = "schema", schemars(rename = "TrailQuery"))]
+pub struct JournalQuery {
     /// The earliest arrival time to include. Defaults to the start of the journal.
     pub from: Option<Utc>,
     /// The latest arrival time to include. Defaults to the end of the journal.
@@ -267,7 +268,7 @@ pub struct TrailQuery {
     pub rows: Option<u16>,
 }
 
-impl TrailQuery {
+impl JournalQuery {
     /// Returns the period to list. Fails if it ends before it starts, or if `rows` is too large.
     pub fn window(&self) -> Result<Window, Refusal> {
         let (from, to) = (self.from.map_or(UnixMillis(0), |at| at.0), self.to.map_or(UnixMillis(u64::MAX), |at| at.0));
@@ -284,7 +285,8 @@ impl TrailQuery {
 /// A VM's rewind journal and recovery points, as reported by its replica host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct TrailStatus {
+#[cfg_attr(feature = "schema", schemars(rename = "TrailStatus"))]
+pub struct JournalStatus {
     /// The VM's UUID.
     pub uuid: VmId,
     /// The site that stores the replica, or null for this site.
@@ -298,13 +300,14 @@ pub struct TrailStatus {
     /// When the newest rewind point arrived.
     pub last_at: Option<Utc>,
     /// The number of rewind points.
-    pub ticks: u64,
+    #[serde(rename = "ticks")]
+    pub rewind_points: u64,
     /// The disk space that the journal uses on each host that has a copy.
     pub stored_bytes: u64,
     /// The latest 100 gaps in the journal, oldest first.
-    pub gaps: Vec<TrailGap>,
+    pub gaps: Vec<JournalGap>,
     /// The requested rewind points, oldest first.
-    pub rows: Vec<TrailRow>,
+    pub rows: Vec<JournalRow>,
     /// The recovery points, oldest first.
     pub points: Vec<PointStatus>,
     /// The labels of the recovery points.
@@ -314,7 +317,8 @@ pub struct TrailStatus {
 /// A period that the rewind journal does not cover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct TrailGap {
+#[cfg_attr(feature = "schema", schemars(rename = "TrailGap"))]
+pub struct JournalGap {
     /// The time of the last rewind point before the gap.
     pub from: Utc,
     /// The time of the first rewind point after the gap, or the end of the journal.
@@ -326,13 +330,15 @@ pub struct TrailGap {
 /// One rewind point, or a group of consecutive rewind points.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct TrailRow {
+#[cfg_attr(feature = "schema", schemars(rename = "TrailRow"))]
+pub struct JournalRow {
     /// The number of the row's last rewind point, as accepted by `--point`.
     pub point: u64,
     /// When the row's last rewind point arrived.
     pub at: Utc,
     /// The number of rewind points in the row.
-    pub ticks: u64,
+    #[serde(rename = "ticks")]
+    pub rewind_points: u64,
     /// The size of the row's changes, excluding trimmed and zeroed blocks.
     pub bytes: u64,
 }
@@ -351,20 +357,27 @@ pub struct PointLabel {
     pub undoes: bool,
 }
 
-impl TrailStatus {
+impl JournalStatus {
     /// Converts the listing from the replica host at `site` (`None` for this site), dropping labels whose points no
     /// longer exist.
-    pub fn of(uuid: VmId, site: Option<Fqdn>, listing: TrailListing) -> Self {
-        let TrailListing { node, rewind_seconds, trail, points, mut labels } = listing;
+    pub fn of(uuid: VmId, site: Option<Fqdn>, listing: JournalListing) -> Self {
+        let JournalListing { node, rewind_seconds, journal, points, mut labels } = listing;
         labels.retain(|label| {
             points.iter().any(|entry| (entry.sequence, entry.root) == (label.point.sequence, label.point.root))
         });
-        let (first_at, last_at) = trail.span.map(|(first, last)| (Utc(first), Utc(last))).unzip();
-        let gaps =
-            trail.gaps.iter().map(|gap| TrailGap { from: Utc(gap.from), to: Utc(gap.to), is_damage: gap.is_damage });
-        let rows = trail.rows.iter();
-        let rows =
-            rows.map(|row| TrailRow { point: row.sequence, at: Utc(row.at), ticks: row.ticks, bytes: row.bytes });
+        let (first_at, last_at) = journal.span.map(|(first, last)| (Utc(first), Utc(last))).unzip();
+        let gaps = journal.gaps.iter().map(|gap| JournalGap {
+            from: Utc(gap.from),
+            to: Utc(gap.to),
+            is_damage: gap.is_damage,
+        });
+        let rows = journal.rows.iter();
+        let rows = rows.map(|row| JournalRow {
+            point: row.sequence,
+            at: Utc(row.at),
+            rewind_points: row.rewind_points,
+            bytes: row.bytes,
+        });
         let labels = labels.into_iter().map(|entry| PointLabel {
             point: entry.point.sequence,
             label: entry.text,
@@ -378,8 +391,8 @@ impl TrailStatus {
             rewind_seconds,
             first_at,
             last_at,
-            ticks: trail.ticks,
-            stored_bytes: trail.stored_bytes,
+            rewind_points: journal.rewind_points,
+            stored_bytes: journal.stored_bytes,
             gaps: gaps.collect(),
             rows: rows.collect(),
             points: points.into_iter().map(Into::into).collect(),

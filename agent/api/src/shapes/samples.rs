@@ -79,7 +79,7 @@ pub fn node_detail() -> NodeDetail {
         data_address: "10.0.0.11:7444".parse().unwrap(),
         version: Some("0.1.0".to_owned()),
         applied: Some(Position::new(0, 40)),
-        storage: vec![StorageRoom {
+        storage: vec![FreeSpace {
             name: name("default"),
             path: Some("/srv/replicas".into()),
             free_bytes: 5 << 30,

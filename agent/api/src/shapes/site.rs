@@ -18,8 +18,8 @@ use super::next::Need;
 use super::notice::{DeliveryReport, DeliveryStatus, HeartbeatDue};
 use super::peer::PeerLevel;
 use super::point::{
-    PointChoice, PointCreate, PointHolds, PointRemove, PointStatus, PointsRemoved, TrailQuery, TrailStatus, VmExports,
-    VmRestore, VmUnbar, VmUnbarred,
+    JournalQuery, JournalStatus, PointChoice, PointCreate, PointHolds, PointRemove, PointStatus, PointsRemoved,
+    VmExports, VmRestore, VmUnbar, VmUnbarred,
 };
 use super::run::{
     ConnectionRequest, ConnectionStatus, NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStatus,

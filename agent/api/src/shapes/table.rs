@@ -336,10 +336,10 @@ macro_rules! site_operations {
         call point_remove(path vm: VmSelector, body request: PointRemove) -> Result<PointsRemoved, Refusal>;
         /// Returns the span of a VM's rewind journal and its labelled points. A primary asks the replica site.
         GET "/v1/vms/{vm}/trail"
-        call vm_trail(path vm: VmSelector) -> Result<TrailStatus, Refusal>;
+        call vm_trail(path vm: VmSelector) -> Result<JournalStatus, Refusal>;
         /// Returns a VM's rewind journal, including the rewind points in a period.
         POST "/v1/vms/{vm}/trail" => "point list --from"
-        read vm_ticks(path vm: VmSelector, body request: TrailQuery) -> Result<TrailStatus, Refusal>;
+        read vm_ticks(path vm: VmSelector, body request: JournalQuery) -> Result<JournalStatus, Refusal>;
         /// Turns the selected point or rewind point into a recovery point that other operations can use by number, and
         /// holds it for 15 minutes.
         POST "/v1/vms/{vm}/points/make" => "point export --before"

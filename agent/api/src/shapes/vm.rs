@@ -192,7 +192,7 @@ impl VmStatus {
 
     /// Returns the seconds of writes that would be lost if the VM's site failed now, or `u64::MAX` if no recovery point
     /// of a known age is reachable. Returns `None` if the VM is not replicated or is in a failover.
-    pub fn exposure(&self) -> Option<u64> {
+    pub fn rpo(&self) -> Option<u64> {
         use ReplicationState::{Disabled, FailedOver, FailedOverWaitingCompletion, PreparedForFailover};
         let has_data_at_risk =
             !matches!(self.state, Disabled | PreparedForFailover | FailedOverWaitingCompletion | FailedOver)

@@ -74,7 +74,7 @@ fn sanitize(text: &str) -> String {
 }
 
 fn performance_data(vm: &VmStatus) -> Option<String> {
-    vm.exposure()?;
+    vm.rpo()?;
     Some(format!(" '{}'={}s;;;0", sanitize(&vm.name).replace(['\'', '='], "_"), vm.recoverable_rpo_seconds?))
 }
 

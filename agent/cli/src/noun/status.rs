@@ -66,7 +66,7 @@ impl Overview {
 
     /// Describes the worst RPO among the VMs: how much data would be lost if their site failed now.
     pub(super) fn describe_rpo(&self) -> String {
-        let vms_at_risk = self.vms.iter().filter_map(|vm| Some((vm.exposure()?, vm)));
+        let vms_at_risk = self.vms.iter().filter_map(|vm| Some((vm.rpo()?, vm)));
         match vms_at_risk.max_by_key(|(age, vm)| (*age, &vm.name)) {
             None if self.hops.iter().any(|vm| vm.state == HopState::Active && vm.near.claims && !vm.far.claims) => {
                 "the failed-over VMs are replicated only to their third site".to_owned()

@@ -33,7 +33,7 @@ pub enum DrainAction {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicaUsage {
     /// Whether the VM is failed over.
-    pub promoted: bool,
+    pub failed_over: bool,
     /// Whether a test failover of the VM is running.
     pub tested: bool,
     /// Whether the VM's old disks on this node are being imported into the replica.
@@ -54,7 +54,7 @@ pub fn drain_action(
     if !is_receiver && !replica.in_sync.contains(&member) {
         return DrainAction::None;
     }
-    if usage.promoted {
+    if usage.failed_over {
         let reason = match is_receiver {
             true => {
                 "the VM is failed over and running on that host; add --restart to shut it down and start it on \
@@ -103,7 +103,7 @@ pub fn drain_action(
 
 /// Returns the replica host if it is not `member`, is up and has all acknowledged data. In that case, shutting down
 /// `member` neither loses data nor stalls replication.
-pub fn other_healthy_holder(
+pub fn other_healthy_host(
     replica: &Replica,
     member: MemberId,
     candidates: &[Candidate],
@@ -156,9 +156,9 @@ mod tests {
         Candidate { drained: number == 1, ..placement::candidate(number) }
     }
 
-    fn replica(holder: u64, in_sync: &[u64]) -> Replica {
+    fn replica(host: u64, in_sync: &[u64]) -> Replica {
         Replica {
-            holder: id(holder),
+            host: id(host),
             in_sync: in_sync.iter().map(|number| id(*number)).collect(),
             acknowledged: true,
             storage: "default".parse().unwrap(),
@@ -199,7 +199,7 @@ mod tests {
         let all = [candidate(1), candidate(2)];
         let alone = [candidate(1), Candidate { witness: true, ..candidate(9) }];
         let usages = [
-            (ReplicaUsage { promoted: true, ..ReplicaUsage::default() }, "failed over"),
+            (ReplicaUsage { failed_over: true, ..ReplicaUsage::default() }, "failed over"),
             (ReplicaUsage { tested: true, ..ReplicaUsage::default() }, "test failover"),
             (ReplicaUsage { returning: true, ..ReplicaUsage::default() }, "turned into a replica"),
         ];
@@ -221,7 +221,7 @@ mod tests {
     fn host_may_shut_down_only_if_replicas_and_quorum_survive_without_it() {
         let all = [candidate(1), candidate(2)];
         let kept = |replica: &Replica, down: &[u64]| {
-            other_healthy_holder(replica, id(1), &all, &down.iter().map(|number| id(*number)).collect())
+            other_healthy_host(replica, id(1), &all, &down.iter().map(|number| id(*number)).collect())
         };
         assert_eq!(kept(&replica(2, &[1, 2]), &[]), Some(id(2)));
         assert_eq!(kept(&replica(1, &[1, 2]), &[]), None, "it receives the replica itself");
@@ -255,7 +255,7 @@ mod tests {
     proptest! {
         #[test]
         fn drain_moves_replicas_only_to_healthy_hosts(
-            holder in 1u64..5,
+            host in 1u64..5,
             others in prop::collection::btree_set(1u64..5, 0..4),
             acknowledged in any::<bool>(),
             ill in prop::collection::btree_set(2u64..5, 0..3),
@@ -266,11 +266,11 @@ mod tests {
             for one in candidates.iter_mut().filter(|one| ill.contains(&one.member.number())) {
                 one.vm_service_fault = Some("it is stopped".to_owned());
             }
-            let in_sync: Vec<u64> = others.into_iter().chain([holder]).filter(|_| acknowledged).collect();
-            let replica = Replica { acknowledged, ..replica(holder, &in_sync) };
+            let in_sync: Vec<u64> = others.into_iter().chain([host]).filter(|_| acknowledged).collect();
+            let replica = Replica { acknowledged, ..replica(host, &in_sync) };
             let down: BTreeSet<MemberId> = lost.iter().map(|number| id(*number)).collect();
             let tied = drain_action(&replica, id(1), &candidates, &down, ReplicaUsage::default(), seed);
-            prop_assert_eq!(tied == DrainAction::None, holder != 1 && !in_sync.contains(&1));
+            prop_assert_eq!(tied == DrainAction::None, host != 1 && !in_sync.contains(&1));
             if let DrainAction::Hold(to) | DrainAction::Fill(to) = tied {
                 prop_assert!(to != id(1) && !ill.contains(&to.number()) && !down.contains(&to), "{}", to);
             }

@@ -61,7 +61,7 @@ fn site_change_proposer(change: &SiteChange) -> AllowedProposer {
 pub fn allowed_proposer(command: &Command) -> AllowedProposer {
     match command {
         Command::Found(_)
-        | Command::Claim(_)
+        | Command::Lead(_)
         | Command::Yield(_)
         | Command::Mark(..)
         | Command::Raise(..)
@@ -72,7 +72,7 @@ pub fn allowed_proposer(command: &Command) -> AllowedProposer {
         | Command::RotateCa(_) => AllowedProposer::Owner,
         Command::Join { .. } => AllowedProposer::DataNode,
         Command::Readdress { member, .. }
-        | Command::ClaimSender { member, .. }
+        | Command::AcquireSender { member, .. }
         | Command::Renewed { member, .. }
         | Command::ReleaseSender { member, .. } => AllowedProposer::Itself(*member),
         Command::Assign { vm, .. }
@@ -160,24 +160,24 @@ mod tests {
 
     /// An independent record of who may propose each command. Update it whenever a right changes.
     const TABLE: &str = "
-        Found owner          Claim owner          Yield owner         Mark owner           Place owner
+        Found owner          Lead owner           Yield owner         Mark owner           Place owner
         Copy owner           Seed owner           RotateCa owner      Join data            Readdress itself
-        ClaimSender itself   ReleaseSender itself Renewed itself      Assign holder        Admit holder
-        Acknowledged holder  Seeded holder        Leave holder+itself Reshape sender       Probe any
+        AcquireSender itself ReleaseSender itself Renewed itself      Assign host          Admit host
+        Acknowledged host    Seeded host          Leave host+itself   Reshape sender       Probe any
         AddTicket any        RevokeTicket any     Remove any          Set any              Authorize any
         Deauthorize any      Pair any             Relist any          Unpair any           Respecify any
         Handover any         RemoveReplica any    Enable any          Disable any          Pause any
         Resume any           Resync any           Failover any        Network any          Adjust any
         Drain any            Followed any         RetireCa any        Follow any           HalfEnded any
         Raise owner          TakeOver any         RecordFormats sender
-        Measured holder      Notified owner       Amend any           RetainDefinition any
-        Site.Advance owner   Site.Release owner   Site.End owner      Site.Profile sender  Site.Arrived holder
+        Measured host        Notified owner       Amend any           RetainDefinition any
+        Site.Advance owner   Site.Release owner   Site.End owner      Site.Profile sender  Site.Arrived host
         Site.Protect any     Site.Exempt any      Site.Boot any       Site.Plans any       Site.Unprotected any
-        Site.Proofs any      Site.Begin any       Site.Cancel any     Site.Findings any     Site.ExcludedAgain holder
+        Site.Proofs any      Site.Begin any       Site.Cancel any     Site.Findings any     Site.ExcludedAgain host
         Site.Dated itself    Site.History any     Site.GoBack owner
         Site.BeginPart any   Site.Gone any        Site.Transient sender  Site.Unexempt any  Site.Provenances any
-        Site.Stuck any       Site.Bar holder      Site.Barred itself  Site.Steps owner
-        Site.AddRule any     Site.GuestNetworks any  Site.Label holder  Site.Unlabel any  Site.Restored itself
+        Site.Stuck any       Site.Bar host        Site.Barred itself  Site.Steps owner
+        Site.AddRule any     Site.GuestNetworks any  Site.Label host    Site.Unlabel any  Site.Restored itself
         Site.Disks any       Site.Owe itself      Site.Settle any     Site.Unbar any      Site.HasRules any
         Site.InPlace any     Site.PauseFor any    Site.EndPause any   Site.TakenOver any   Site.Allow any
         Site.BeginWith any   Site.Recovery any    Site.Exclude any
@@ -222,7 +222,7 @@ mod tests {
         let switched_on = [("replication_enabled".to_owned(), Some("true".to_owned()))].into();
         let mut commands = vec![
             Command::Found(Box::new(found)),
-            Command::Claim(Found::FOUNDER),
+            Command::Lead(Found::FOUNDER),
             Command::Set { changes: switched_on, expect: None, by: "root".to_owned() },
             Command::Pair { peer: Box::new(peer), ticket: None },
             Command::Authorize(AuthorizationEntry { primary: cap.as_str().parse().unwrap(), storage, trust_group }),
@@ -240,13 +240,13 @@ mod tests {
                 excluded,
                 formats: Default::default(),
             });
-            commands.push(Command::ClaimSender { vm: id, member, epoch: SenderEpoch::default(), down });
+            commands.push(Command::AcquireSender { vm: id, member, epoch: SenderEpoch::default(), down });
         } else {
-            let (primary, holder, instead_of, lineage) = (cap, member, None, None);
+            let (primary, host, instead_of, lineage) = (cap, member, None, None);
             commands.push(Command::Place {
                 vm,
                 primary,
-                holder,
+                host,
                 frequency,
                 recovery_points,
                 instead_of,
@@ -290,8 +290,8 @@ mod tests {
                     "any" => true,
                     "data" => caller != WITNESS,
                     "itself" => caller == ABOUT,
-                    "holder" | "sender" => caller == PART,
-                    "holder+itself" => caller == PART || caller == ABOUT,
+                    "host" | "sender" => caller == PART,
+                    "host+itself" => caller == PART || caller == ABOUT,
                     _ => false,
                 };
                 let checked = check_proposer(&states[usize::from(whose == "sender")], &member(caller), command);

@@ -123,7 +123,7 @@ pub fn failed_copy(
     timeouts: ReassignTimeouts,
     now: Time,
 ) -> Option<MemberId> {
-    let mut copies = replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
+    let mut copies = replica.in_sync.iter().copied().filter(|member| *member != replica.host);
     copies.find(|member| {
         nodes.failing_since(*member, replica).is_some_and(|since| now.since(since) >= timeouts.down_after)
     })
@@ -144,9 +144,9 @@ mod tests {
         MemberId::from_number(number)
     }
 
-    fn replica(holder: u64, in_sync: &[u64], seeding: Option<u64>, acknowledged: bool) -> Replica {
+    fn replica(host: u64, in_sync: &[u64], seeding: Option<u64>, acknowledged: bool) -> Replica {
         Replica {
-            holder: id(holder),
+            host: id(host),
             in_sync: in_sync.iter().map(|n| id(*n)).collect(),
             seeding: seeding.map(id),
             acknowledged,
@@ -273,12 +273,12 @@ mod tests {
         /// A new replica host must come from the in-sync set.
         #[test]
         fn replica_is_reassigned_only_to_live_in_sync_host(
-            holder in 1u64..5, set in 0u8..16, up in 0u8..16, unable in 0u8..16, seeding in 0u64..5,
+            host in 1u64..5, set in 0u8..16, up in 0u8..16, unable in 0u8..16, seeding in 0u64..5,
             acknowledged in any::<bool>(), now in 0u64..2_000_000
         ) {
             let bits = |mask: u8| (1..5u64).filter(move |n| mask >> (n - 1) & 1 == 1);
             let members: Vec<u64> = bits(set).collect();
-            let replica = replica(holder, &members, Some(seeding).filter(|s| *s > 0), acknowledged);
+            let replica = replica(host, &members, Some(seeding).filter(|s| *s > 0), acknowledged);
             let nodes = NodeConditions {
                 up: bits(up).map(id).collect(),
                 down: (1..5).filter(|n| !bits(up).any(|u| u == *n)).map(|n| (id(n), at(0))).collect(),

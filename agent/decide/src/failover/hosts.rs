@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::model::{HomeContent, PromotionId, Side};
+use landfall_proto::model::{FailoverId, HomeContent, Side};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
@@ -31,24 +31,22 @@ impl ObservedHosts {
 pub fn is_barred(state: &State, vm: VmId, host: MemberId) -> bool {
     let record = state.vm(vm);
     match record.replica() {
-        Some(_) => held_promotion(&record, host).is_none() || state.vm(vm).is_barred_by_takeover(),
+        Some(_) => held_failover(&record, host).is_none() || state.vm(vm).is_barred_by_takeover(),
         None => state.vm(vm).is_locked(),
     }
 }
 
 /// Returns the active failover that gives `host` the right to run `vm`, if any.
-pub fn held_promotion(vm: &VmRecord<'_>, host: MemberId) -> Option<PromotionId> {
-    vm.failover()
-        .filter(|promotion| promotion.holder == host && !promotion.state.is_over())
-        .map(|promotion| promotion.id)
+pub fn held_failover(vm: &VmRecord<'_>, host: MemberId) -> Option<FailoverId> {
+    vm.failover().filter(|failover| failover.host == host && !failover.state.is_over()).map(|failover| failover.id)
 }
 
 /// Returns true if the VM defined on `host` is an old copy, left behind when the VM moved to another site.
 ///
 /// Excludes the host that imports the old disks into a replica, because the import sets the definition aside.
 pub fn is_old_copy(vm: &VmRecord<'_>, host: MemberId) -> bool {
-    let is_importing = |holder| vm.returning().is_some() && holder == host;
-    vm.lineage().is_some() && vm.replica().is_some_and(|replica| !is_importing(replica.holder))
+    let is_importing = |replica_host| vm.returning().is_some() && replica_host == host;
+    vm.lineage().is_some() && vm.replica().is_some_and(|replica| !is_importing(replica.host))
 }
 
 /// Returns true if this site has committed to ending its local copies of `vm`, because it gave the VM up or the VM is
@@ -77,8 +75,8 @@ pub fn is_failover_revoked(vm: &VmRecord<'_>, host: MemberId, arrival: Arrival) 
         return false;
     }
     match vm.failover() {
-        Some(promotion) if promotion.holder == host => false,
-        Some(promotion) if !arrival.was_started_here => promotion.state.is_over(),
+        Some(failover) if failover.host == host => false,
+        Some(failover) if !arrival.was_started_here => failover.state.is_over(),
         _ => !arrival.may_be_forgotten,
     }
 }

@@ -2,18 +2,18 @@
 
 use landfall_proto::id::VmId;
 use landfall_proto::message::rounds::UNSTORED;
-use landfall_proto::model::{FailoverStep, PointName, PromotionId};
+use landfall_proto::model::{FailoverId, FailoverStep, PointName};
 use landfall_store::State;
 use landfall_store::state::LastImages;
 
 /// Returns the last images of `vm`, unless the current failover has taken them over.
 pub fn unused_images(state: &State, vm: VmId) -> Option<LastImages> {
-    let failover = state.vm(vm).failover().map(|promotion| promotion.id);
+    let failover = state.vm(vm).failover().map(|failover| failover.id);
     state.vm(vm).last_images().filter(|images| failover.is_none() || images.resumed_by != failover)
 }
 
 /// Returns the last images of `vm` if the failover `id` has taken them over.
-pub fn resumed_images(state: &State, vm: VmId, id: PromotionId) -> Option<LastImages> {
+pub fn resumed_images(state: &State, vm: VmId, id: FailoverId) -> Option<LastImages> {
     state.vm(vm).last_images().filter(|images| images.resumed_by == Some(id))
 }
 
@@ -34,7 +34,7 @@ pub fn images_newer_than(state: &State, vm: VmId, newest: PointName) -> Option<L
 
 /// Makes `step` start `vm` from its last images, if it is a failover from a newest point that is older than they are.
 pub fn start_from_newer_images(state: &State, vm: VmId, step: &mut FailoverStep) {
-    if let FailoverStep::Promote { point, .. } = step
+    if let FailoverStep::Unplanned { point, .. } = step
         && images_newer_than(state, vm, *point).is_some()
     {
         point.sequence = UNSTORED;

@@ -18,12 +18,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
-use landfall_proto::message::control::{Consistency, HandOffRequest, Point, PointState, RunFigures};
+use landfall_proto::message::control::{Consistency, HandOffRequest, InstanceFigures, Point, PointState};
 use landfall_proto::message::reading::Note;
-use landfall_proto::message::rewind::TrailFigures;
+use landfall_proto::message::rewind::JournalFigures;
 use landfall_proto::model::{
-    Departure, DepartureState, FailoverStep, HandOff, Launch, Loss, PointName, Primary, Promotion, PromotionId,
-    Replica, RunStep, SiteRun, VmSpec,
+    Departure, DepartureState, Failover, FailoverId, FailoverStep, HandOff, Launch, Loss, PointName, Primary, Replica,
+    RunStep, SiteRun, VmSpec,
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -64,7 +64,7 @@ pub fn is_release_blocked(state: &State, vm: VmId) -> bool {
 
 /// Returns the step that the primary site commits after a handover response. The response may be stale: `Taken` can
 /// become `Declined`, but never the reverse.
-pub fn step_after_response(id: PromotionId, state: DepartureState, answer: HandOff) -> Option<FailoverStep> {
+pub fn step_after_response(id: FailoverId, state: DepartureState, answer: HandOff) -> Option<FailoverStep> {
     match answer {
         HandOff::Taken if matches!(state, DepartureState::Departed(_)) => None,
         HandOff::Taken => Some(FailoverStep::Departed { id }),
@@ -124,17 +124,18 @@ pub fn estimate_loss(points: &[Point], chosen: &Point, now: u64) -> Loss {
 ///
 /// A recovery point counts all changes since the previous one, so points alone overstate the loss for a rewind point
 /// between them.
-pub fn bytes_after(trail: &TrailFigures, chosen: &Point) -> Option<u64> {
-    let reaches_back = trail.rows.first()?.sequence <= chosen.sequence.saturating_add(trail.rows.first()?.ticks);
-    let has_gap = trail.gaps.iter().any(|gap| gap.to > chosen.taken_at);
-    let later_rows = trail.rows.iter().filter(|row| row.sequence > chosen.sequence);
+pub fn bytes_after(journal: &JournalFigures, chosen: &Point) -> Option<u64> {
+    let reaches_back =
+        journal.rows.first()?.sequence <= chosen.sequence.saturating_add(journal.rows.first()?.rewind_points);
+    let has_gap = journal.gaps.iter().any(|gap| gap.to > chosen.taken_at);
+    let later_rows = journal.rows.iter().filter(|row| row.sequence > chosen.sequence);
     (reaches_back && !has_gap).then(|| later_rows.fold(0, |sum: u64, row| sum.saturating_add(row.bytes)))
 }
 
 /// Returns an error if a failed-over VM could not start or has stopped. Returns `None` while the VM is being prepared,
 /// or if it has no launch command because another program starts it.
-pub fn not_running_error(replica: &Replica, promotion: &Promotion, run: &RunFigures) -> Option<Refusal> {
-    let should_be_running = !replica.vm.launch.command.is_empty() && !promotion.state.is_over();
+pub fn not_running_error(replica: &Replica, failover: &Failover, run: &InstanceFigures) -> Option<Refusal> {
+    let should_be_running = !replica.vm.launch.command.is_empty() && !failover.state.is_over();
     if !should_be_running || Step::of(&run.step) == Some(Step::Running) {
         return None;
     }
@@ -277,7 +278,7 @@ mod tests {
 
     #[test]
     fn planned_failover_does_not_repeat_a_completed_transition_on_reply_from_replica_site() {
-        let (id, point) = (PromotionId(1), PointName { sequence: 1, root: Root([0; 32]) });
+        let (id, point) = (FailoverId(1), PointName { sequence: 1, root: Root([0; 32]) });
         assert_eq!(request_for_state(DepartureState::Preparing), None);
         assert_eq!(step_after_response(id, DepartureState::Released(point), HandOff::Open), None);
         assert_eq!(

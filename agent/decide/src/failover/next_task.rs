@@ -1,7 +1,7 @@
 //! Chooses a host's next failover task for a VM, and which task's error the VM shows. A VM runs one task at a time.
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::model::{HomeContent, Promotion, PromotionState, RunStep, Side};
+use landfall_proto::model::{Failover, FailoverState, HomeContent, RunStep, Side};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_vm::service::VmRole;
@@ -81,7 +81,7 @@ impl Task {
 
 /// A host's progress in starting a failed-over VM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RunProgress {
+pub enum StartProgress {
     /// The host has not started the VM.
     #[default]
     Down,
@@ -103,7 +103,7 @@ pub struct HostFacts {
     /// Whether the host has located the VM's recovery points.
     pub knows_history: bool,
     /// The progress of the VM's failover on this host.
-    pub run: RunProgress,
+    pub run: StartProgress,
     /// Whether the failover's recovery point is being verified.
     pub is_verifying: bool,
     /// Whether the VM's recovery points are being sent to its next replica site.
@@ -130,17 +130,17 @@ pub fn is_stray(vm: &VmRecord<'_>, host: MemberId, is_running: bool) -> bool {
 
 /// Returns true if the committed state has a replica of `vm` but no failover to `host`.
 pub fn is_unrecorded_failover(vm: &VmRecord<'_>, host: MemberId) -> bool {
-    vm.replica().is_some() && vm.failover().is_none_or(|promotion| promotion.holder != host)
+    vm.replica().is_some() && vm.failover().is_none_or(|failover| failover.host != host)
 }
 
 /// Returns the tasks that `host` has to perform for `vm`, highest priority first.
 pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostFacts) -> Vec<Task> {
     let id = vm.id;
     let is_sender = vm.primary().is_some_and(|primary| primary.sender == Some(host));
-    let is_replica_host = vm.replica().is_some_and(|replica| replica.holder == host);
+    let is_replica_host = vm.replica().is_some_and(|replica| replica.host == host);
     let has_copy = vm.replica().is_some_and(|replica| replica.in_sync.contains(&host));
     let is_test_host = vm.test().is_some_and(|test| test.node == host);
-    let failover = vm.failover().filter(|promotion| promotion.holder == host);
+    let failover = vm.failover().filter(|failover| failover.host == host);
     let is_elsewhere = vm.failover().is_some() && failover.is_none();
     let is_stray = facts.role == Some(VmRole::Primary)
         && (is_stray(vm, host, facts.is_running) || super::hosts::is_outdated(state, id, host));
@@ -149,7 +149,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
         || state.vm(id).sending().is_some_and(|sending| sending.sender.is_some() && sending.paused.is_none());
     let must_delay_reversal = facts.is_sending_ahead || (next_destination(state, id).is_some() && !can_send());
     let is_reversing =
-        failover.is_some_and(|promotion| promotion.state == PromotionState::Reversing) && !must_delay_reversal;
+        failover.is_some_and(|failover| failover.state == FailoverState::Reversing) && !must_delay_reversal;
     let is_given_up = vm.unknown_right().is_some_and(|mark| mark.decided == Some(Side::There));
 
     let mut due = Vec::new();
@@ -159,7 +159,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     let mut add = |task, is_due: bool| due.extend(is_due.then_some(task));
     add(
         Task::Vacate,
-        state.cluster.members.get(&host).is_some_and(|member| state.vm(id).ended_run(&member.node).is_some()),
+        state.cluster.members.get(&host).is_some_and(|member| state.vm(id).ended_instance(&member.node).is_some()),
     );
     add(Task::Lock, vm.primary().is_some() && facts.is_locked != Some(state.vm(id).is_locked()));
     add(Task::EndOldCopy, is_stray && (!facts.is_running || must_end_local_copies(state, id)));
@@ -174,7 +174,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
     let is_coming_home = inbound == Some(Task::FetchRound) || state.vm(id).inbound_step() == Some(RunStep::Stopped);
     add(Task::Depart, is_sender && vm.departure().is_some() && !is_coming_home);
     // Wait for verification, or undetected corruption could be replicated back as valid data.
-    add(Task::Reverse, is_reversing && facts.run >= RunProgress::Up && !facts.is_verifying);
+    add(Task::Reverse, is_reversing && facts.run >= StartProgress::Up && !facts.is_verifying);
     add(Task::Adopt, is_failed_over && is_owned_by_site(state, id));
     add(Task::TakeHome, is_replica_host && vm.returning().is_some());
     add(Task::PrepareHome, is_replica_host && !facts.is_home_fresh && should_prepare_home_images(state, id));
@@ -189,7 +189,7 @@ pub fn due_tasks(state: &State, host: MemberId, vm: &VmRecord<'_>, facts: &HostF
 }
 
 /// Returns the next task of the host that runs `failover`.
-fn failover_task(state: &State, vm: VmId, failover: &Promotion, facts: &HostFacts) -> Option<Task> {
+fn failover_task(state: &State, vm: VmId, failover: &Failover, facts: &HostFacts) -> Option<Task> {
     match state.vm(vm).running() {
         Some(_) if failover.state.is_over() => Some(Task::TakeBack),
         running if running.is_none_or(|running| running.point.is_none()) => Some(Task::FindNewestPoint),
@@ -198,7 +198,7 @@ fn failover_task(state: &State, vm: VmId, failover: &Promotion, facts: &HostFact
         _ if state.vm(vm).stops_for_failback().is_some() => {
             (!state.vm(vm).outbound()?.is_last).then_some(Task::OfferHome)
         }
-        _ if facts.run < RunProgress::Settled => Some(Task::BringUp),
+        _ if facts.run < StartProgress::Settled => Some(Task::BringUp),
         // The VM's starts were blocked because of a takeover, and that block has ended.
         _ if facts.is_locked == Some(true)
             && state.vm(vm).may_be_taken_over()
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn failover_starts_vm_once_and_is_rolled_back_after_cancel() {
         let sites = Sites::new().given(1, Action::Unplanned).unwrap();
-        let settled = HostFacts { run: RunProgress::Settled, ..HostFacts::default() };
+        let settled = HostFacts { run: StartProgress::Settled, ..HostFacts::default() };
         assert_eq!(due(&sites.states[1], HostFacts::default()), [Task::BringUp]);
         assert_eq!(due(&sites.states[1], settled), []);
         assert_eq!(due(&sites.given(1, Action::Cancel).unwrap().states[1], settled), [Task::TakeBack]);

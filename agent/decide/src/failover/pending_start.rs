@@ -3,7 +3,7 @@
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::Debt;
+use landfall_store::state::PendingStart;
 
 use crate::codes;
 
@@ -20,12 +20,12 @@ pub struct DeadlineClock {
 }
 
 impl DeadlineClock {
-    fn deadlines_since(self, pending: &Debt) -> u64 {
+    fn deadlines_since(self, pending: &PendingStart) -> u64 {
         self.time.0.saturating_sub(pending.since.0) / (DEADLINE_MINUTES * self.minute_ms).max(1)
     }
 
     /// Returns true if the deadline of `pending` has passed.
-    pub fn is_overdue(self, pending: &Debt) -> bool {
+    pub fn is_overdue(self, pending: &PendingStart) -> bool {
         self.deadlines_since(pending) >= 1
     }
 }
@@ -47,16 +47,16 @@ pub fn overdue_error(state: &State, vm: VmId, now: DeadlineClock) -> Option<Refu
 }
 
 /// Returns the host that must start `vm`.
-pub fn starting_host(state: &State, vm: VmId, pending: &Debt) -> MemberId {
+pub fn starting_host(state: &State, vm: VmId, pending: &PendingStart) -> MemberId {
     let record = state.vm(vm);
-    let current_host = record.failover().map(|promotion| promotion.holder).or_else(|| record.primary()?.sender);
+    let current_host = record.failover().map(|failover| failover.host).or_else(|| record.primary()?.sender);
     current_host.unwrap_or(pending.host)
 }
 
 /// Returns true if nothing keeps `vm` off any more and no other operation is about to start it.
 pub fn is_due(state: &State, vm: VmId) -> bool {
     let is_replica =
-        state.vm(vm).replica().is_some() && state.vm(vm).failover().is_none_or(|promotion| promotion.state.is_over());
+        state.vm(vm).replica().is_some() && state.vm(vm).failover().is_none_or(|failover| failover.state.is_over());
     !is_replica
         && !state.vm(vm).is_barred_by_takeover()
         && !state.vm(vm).is_locked()
@@ -88,7 +88,7 @@ pub enum StartAction {
 
 /// Chooses the action for a pending start. A guest that still runs after twice the deadline has ignored the shutdown
 /// request, so any later stop is deliberate.
-pub fn start_action(pending: &Debt, seen: ObservedPower, now: DeadlineClock) -> StartAction {
+pub fn start_action(pending: &PendingStart, seen: ObservedPower, now: DeadlineClock) -> StartAction {
     match seen {
         ObservedPower::Off => StartAction::Start,
         ObservedPower::StillRuns if now.deadlines_since(pending) < 2 => StartAction::Wait,

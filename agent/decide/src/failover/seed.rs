@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use landfall_proto::model::{Addresses, IpAddr, PromotionId};
+use landfall_proto::model::{Addresses, FailoverId, IpAddr};
 
 use crate::failover::network::AdapterPlan;
 
@@ -35,7 +35,7 @@ impl Seed {
 const INTERFACE_NAME_MAX: usize = 15;
 
 /// Builds the seed for the failover `id`.
-pub fn build_seed(id: PromotionId, adapters: &[AdapterPlan]) -> Seed {
+pub fn build_seed(id: FailoverId, adapters: &[AdapterPlan]) -> Seed {
     Seed {
         // Omit `local-hostname`, because cloud-init applies it before it reads `preserve_hostname`.
         meta_data: format!("instance-id: \"iid-landfall-{id}\"\n"),
@@ -148,7 +148,7 @@ mod tests {
         let mut plans = plan_adapters(&adapters, &[("changed", &set)].into(), &[], &[]);
         plans[0].reported = adapter("", &["10.1.0.5/24", "fd00:1::5/64"], &["10.1.0.1"], &[]).network;
         plans[1].reported = adapter("", &["192.168.7.5/24"], &[], &[]).network;
-        let config = yaml(&build_seed(PromotionId(1), &plans).network_config);
+        let config = yaml(&build_seed(FailoverId(1), &plans).network_config);
         let of = |name: &str| &config["ethernets"][name];
         assert_eq!(texts(&of("changed")["addresses"]), ["10.9.0.5/24", "fd00:1::5/64"]);
         assert!(of("changed")["routes"].is_badvalue());
@@ -166,7 +166,7 @@ mod tests {
         ];
         let set = adapter("eth9", &["fd00:9::7/64"], &[], &[]).network;
         let plans = plan_adapters(&adapters, &[("eth9", &set)].into(), &[], &[]);
-        let seed = build_seed(PromotionId(0xabc), &plans);
+        let seed = build_seed(FailoverId(0xabc), &plans);
         let meta = yaml(&seed.meta_data);
         assert_eq!(meta["instance-id"].as_str(), Some("iid-landfall-00000000000000000000000000000abc"));
         assert!(meta["local-hostname"].is_badvalue(), "it would rename the guest for good");
@@ -202,7 +202,7 @@ mod tests {
             names in prop::collection::btree_set(prop_oneof!["eth[0-9]", "nic[0-9]", ".{1,20}"], 1..6),
         ) {
             let adapters: Vec<Adapter> = names.iter().map(|name| adapter(name, &["10.9.0.5/24"], &[], &[])).collect();
-            let seed = build_seed(PromotionId(7), &plan_adapters(&adapters, &Default::default(), &[], &[]));
+            let seed = build_seed(FailoverId(7), &plan_adapters(&adapters, &Default::default(), &[], &[]));
             let config = yaml(&seed.network_config);
             let nics = config["ethernets"].as_hash().map(|nics| nics.len());
             prop_assert_eq!(nics, Some(adapters.len()), "each adapter has a name of its own");

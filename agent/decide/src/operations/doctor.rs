@@ -281,7 +281,7 @@ mod tests {
     const NOW: UnixMillis = UnixMillis(1000 * DAY);
 
     fn node(name: &str) -> NodeFact {
-        let room = StorageFact {
+        let space = StorageFact {
             name: "default".parse().unwrap(),
             free: 1 << 40,
             promised: 0,
@@ -293,7 +293,7 @@ mod tests {
             live: true,
             vm_service: None,
             settings_behind: false,
-            locations: vec![room],
+            locations: vec![space],
         }
     }
 

@@ -30,7 +30,7 @@ fn away() -> State {
 fn date(state: &mut State, seen: &[SeenPoint], now: u64) -> bool {
     let replica = state.vm(VM).replica().unwrap().clone();
     let Some(dating) = dates_to_commit(state, &replica, seen, UnixMillis(now), MINUTE) else { return false };
-    commit(state, Command::Site(Box::new(SiteChange::Dated(replica.holder, vec![dating])))).unwrap();
+    commit(state, Command::Site(Box::new(SiteChange::Dated(replica.host, vec![dating])))).unwrap();
     true
 }
 
@@ -79,8 +79,8 @@ fn arrival_times_of_short_lived_recovery_points_are_not_written_to_the_raft_log(
     let head = |sequence: u64| arrived(&Point { stays: false, ..point(sequence, 2, 0) }, sequence * 5000);
     assert!((2..720).all(|sequence| !date(&mut state, &[first, head(sequence)], sequence * 5000 + 4999)));
     let points = [point(1, 1, 0), point(720, 2, 0)];
-    let with_holder = newest_before(&state, VM, &points, Some(UnixMillis(720 * 5000)), Some(720));
-    assert_eq!((before(&state, &points, 720 * 5000), with_holder), (Some(1), points.last()));
+    let with_host = newest_before(&state, VM, &points, Some(UnixMillis(720 * 5000)), Some(720));
+    assert_eq!((before(&state, &points, 720 * 5000), with_host), (Some(1), points.last()));
     assert!(date(&mut state, &[first, head(720)], 720 * 5000 + MINUTE));
     assert_eq!(before(&state, &points, 720 * 5000), Some(720));
 }

@@ -104,11 +104,11 @@ pub fn next_step(
         let seen = site.candidates.iter().find(|candidate| candidate.member == member);
         !site.down.contains(&member) && seen.is_some_and(|candidate| candidate.state == NodeState::Up)
     };
-    if !is_up(replica.holder) {
+    if !is_up(replica.host) {
         // Leave the set unchanged, because node-loss handling chooses the next replica host from it.
         return without_reasons(None);
     }
-    let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
+    let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.host);
     if let Some(dead) = others().find(|member| site.down.contains(member)) {
         return without_reasons(Some(Step::Leave(dead)));
     }
@@ -138,7 +138,7 @@ pub fn next_step(
 
 /// Chooses a node to remove from an in-sync set that is too large, preferring unhealthy nodes.
 fn choose_surplus(replica: &Replica, site: ClusterNodes<'_>, seed: [u8; 32]) -> Option<MemberId> {
-    let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.holder);
+    let others = || replica.in_sync.iter().copied().filter(|member| *member != replica.host);
     let unfit: Vec<MemberId> = others().filter(|member| site.unfit.contains(member)).collect();
     let removable: Vec<MemberId> = if unfit.is_empty() { others().collect() } else { unfit };
     let index = ChaCha20Rng::from_seed(seed).random_range(0..removable.len().max(1));
@@ -187,7 +187,7 @@ impl CopyHistory {
         now: Time,
     ) -> BTreeSet<MemberId> {
         let (vm, mut unfit) = (replica.vm.id, BTreeSet::new());
-        for member in replica.in_sync.iter().filter(|member| **member != replica.holder) {
+        for member in replica.in_sync.iter().filter(|member| **member != replica.host) {
             let node = candidates.iter().find(|candidate| candidate.member == *member);
             if node.is_none_or(|candidate| takeover_obstacle(candidate, &replica.storage).is_none()) {
                 self.failing_since.remove(&(vm, *member));

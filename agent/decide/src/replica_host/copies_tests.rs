@@ -29,7 +29,7 @@ pub(crate) fn replica(in_sync: &[u64]) -> Replica {
         storage: "default".parse().unwrap(),
         frequency: Frequency::HalfMinute,
         recovery_points: 0,
-        holder: id(1),
+        host: id(1),
         in_sync: set(in_sync),
         epoch: Epoch::from_number(9),
         seeding: None,
@@ -105,11 +105,11 @@ fn failed_over_replica_keeps_its_redundant_copies_and_gets_no_new_ones() {
     let cluster = TestCluster::of(3);
     let TestCluster { candidates, down, unfit, resting } = &cluster;
     let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
-    let promoted = |replica: &Replica| next_step(replica, 2, true, site, [5; 32]).0;
-    assert_eq!(promoted(&replica(&[1])), None);
-    assert_eq!(promoted(&replica(&[1, 2, 3])), None);
+    let failed_over = |replica: &Replica| next_step(replica, 2, true, site, [5; 32]).0;
+    assert_eq!(failed_over(&replica(&[1])), None);
+    assert_eq!(failed_over(&replica(&[1, 2, 3])), None);
     let joiner = Some(Joiner { member: id(2), begun: Position::default() });
-    assert_eq!(promoted(&Replica { joiner, ..replica(&[1]) }), Some(Step::GiveUp));
+    assert_eq!(failed_over(&Replica { joiner, ..replica(&[1]) }), Some(Step::GiveUp));
 }
 
 #[test]
@@ -199,7 +199,7 @@ proptest! {
         let site = ClusterNodes { candidates, down, unfit, in_cooldown: resting };
         match next_step(&replica, wanted, false, site, *blake3::hash(&seed.to_le_bytes()).as_bytes()).0 {
             Some(Step::Leave(member)) => {
-                prop_assert!(member != replica.holder && replica.in_sync.contains(&member));
+                prop_assert!(member != replica.host && replica.in_sync.contains(&member));
                 prop_assert!(down.contains(&member) || replica.in_sync.len() > wanted);
             }
             Some(Step::Copy(member)) => {

@@ -27,7 +27,7 @@ pub fn largest_safe_merge(free: u64, size: u64) -> u64 {
 
 /// Returns true if a VM of the primary site of `replica` is failed over to `host`.
 pub fn is_in_outage(state: &State, replica: &Replica, host: MemberId) -> bool {
-    let runs_here = |other: &&Replica| state.vm(other.vm.id).failover().is_some_and(|failover| failover.holder == host);
+    let runs_here = |other: &&Replica| state.vm(other.vm.id).failover().is_some_and(|failover| failover.host == host);
     state.vms.replicas.values().filter(runs_here).any(|other| other.primary == replica.primary)
 }
 

@@ -2,7 +2,7 @@ use landfall_proto::feature;
 use landfall_proto::id::{Root, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::point::{Consistency, PointState};
-use landfall_proto::model::{Command, FailoverStep, Found, KeptPoint, Loss, PromotionId, SiteChange};
+use landfall_proto::model::{Command, FailoverId, FailoverStep, Found, KeptPoint, Loss, SiteChange};
 use landfall_proto::unusual_change::{ChangeStep, UnusualChange};
 
 use super::*;
@@ -82,12 +82,12 @@ fn nothing_is_pruned_for_a_chosen_retention_an_unusual_change_or_the_outage_of_a
     }
 
     let (epoch, loss) = (site().vm(OTHER).replica().unwrap().epoch, Loss::default());
-    let step = FailoverStep::Promote { epoch, id: PromotionId(1), point: POINT, loss, if_died: Default::default() };
+    let step = FailoverStep::Unplanned { epoch, id: FailoverId(1), point: POINT, loss, if_died: Default::default() };
     let outage = after(Command::Failover { vm: OTHER, step: Box::new(step) });
     assert!(may_prune(&outage));
     let (mut own_outage, labelled) = (site(), [(2, HoldReason::Label)]);
     let (epoch, point) = (replica(&own_outage).epoch, PointName { sequence: 6, ..POINT });
-    let step = FailoverStep::Promote { epoch, id: PromotionId(1), point, loss, if_died: Default::default() };
+    let step = FailoverStep::Unplanned { epoch, id: FailoverId(1), point, loss, if_died: Default::default() };
     commit(&mut own_outage, Command::Failover { vm: VM, step: Box::new(step) }).unwrap();
     assert_eq!(pruned(&own_outage, &replica(&own_outage), &labelled, true), [1], "the others would free nothing");
     let of_another_site = Replica { primary: name("branch.test"), ..replica(&outage) };

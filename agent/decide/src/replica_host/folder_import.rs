@@ -5,14 +5,14 @@ use landfall_api::shapes::Utc;
 use landfall_proto::codec;
 use landfall_proto::id::{MemberId, UnixMillis};
 use landfall_proto::model::{
-    FailoverKind, Frequency, Launch, LaunchImage, Loss, PointName, Promotion, PromotionId, PromotionState, VmSpec,
+    Failover, FailoverId, FailoverKind, FailoverState, Frequency, Launch, LaunchImage, Loss, PointName, VmSpec,
 };
 use landfall_proto::replica_record::{
     FailoverRecord, FolderImport, ImportRequest, LineageRecord, PointsRecord, ReplicaRecord, Resumption, Standing,
     StartRecord,
 };
 use landfall_proto::{Class, Refusal};
-use landfall_replica::folder::foreign::StoredRun;
+use landfall_replica::folder::foreign::StoredInstance;
 use landfall_replica::folder::{Manifest, PointEntry};
 use landfall_store::limits::PROPOSAL_BYTES;
 use landfall_store::state::UNKNOWN_HOME;
@@ -40,9 +40,9 @@ pub struct FolderFacts {
     /// The time that the rewind journal covers, if there is one.
     pub journal_seconds: Option<u64>,
     /// The failovers that have images in the folder, the last one started last.
-    pub runs: Vec<StoredRun>,
+    pub runs: Vec<StoredInstance>,
     /// Set if the VM is still defined here on the images of a run: that run, and whether the VM is running.
-    pub defined: Option<(PromotionId, bool)>,
+    pub defined: Option<(FailoverId, bool)>,
 }
 
 /// The inputs of an import that do not come from the folder.
@@ -55,14 +55,14 @@ pub struct Surroundings {
     /// The length of a day.
     pub day_ms: u64,
     /// A fresh ID, in case the VM needs a new run.
-    pub next_run: PromotionId,
+    pub next_instance: FailoverId,
 }
 
 /// Returns the import to commit, and notes for the operator.
 pub fn plan_import(
     request: &ImportRequest,
     facts: &FolderFacts,
-    Surroundings { host, now, day_ms, next_run }: Surroundings,
+    Surroundings { host, now, day_ms, next_instance }: Surroundings,
 ) -> Result<(FolderImport, Vec<String>), Refusal> {
     let newest = facts.manifest.newest().ok_or_else(|| Refusal::not_found("point", "newest"))?;
     let mut notes = Vec::from_iter(facts.record.as_ref().err().map(|why| why.message.clone()));
@@ -84,7 +84,8 @@ pub fn plan_import(
     }
     match_points(&mut record.points, &facts.manifest, now, day_ms);
     let (storage, is_trusted) = (request.storage.clone(), request.is_trusted);
-    let mut import = FolderImport { host, storage, record, newest: newest.sequence, is_trusted, resumption, next_run };
+    let mut import =
+        FolderImport { host, storage, record, newest: newest.sequence, is_trusted, resumption, next_instance };
     shrink_to_fit(&mut import, &mut notes);
     Ok((import, notes))
 }
@@ -143,13 +144,13 @@ fn choose_failover(
     let has_images = |failover: &FailoverRecord| facts.runs.iter().any(|run| run.id == failover.run);
     let is_defined = |failover: &FailoverRecord| facts.defined.is_some_and(|(run, _)| run == failover.run);
     // The other site has the VM back if its version descends from this failover, or from a later one of its own.
-    let has_returned = |Promotion { id, parent, .. }: &Promotion| {
+    let has_returned = |Failover { id, parent, .. }: &Failover| {
         let lineage = request.placed.as_ref().and_then(|(_, lineage)| *lineage);
         lineage == Some(*id) || (facts.standing == Standing::Local && lineage.is_some() && lineage != *parent)
     };
     let is_over = |failover: &mut FailoverRecord| match facts.standing {
         _ if is_defined(failover) => false,
-        _ if has_returned(&failover.promotion) => true,
+        _ if has_returned(&failover.row) => true,
         Standing::Current => facts.defined.is_some(),
         Standing::Local => !has_images(failover),
         Standing::Moved | Standing::Ended | Standing::Unfinished => true,
@@ -162,32 +163,32 @@ fn choose_failover(
     }
     if let Some(failover) = &mut record.failover {
         // The site that the reversal was for is no longer paired, and the operator may choose another.
-        if failover.promotion.state == PromotionState::Reversing {
-            failover.promotion.state = PromotionState::Running;
+        if failover.row.state == FailoverState::Reversing {
+            failover.row.state = FailoverState::Running;
         }
         return;
     }
     // Without a record of it, images from which a VM was started are the evidence of a failover.
-    let is_evidence = |run: &&StoredRun| match facts.defined {
+    let is_evidence = |run: &&StoredInstance| match facts.defined {
         Some((defined, _)) => defined == run.id,
         None => record.installation.is_none() && facts.standing == Standing::Current && run.started_at.is_some(),
     };
     let Some(run) = facts.runs.iter().rfind(is_evidence) else { return };
     let base = run.base.and_then(|base| facts.manifest.point(base)).or(facts.manifest.newest());
     let Some(point) = base.map(|base| PointName { sequence: base.sequence, root: base.root }) else { return };
-    let promotion = Promotion {
+    let failover = Failover {
         id: run.id,
         parent: record.lineage.descends_from,
         kind: FailoverKind::Unplanned,
         point,
-        holder: host,
+        host,
         order: None,
-        state: PromotionState::Running,
+        state: FailoverState::Running,
         started_at: run.started_at.unwrap_or(now),
         loss: Loss::default(),
     };
     record.failover = Some(FailoverRecord {
-        promotion,
+        row: failover,
         run: run.id,
         run_point: Some(point),
         vm: None,
@@ -204,7 +205,7 @@ fn choose_failover(
 
 /// Decides whether the VM can continue from the images of its run.
 fn resumption(failover: &FailoverRecord, facts: &FolderFacts, newest: &PointEntry) -> Resumption {
-    let is_in_run = |run: &StoredRun, image: &LaunchImage| {
+    let is_in_run = |run: &StoredInstance, image: &LaunchImage| {
         let is_named = |name: &String| {
             ["qcow2", "raw"].iter().any(|format| *name == format!("{}.{format}", image.target))
                 && image.path.ends_with(&format!("run-{}/images/{name}", run.id))
@@ -212,7 +213,7 @@ fn resumption(failover: &FailoverRecord, facts: &FolderFacts, newest: &PointEntr
         !is_disk_of_guest(image.target.as_str()) || run.images.iter().any(is_named)
     };
     // A snapshot, an added disk or a block copy puts the VM's later writes into other files.
-    let is_complete = |run: &StoredRun| {
+    let is_complete = |run: &StoredInstance| {
         let has_base = run.base.is_none_or(|base| facts.manifest.point(base).is_some());
         let mut images = failover.vm.iter().flat_map(|vm| &vm.launch.images);
         has_base && !run.is_superseded && images.all(|image| is_in_run(run, image))
@@ -245,7 +246,7 @@ pub fn describe_resumption(from: Resumption) -> String {
 }
 
 fn failover_notes(failover: &FailoverRecord, from: Resumption) -> Vec<String> {
-    if failover.promotion.state.is_over() {
+    if failover.row.state.is_over() {
         return vec!["its failover was being cancelled, which is now finished; its writes become a branch".to_owned()];
     }
     let notes = [

@@ -13,7 +13,7 @@ use crate::vms::two_sites_tests::{POINT, Sites, VM, commit, name};
 
 const DAY: u64 = 86_400_000;
 const NOW: u64 = 100 * DAY;
-const RUN: PromotionId = PromotionId(1);
+const RUN: FailoverId = FailoverId(1);
 
 fn point(sequence: u64) -> PointName {
     PointName { sequence, ..POINT }
@@ -42,8 +42,13 @@ fn record(is_failed_over: bool) -> ReplicaRecord {
     let [_, mut away] = Sites::new().states;
     if is_failed_over {
         let epoch = away.vm(VM).replica().unwrap().epoch;
-        let step =
-            FailoverStep::Promote { epoch, id: RUN, point: POINT, loss: Loss::default(), if_died: Default::default() };
+        let step = FailoverStep::Unplanned {
+            epoch,
+            id: RUN,
+            point: POINT,
+            loss: Loss::default(),
+            if_died: Default::default(),
+        };
         commit(&mut away, Command::Failover { vm: VM, step: Box::new(step) }).unwrap();
     }
     let mut record = away.vm(VM).replica_record(UnixMillis(1), DAY).unwrap();
@@ -52,7 +57,7 @@ fn record(is_failed_over: bool) -> ReplicaRecord {
 }
 
 /// Returns a current folder with the points 3 to 5.
-fn folder(record: Option<ReplicaRecord>, runs: &[StoredRun]) -> FolderFacts {
+fn folder(record: Option<ReplicaRecord>, runs: &[StoredInstance]) -> FolderFacts {
     FolderFacts {
         manifest: Manifest { points: (3..=5).map(entry).collect(), ..Manifest::empty(VM) },
         record: Ok(record),
@@ -64,9 +69,9 @@ fn folder(record: Option<ReplicaRecord>, runs: &[StoredRun]) -> FolderFacts {
     }
 }
 
-fn stored_run() -> StoredRun {
+fn stored_run() -> StoredInstance {
     let images = vec!["vda.qcow2".to_owned()];
-    StoredRun { id: RUN, base: Some(3), started_at: Some(UnixMillis(7)), images, is_superseded: false }
+    StoredInstance { id: RUN, base: Some(3), started_at: Some(UnixMillis(7)), images, is_superseded: false }
 }
 
 fn request() -> ImportRequest {
@@ -75,7 +80,7 @@ fn request() -> ImportRequest {
 
 fn plan_for(request: &ImportRequest, facts: &FolderFacts) -> Result<(FolderImport, Vec<String>), Refusal> {
     let surroundings =
-        Surroundings { host: Found::FOUNDER, now: UnixMillis(NOW), day_ms: DAY, next_run: PromotionId(2) };
+        Surroundings { host: Found::FOUNDER, now: UnixMillis(NOW), day_ms: DAY, next_instance: FailoverId(2) };
     plan_import(request, facts, surroundings)
 }
 
@@ -158,9 +163,9 @@ fn imported_failed_over_vm_resumes_from_its_disk_images_and_is_not_restarted_if_
 #[test]
 fn imported_failed_over_vm_without_usable_images_resumes_from_recovery_point_with_warning() {
     let unusable = [
-        StoredRun { id: PromotionId(9), ..stored_run() },
-        StoredRun { base: Some(2), ..stored_run() },
-        StoredRun { is_superseded: true, ..stored_run() },
+        StoredInstance { id: FailoverId(9), ..stored_run() },
+        StoredInstance { base: Some(2), ..stored_run() },
+        StoredInstance { is_superseded: true, ..stored_run() },
     ];
     for run in unusable {
         let facts = folder(Some(record(true)), &[run]);
@@ -187,10 +192,10 @@ fn imported_vm_whose_disks_left_the_replica_folder_resumes_from_newest_recovery_
 fn replica_import_infers_failover_from_booted_disk_images_only_if_metadata_is_missing() {
     let (import, _) = plan(&folder(None, &[stored_run()]));
     let failover = import.record.failover.unwrap();
-    assert_eq!((failover.promotion.id, failover.run_point, failover.is_home_suspect), (RUN, Some(POINT), true));
+    assert_eq!((failover.row.id, failover.run_point, failover.is_home_suspect), (RUN, Some(POINT), true));
     assert_eq!(import.resumption, Some(Resumption::Images));
 
-    assert_eq!(plan(&folder(None, &[StoredRun { started_at: None, ..stored_run() }])).0.resumption, None);
+    assert_eq!(plan(&folder(None, &[StoredInstance { started_at: None, ..stored_run() }])).0.resumption, None);
     assert_eq!(plan(&folder(Some(record(false)), &[stored_run()])).0.resumption, None);
 }
 
@@ -262,7 +267,7 @@ fn import_of_stale_replica_keeps_recovery_points_for_35_days_and_resumes_no_fail
 
 #[test]
 fn import_resumes_reverse_replicated_vm_only_if_its_disk_images_are_in_the_replica_folder() {
-    let resumption = |runs: &[StoredRun]| {
+    let resumption = |runs: &[StoredInstance]| {
         plan(&FolderFacts { standing: Standing::Local, ..folder(Some(record(true)), runs) }).0.resumption
     };
     assert_eq!((resumption(&[stored_run()]), resumption(&[])), (Some(Resumption::Images), None));
@@ -277,7 +282,7 @@ fn replica_import_does_not_resume_failover_if_vm_has_failed_back_to_primary_site
             .0
             .resumption
     };
-    let (continued, other) = (Some(Resumption::Images), Some(PromotionId(77)));
+    let (continued, other) = (Some(Resumption::Images), Some(FailoverId(77)));
     assert_eq!([None, Some(RUN), other].map(|lineage| resumption(Standing::Local, lineage)), [continued, None, None]);
     assert_eq!(
         [None, Some(RUN), other].map(|lineage| resumption(Standing::Current, lineage)),

@@ -2,13 +2,13 @@
 
 use landfall_proto::id::{Epoch, UnixMillis};
 use landfall_proto::level::Level;
-use landfall_proto::model::{Command, FailoverStep, Found, Loss, PromotionId, SiteChange};
+use landfall_proto::model::{Command, FailoverId, FailoverStep, Found, Loss, SiteChange};
 use landfall_proto::replica_record::{FolderImport, ImportStep};
 
 use super::*;
 use crate::vms::two_sites_tests::{POINT, Sites, VM, commit, name};
 
-const HOLDER: MemberId = Found::FOUNDER;
+const HOST: MemberId = Found::FOUNDER;
 const OTHER_HOST: MemberId = MemberId::from_number(77);
 
 fn record_of(state: &State) -> ReplicaRecord {
@@ -39,9 +39,9 @@ fn folder(number: u64, taken_at: u64) -> FoundFolder {
 /// Asserts that `better` is chosen in either order.
 #[track_caller]
 fn assert_wins(better: FoundFolder, worse: FoundFolder) {
-    let mut copies = [(HOLDER, better), (OTHER_HOST, worse)];
+    let mut copies = [(HOST, better), (OTHER_HOST, worse)];
     for _ in 0..2 {
-        assert_eq!(newest_copy(&copies).map(|(host, _)| *host), Some(HOLDER), "{copies:?}");
+        assert_eq!(newest_copy(&copies).map(|(host, _)| *host), Some(HOST), "{copies:?}");
         copies.reverse();
     }
 }
@@ -72,24 +72,24 @@ fn import_prefers_a_readable_replica_folder_over_a_damaged_one() {
 fn cluster_state_decides_whether_own_replica_folder_is_current_moved_or_ended() {
     let [_, away] = Sites::new().states;
     let record = record_of(&away);
-    assert_eq!(standing(&away, HOLDER, VM, Some(&record)), Standing::Current);
+    assert_eq!(standing(&away, HOST, VM, Some(&record)), Standing::Current);
     assert_eq!(standing(&away, OTHER_HOST, VM, Some(&record)), Standing::Moved);
     let ended = without_replica(away);
-    assert_eq!(standing(&ended, HOLDER, VM, Some(&record)), Standing::Ended);
+    assert_eq!(standing(&ended, HOST, VM, Some(&record)), Standing::Ended);
     let moved = ReplicaRecord { standing: Standing::Moved, ..record };
-    assert_eq!(standing(&ended, HOLDER, VM, Some(&moved)), Standing::Moved);
+    assert_eq!(standing(&ended, HOST, VM, Some(&moved)), Standing::Moved);
 }
 
 #[test]
 fn replica_folder_of_failed_over_vm_that_became_primary_is_classed_as_local_vm_storage() {
     // Both sites of the fixture have one cluster ID, so the home site stands in for the other after a reversal.
     let [primary, mut away] = Sites::new().states;
-    assert_eq!(standing(&primary, HOLDER, VM, Some(&record_of(&away))), Standing::Ended);
+    assert_eq!(standing(&primary, HOST, VM, Some(&record_of(&away))), Standing::Ended);
     let epoch = away.vm(VM).replica().unwrap().epoch;
-    let id = PromotionId(1);
-    let step = FailoverStep::Promote { epoch, id, point: POINT, loss: Loss::default(), if_died: Default::default() };
+    let id = FailoverId(1);
+    let step = FailoverStep::Unplanned { epoch, id, point: POINT, loss: Loss::default(), if_died: Default::default() };
     commit(&mut away, Command::Failover { vm: VM, step: Box::new(step) }).unwrap();
-    assert_eq!(standing(&primary, HOLDER, VM, Some(&record_of(&away))), Standing::Local);
+    assert_eq!(standing(&primary, HOST, VM, Some(&record_of(&away))), Standing::Local);
 }
 
 #[test]
@@ -125,13 +125,13 @@ fn after_import_only_newer_or_unrelated_replica_folders_still_count_as_not_impor
     let mut state = without_replica(away);
     state.cluster.level = Level(9);
     let step = ImportStep::Import(Box::new(FolderImport {
-        host: HOLDER,
+        host: HOST,
         storage: name("default"),
         record: record.clone(),
         newest: 5,
         is_trusted: true,
         resumption: None,
-        next_run: PromotionId(2),
+        next_instance: FailoverId(2),
     }));
     commit(&mut state, Command::Site(Box::new(SiteChange::Import(VM, step)))).unwrap();
     let at_epoch = |number| ReplicaRecord { epoch: Epoch::from_number(number), ..record.clone() };

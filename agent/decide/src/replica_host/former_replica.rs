@@ -6,12 +6,12 @@ use landfall_proto::id::{Epoch, MemberId, StorageName, VmId};
 use landfall_proto::model::{Frequency, Replica, VmSpec};
 use landfall_store::State;
 
-/// Builds an uncommitted replica record for the points of `vm` on `holder`, so that they can be read and tested like
+/// Builds an uncommitted replica record for the points of `vm` on `host`, so that they can be read and tested like
 /// any others. Returns `None` before the cluster is created.
 pub fn placeholder_replica(
     state: &State,
     vm: VmId,
-    holder: MemberId,
+    host: MemberId,
     storage: StorageName,
     epoch: Epoch,
 ) -> Option<Replica> {
@@ -28,8 +28,8 @@ pub fn placeholder_replica(
         storage,
         frequency: Frequency::HalfMinute,
         recovery_points: 0,
-        holder,
-        in_sync: [holder].into(),
+        host,
+        in_sync: [host].into(),
         epoch,
         seeding: None,
         acknowledged: true,

@@ -1,7 +1,7 @@
 //! Derives holds, the reasons why a recovery point must not be pruned, from the site's committed state.
 
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::{Hold, HoldReason, PointName, Promotion, PromotionState, RunStep};
+use landfall_proto::model::{Failover, FailoverState, Hold, HoldReason, PointName, RunStep};
 use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
 use landfall_store::state::REPLACED_POINT_MS;
@@ -58,11 +58,11 @@ fn failover_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, day_m
         state.vm(vm).cancelled_at(sequence).map(|at| UnixMillis(at.0.saturating_add(BRANCH_RETENTION_DAYS * day_ms)));
     let mut holds = Vec::from_iter(expiry.filter(|at| now < *at).map(|at| HoldReason::Cancelled.until(at)));
     let Some(first_own_point) = state.vm(vm).first_own_point() else { return holds };
-    let promotion = state.vm(vm).failover();
-    let is_final = |failover: &Promotion| failover.state == PromotionState::Completed;
+    let failover = state.vm(vm).failover();
+    let is_final = |failover: &Failover| failover.state == FailoverState::Completed;
     let is_earlier = sequence < first_own_point && expiry.is_none() && !planted::is(Bug::EarlierPointsDisplaced);
-    holds.extend((is_earlier && !promotion.is_some_and(is_final)).then_some(HoldReason::BeforeFailover.undated()));
-    let starts = [promotion.map(|failover| failover.point), state.vm(vm).runs_from()];
+    holds.extend((is_earlier && !failover.is_some_and(is_final)).then_some(HoldReason::BeforeFailover.undated()));
+    let starts = [failover.map(|failover| failover.point), state.vm(vm).runs_from()];
     let is_start = starts.into_iter().flatten().any(|point| point.sequence == sequence);
     holds.extend(is_start.then_some(HoldReason::Start.undated()));
     holds

@@ -58,11 +58,11 @@ pub enum KeepReason {
 pub fn keep_reason(replica: Option<&Replica>, me: MemberId, files: ReplicaFiles) -> Option<KeepReason> {
     let Some(replica) = replica else { return Some(KeepReason::Unknown) };
     let reasons = [
-        (replica.holder == me || replica.receiver() == me, KeepReason::Receives),
+        (replica.host == me || replica.receiver() == me, KeepReason::Receives),
         (replica.seeding.is_some(), KeepReason::Seeding),
         (replica.in_sync.contains(&me) && !planted::is(Bug::CopyIsLeftOver), KeepReason::InSync),
         (replica.copying_since(me).is_some(), KeepReason::Copies),
-        (!replica.acknowledged || !replica.in_sync.contains(&replica.holder), KeepReason::NotAcknowledged),
+        (!replica.acknowledged || !replica.in_sync.contains(&replica.host), KeepReason::NotAcknowledged),
         (files.epoch >= replica.epoch, KeepReason::NotOlder),
         (files.registered, KeepReason::Registered),
         (files.in_use, KeepReason::InUse),
@@ -156,7 +156,7 @@ mod tests {
             storage: "default".parse().unwrap(),
             frequency: Frequency::HalfMinute,
             recovery_points: 4,
-            holder: OTHER,
+            host: OTHER,
             in_sync: BTreeSet::from([OTHER]),
             epoch: Epoch::from_number(20),
             seeding: None,
@@ -183,7 +183,7 @@ mod tests {
             change(&mut replica);
             keep_reason(Some(&replica), ME, FILES)
         };
-        assert_eq!(kept(&|replica| replica.holder = ME), Some(KeepReason::Receives));
+        assert_eq!(kept(&|replica| replica.host = ME), Some(KeepReason::Receives));
         assert_eq!(kept(&|replica| replica.seeding = Some(ME)), Some(KeepReason::Receives));
         assert_eq!(kept(&|replica| replica.seeding = Some(THIRD)), Some(KeepReason::Seeding));
         assert_eq!(kept(&|replica| replica.in_sync.extend([ME])), Some(KeepReason::InSync));
@@ -214,7 +214,7 @@ mod tests {
         let told = FileUses { vms_reported: true, ..FileUses::default() };
         assert_eq!(of(None, Some(FILES), told), FileStatus::Ended);
         assert_eq!(of(Some(&moved_replica()), Some(FILES), told), FileStatus::Superseded);
-        let here = Replica { holder: ME, ..moved_replica() };
+        let here = Replica { host: ME, ..moved_replica() };
         for (replica, files, uses) in [
             (Some(&here), Some(FILES), told),
             (None, None, told),
@@ -241,7 +241,7 @@ mod tests {
     proptest! {
         #[test]
         fn replica_files_are_deleted_only_if_another_host_has_all_acknowledged_data(
-            holder in 2u64..5,
+            host in 2u64..5,
             in_sync in prop::collection::btree_set(2u64..5, 0..4),
             acknowledged in prop::bool::weighted(0.9),
             seeding in prop::option::weighted(0.1, 2u64..5),
@@ -249,7 +249,7 @@ mod tests {
             [registered, in_use, branches] in prop::array::uniform3(prop::bool::weighted(0.1)),
         ) {
             let replica = Replica {
-                holder: MemberId::from_number(holder),
+                host: MemberId::from_number(host),
                 in_sync: in_sync.iter().copied().map(MemberId::from_number).collect(),
                 acknowledged,
                 seeding: seeding.map(MemberId::from_number),
@@ -257,7 +257,7 @@ mod tests {
             };
             let files = ReplicaFiles { epoch: Epoch::from_number(seen), registered, in_use, has_branches: branches };
             if keep_reason(Some(&replica), ME, files).is_none() {
-                prop_assert!(acknowledged && in_sync.contains(&holder) && !in_sync.contains(&ME.number()));
+                prop_assert!(acknowledged && in_sync.contains(&host) && !in_sync.contains(&ME.number()));
                 prop_assert!(files.epoch < replica.epoch && !(registered || in_use || branches));
             }
         }

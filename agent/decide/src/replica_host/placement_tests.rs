@@ -133,7 +133,7 @@ fn disk_space_is_reserved_only_for_replicas_still_being_copied_to_the_host() {
     let (here, other) = (MemberId::from_number(1), MemberId::from_number(2));
     let storage: StorageName = "default".parse().unwrap();
     let vm = |number: u128| VmId(uuid::Uuid::from_u128(number));
-    let replica = |number: u128, holder: MemberId| Replica {
+    let replica = |number: u128, host: MemberId| Replica {
         vm: VmSpec {
             id: vm(number),
             name: "vm".parse().unwrap(),
@@ -142,8 +142,8 @@ fn disk_space_is_reserved_only_for_replicas_still_being_copied_to_the_host() {
             launch: Default::default(),
         },
         storage: storage.clone(),
-        holder,
-        in_sync: [holder].into(),
+        host,
+        in_sync: [host].into(),
         ..crate::replica_host::copies::sample()
     };
     let promised = |replica: &Replica| promised_bytes([replica], vm(1), here, &storage);

@@ -41,12 +41,12 @@ pub enum RebuildStep {
     Undecided(MemberId, String),
 }
 
-/// Chooses the step for a replica on `holder`. `copies` has the state of each in-sync host, including `holder`.
-pub fn choose_step(holder: MemberId, copies: &[(MemberId, CopyState)]) -> RebuildStep {
-    if copies.contains(&(holder, CopyState::HasPoints)) {
+/// Chooses the step for a replica on `host`. `copies` has the state of each in-sync host, including `host`.
+pub fn choose_step(host: MemberId, copies: &[(MemberId, CopyState)]) -> RebuildStep {
+    if copies.contains(&(host, CopyState::HasPoints)) {
         return RebuildStep::Nothing;
     }
-    let is_lost = copies.contains(&(holder, CopyState::Missing));
+    let is_lost = copies.contains(&(host, CopyState::Missing));
     if let Some((member, _)) = copies.iter().find(|(_, state)| is_lost && *state == CopyState::HasPoints) {
         return RebuildStep::UseCopy(*member);
     }
@@ -64,15 +64,15 @@ mod tests {
 
     #[test]
     fn vm_disks_are_resent_in_full_only_if_every_replica_copy_is_known_to_be_missing() {
-        let [holder, second] = [1, 2].map(MemberId::from_number);
-        let step = |first, other| choose_step(holder, &[(holder, first), (second, other)]);
+        let [host, second] = [1, 2].map(MemberId::from_number);
+        let step = |first, other| choose_step(host, &[(host, first), (second, other)]);
         let down = || Unknown("down".to_owned());
         assert_eq!(step(Missing, Missing), RebuildStep::Resend);
         assert_eq!(step(Missing, HasPoints), RebuildStep::UseCopy(second));
         assert_eq!(step(HasPoints, Missing), RebuildStep::Nothing);
         assert_eq!(step(HasPoints, down()), RebuildStep::Nothing);
         assert_eq!(step(Missing, down()), RebuildStep::Undecided(second, "down".to_owned()));
-        assert_eq!(step(down(), Missing), RebuildStep::Undecided(holder, "down".to_owned()));
-        assert_eq!(step(down(), HasPoints), RebuildStep::Undecided(holder, "down".to_owned()));
+        assert_eq!(step(down(), Missing), RebuildStep::Undecided(host, "down".to_owned()));
+        assert_eq!(step(down(), HasPoints), RebuildStep::Undecided(host, "down".to_owned()));
     }
 }

@@ -3,7 +3,7 @@
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::display::format_size;
 use landfall_proto::id::MemberId;
-use landfall_proto::message::site::StorageRoom;
+use landfall_proto::message::site::FreeSpace;
 use landfall_store::Settings;
 use landfall_store::State;
 
@@ -40,16 +40,16 @@ pub fn is_worth_pruning(bytes: u64, threshold: u64) -> bool {
 }
 
 /// Returns a finding if a storage location of `member` has replicas and less free space than its reserve.
-pub fn low_space_finding(state: &State, member: MemberId, space: &StorageRoom) -> Option<Finding> {
-    let StorageRoom { storage, free, reserve } = space;
+pub fn low_space_finding(state: &State, member: MemberId, space: &FreeSpace) -> Option<Finding> {
+    let FreeSpace { storage, free, reserve } = space;
     let replicas =
         || state.vms.replicas.values().filter(|replica| replica.storage == *storage && replica.is_kept_at(member));
     if free >= reserve || replicas().next().is_none() {
         return None;
     }
     let node = &state.cluster.members.get(&member)?.node;
-    let has_failover = replicas()
-        .any(|replica| state.vm(replica.vm.id).failover().is_some_and(|promotion| promotion.holder == member));
+    let has_failover =
+        replicas().any(|replica| state.vm(replica.vm.id).failover().is_some_and(|failover| failover.host == member));
     let (level, code, message) = match has_failover {
         true => (
             Level::Critical,

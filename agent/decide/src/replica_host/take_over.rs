@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use landfall_api::shapes::authorization::DEFAULT_TRUST_GROUP;
 use landfall_proto::id::{Fqdn, UnixMillis};
-use landfall_proto::message::control::HolderFigures;
+use landfall_proto::message::control::ReplicaFigures;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 
@@ -26,7 +26,7 @@ fn is_still_sending(is_late: Option<bool>, is_hindered: bool, is_heard: bool) ->
 /// group. `heard_ago` is the time since that primary's last message.
 pub fn check_takeover(
     replica: &Replica,
-    holder: &HolderFigures,
+    figures: &ReplicaFigures,
     heard_ago: Option<Duration>,
     here: &Fqdn,
     now: UnixMillis,
@@ -34,10 +34,10 @@ pub fn check_takeover(
     let has_explicit_group = replica.trust_group.as_str() != DEFAULT_TRUST_GROUP;
     let is_suspended = replica.paused.is_some() || replica.stopped.is_some();
     let interval = Duration::from_secs(u32::from(replica.frequency).into());
-    let is_late = holder.points.last().map(|newest| age_if_late(newest.taken_at, interval, now).is_some());
+    let is_late = figures.points.last().map(|newest| age_if_late(newest.taken_at, interval, now).is_some());
     if has_explicit_group
         || is_suspended
-        || !is_still_sending(is_late, holder.fault.is_some(), heard_ago.is_some_and(|ago| ago < UNREACHABLE_AFTER))
+        || !is_still_sending(is_late, figures.fault.is_some(), heard_ago.is_some_and(|ago| ago < UNREACHABLE_AFTER))
     {
         return Ok(());
     }

@@ -303,7 +303,7 @@ pub fn findings(state: &State, now: UnixMillis) -> Vec<Finding> {
 mod tests {
     use landfall_proto::id::Root;
 
-    use landfall_proto::model::{Command, FailoverStep, HoldReason, Loss, PromotionId, SiteChange};
+    use landfall_proto::model::{Command, FailoverId, FailoverStep, HoldReason, Loss, SiteChange};
 
     use super::*;
     use crate::replica_host::holds::committed_holds;
@@ -443,7 +443,7 @@ mod tests {
     fn change_rate_warning_and_the_recovery_point_it_protects_survive_reverse_replication() {
         let [_, mut away] = Sites::new().states;
         away.cluster.level = landfall_proto::level::Level::OLDEST_LIVE;
-        let (now, until, id) = (UnixMillis(DAY), UnixMillis(7 * DAY), PromotionId(1));
+        let (now, until, id) = (UnixMillis(DAY), UnixMillis(7 * DAY), FailoverId(1));
         let held = PointName { sequence: POINT.sequence - 1, ..POINT };
         let change =
             UnusualChange { since: now, bytes: 9 * GIB, previous_maximum: GIB, point: Some((held, now)), until };
@@ -454,7 +454,7 @@ mod tests {
 
         let epoch = away.vm(VM).replica().unwrap().epoch;
         for step in [
-            FailoverStep::Promote { epoch, id, point: POINT, loss: Loss::default(), if_died: Default::default() },
+            FailoverStep::Unplanned { epoch, id, point: POINT, loss: Loss::default(), if_died: Default::default() },
             FailoverStep::Complete { id },
             FailoverStep::Reverse { id },
             FailoverStep::Reversed { id },

@@ -1,7 +1,7 @@
 //! Decides whether another host may have written a VM's disks without this host's dirty bitmaps recording it.
 
 use landfall_proto::id::{SenderEpoch, UnixMillis};
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use serde::{Deserialize, Serialize};
 
 /// Whether the site's other hosts answer.
@@ -22,7 +22,7 @@ pub struct Observation {
     /// Changes when another host sends the VM.
     pub sender_epoch: SenderEpoch,
     /// The planned failover that blocks starts of the VM on all hosts, if any.
-    pub departure: Option<PromotionId>,
+    pub departure: Option<FailoverId>,
     /// Whether the other hosts answered.
     pub other_hosts: OtherHosts,
     /// When a host last became reachable or unreachable. This reveals an outage between two observations.
@@ -56,7 +56,7 @@ mod tests {
             (unreachable, Observation { run: 2, ..reachable }, false),
             (unreachable, reachable, true),
             (unreachable, Observation { hosts_changed_at: Some(UnixMillis(9)), ..unreachable }, true),
-            (unreachable, Observation { departure: Some(PromotionId(7)), ..unreachable }, true),
+            (unreachable, Observation { departure: Some(FailoverId(7)), ..unreachable }, true),
         ] {
             assert_eq!(now.may_have_run_unseen(&before), is_stale, "{before:?} {now:?}");
         }

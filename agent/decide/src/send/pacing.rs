@@ -65,7 +65,7 @@ pub fn sending_nodes(state: &State) -> usize {
         state.failovers().filter(|vm| state.vm(vm.id).outbound().is_some() || next_destination(state, vm.id).is_some());
     let forwarded_vms = state.vm_records().extensions().filter(|(vm, _)| state.vm(*vm).forwarding_target().is_some());
     let outbound_vms = outbound_vms.chain(forwarded_vms.map(|(vm, _)| state.vm(vm)));
-    senders.len() + outbound_vms.filter_map(|vm| Some(vm.replica()?.holder)).collect::<BTreeSet<_>>().len()
+    senders.len() + outbound_vms.filter_map(|vm| Some(vm.replica()?.host)).collect::<BTreeSet<_>>().len()
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ pub struct VmPresence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Claim the sender role.
-    Claim {
+    Acquire {
         /// Whether the current sender is considered dead.
         down: bool,
     },
@@ -54,11 +54,11 @@ pub fn next_step(
     }
     match primary.sender {
         Some(sender) if sender == me => None,
-        None => Some(Step::Claim { down: false }),
+        None => Some(Step::Acquire { down: false }),
         // A stopped VM changes sender only by release, because a seemingly dead sender may still be running it.
-        Some(_) if sender_down && local.running => Some(Step::Claim { down: true }),
+        Some(_) if sender_down && local.running => Some(Step::Acquire { down: true }),
         Some(_) if sender_down || is_rival => None,
-        Some(_) => (now.since(local.since) >= CONFLICT_GRACE).then_some(Step::Claim { down: false }),
+        Some(_) => (now.since(local.since) >= CONFLICT_GRACE).then_some(Step::Acquire { down: false }),
     }
 }
 
@@ -71,7 +71,7 @@ fn next_with_definition(primary: &Primary, me: MemberId) -> Option<Step> {
             (!primary.rivals.is_empty() && !planted::is(Bug::SenderStaysWithDefinition)).then_some(Step::Release)
         }
         Some(_) => is_rival.then_some(Step::Release),
-        None => (is_rival || primary.rivals.is_empty()).then_some(Step::Claim { down: false }),
+        None => (is_rival || primary.rivals.is_empty()).then_some(Step::Acquire { down: false }),
     }
 }
 
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(next_step(&primary(Some(1), &[]), id(2), here(true), false, at(1_000)), None);
         assert_eq!(
             next_step(&primary(None, &[]), id(2), here(true), false, at(1_000)),
-            Some(Step::Claim { down: false })
+            Some(Step::Acquire { down: false })
         );
     }
 
@@ -151,17 +151,17 @@ mod tests {
         let definition = |running| Some(VmPresence { since: Time::default(), running, is_definition: true });
         let step = |primary: Primary, me, running| next_step(&primary, id(me), definition(running), false, at(60_000));
         assert_eq!(step(primary(Some(1), &[]), 2, false), None, "it is no rival");
-        assert_eq!(step(primary(Some(1), &[]), 2, true), Some(Step::Claim { down: false }));
+        assert_eq!(step(primary(Some(1), &[]), 2, true), Some(Step::Acquire { down: false }));
         assert_eq!(step(primary(Some(1), &[2]), 1, false), Some(Step::Release));
         assert_eq!(step(primary(Some(1), &[2]), 1, true), None, "it runs twice");
         assert_eq!(step(primary(None, &[2]), 1, false), None);
-        assert_eq!(step(primary(None, &[2]), 2, false), Some(Step::Claim { down: false }), "it has run there last");
+        assert_eq!(step(primary(None, &[2]), 2, false), Some(Step::Acquire { down: false }), "it has run there last");
     }
 
     #[test]
     fn only_a_host_running_the_vm_takes_over_replication_from_a_dead_host() {
         let dead = primary(Some(1), &[]);
-        assert_eq!(next_step(&dead, id(2), here(true), true, at(0)), Some(Step::Claim { down: true }));
+        assert_eq!(next_step(&dead, id(2), here(true), true, at(0)), Some(Step::Acquire { down: true }));
         assert_eq!(next_step(&dead, id(2), here(false), true, at(60_000)), None);
     }
 
@@ -169,7 +169,7 @@ mod tests {
     fn vm_present_on_two_live_hosts_is_a_conflict_until_it_disappears_from_one() {
         assert_eq!(
             next_step(&primary(Some(1), &[]), id(2), here(true), false, at(5_000)),
-            Some(Step::Claim { down: false })
+            Some(Step::Acquire { down: false })
         );
         assert_eq!(next_step(&primary(Some(1), &[2]), id(2), here(true), false, at(60_000)), None);
         assert_eq!(next_step(&primary(Some(1), &[2]), id(2), None, false, at(60_000)), Some(Step::Release));
@@ -180,7 +180,7 @@ mod tests {
     fn host_that_cannot_reach_the_replicating_host_waits_for_the_leader_before_taking_over() {
         let down_after = Duration::from_secs(5);
         let at = |ms| next_step_if_overruled(&primary(Some(1), &[]), id(2), here(true), down_after, at(ms));
-        assert_eq!((at(9_999), at(10_000)), (None, Some(Step::Claim { down: false })));
+        assert_eq!((at(9_999), at(10_000)), (None, Some(Step::Acquire { down: false })));
         assert_eq!(
             next_step_if_overruled(&primary(Some(1), &[2]), id(2), here(true), down_after, Time::default()),
             None
@@ -200,7 +200,7 @@ mod tests {
             let step = next_step(&primary(sender, &rivals), id(2), here, down, at(20_000));
             match step {
                 Some(Step::Release) => prop_assert!(here.is_none() && (sender == Some(2) || rivals.contains(&2))),
-                Some(Step::Claim { down: over_a_dead_one }) => {
+                Some(Step::Acquire { down: over_a_dead_one }) => {
                     prop_assert!(sender != Some(2) && here.is_some());
                     let runs = here.is_some_and(|here| here.running);
                     prop_assert_eq!(over_a_dead_one, sender.is_some() && down);

@@ -82,7 +82,7 @@ pub fn assign_vms<'a>(
     };
     for replica in replicas {
         let (vm, need) = (replica.vm.id, vm_resources(state, replica.vm.id));
-        let copies = [&replica.holder].into_iter().chain(&replica.in_sync);
+        let copies = [&replica.host].into_iter().chain(&replica.in_sync);
         let mut live_hosts = copies.filter(|member| offers.contains_key(member)).peekable();
         let has_memory = |member: &&MemberId| {
             let usage = assignment.usage.get(member).map_or(0, |usage| usage.0);
@@ -90,23 +90,23 @@ pub fn assign_vms<'a>(
         };
         // A VM that is failed over has its memory already.
         if state.vm(vm).is_failed_over() || live_hosts.peek().is_none() {
-            assignment.nodes.insert(vm, replica.holder);
+            assignment.nodes.insert(vm, replica.host);
         } else if let Some(member) = live_hosts.find(has_memory) {
             assignment.nodes.insert(vm, *member);
             charge(&mut assignment, *member, need);
         } else {
             assignment.unassigned.push(vm);
-            left_over.push((replica.holder, need));
+            left_over.push((replica.host, need));
         }
     }
-    left_over.into_iter().for_each(|(holder, need)| charge(&mut assignment, holder, need));
+    left_over.into_iter().for_each(|(host, need)| charge(&mut assignment, host, need));
     assignment
 }
 
 /// Returns the nodes whose replicas would use all their memory. Placement avoids these nodes if possible.
 pub fn full_nodes(state: &State, offers: &NodeCapacities) -> Vec<MemberId> {
     let replica_memory = |member| {
-        let replicas = state.vms.replicas.values().filter(|replica| replica.holder == member);
+        let replicas = state.vms.replicas.values().filter(|replica| replica.host == member);
         replicas.fold(0_u64, |sum, replica| sum.saturating_add(vm_resources(state, replica.vm.id).0))
     };
     let is_full =

@@ -6,7 +6,7 @@ use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::site::{HostEstimate, SiteEstimate, VmEstimate, kept_bytes};
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Fqdn, NodeName, VmId};
-use landfall_proto::message::room::{SiteRoom, VmUsage};
+use landfall_proto::message::space::{SiteSpace, VmUsage};
 use landfall_store::settings::Settings;
 
 use super::warning;
@@ -82,7 +82,7 @@ fn sum(vms: &[CountedVm], bytes: impl Fn(&CountedVm) -> u64) -> u64 {
 }
 
 /// Computes the estimate for `vms` on a link of `line_kbit`. `remote` is the other site's free space, if known.
-pub fn estimate(vms: &[CountedVm], line_kbit: Option<u64>, remote: Option<&SiteRoom>) -> SiteEstimate {
+pub fn estimate(vms: &[CountedVm], line_kbit: Option<u64>, remote: Option<&SiteSpace>) -> SiteEstimate {
     let daily_bytes = sum(vms, |vm| vm.daily_bytes().unwrap_or(0));
     let needed_kbit = daily_bytes.div_ceil(125 * DAY_SECONDS);
     let first_copy_bytes = sum(vms, CountedVm::uncopied_bytes);
@@ -142,7 +142,7 @@ fn local_hosts(vms: &[CountedVm]) -> Vec<HostEstimate> {
 }
 
 /// Estimates the needs of the other site's hosts. Replicas are placed at random, so each host gets an equal share.
-fn remote_hosts(vms: &[CountedVm], remote: Option<&SiteRoom>, keep_days: u64) -> Vec<HostEstimate> {
+fn remote_hosts(vms: &[CountedVm], remote: Option<&SiteSpace>, keep_days: u64) -> Vec<HostEstimate> {
     let remote = remote.filter(|remote| !remote.hosts.is_empty());
     let hosts = remote.map_or(1, |remote| remote.hosts.len() as u64);
     let copies = remote.map_or(1, |remote| u64::from(remote.copies)).clamp(1, hosts);
@@ -224,7 +224,7 @@ pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use landfall_proto::level::Since;
-    use landfall_proto::message::room::{HostRoom, RoomNeed, Writes};
+    use landfall_proto::message::space::{HostSpace, SpaceNeed, Writes};
 
     use super::*;
 
@@ -232,7 +232,7 @@ mod tests {
 
     /// 6 TiB in two VMs, which change 100 GiB a day.
     fn vms() -> Vec<CountedVm> {
-        let indexes = RoomNeed {
+        let indexes = SpaceNeed {
             node: "p1".parse().unwrap(),
             file_system: 0,
             folder: "/var/lib/landfall".to_owned(),
@@ -247,11 +247,11 @@ mod tests {
         vec![CountedVm { id, name: "files".to_owned(), usage, is_replicated: false, recovery_points: 12 }; 2]
     }
 
-    fn site_space(free_bytes: u64) -> SiteRoom {
-        SiteRoom {
+    fn site_space(free_bytes: u64) -> SiteSpace {
+        SiteSpace {
             keep_days: Since(Some(0)),
             copies: 2,
-            hosts: ["r1", "r2"].map(|node| HostRoom { node: node.parse().unwrap(), free_bytes }).into(),
+            hosts: ["r1", "r2"].map(|node| HostSpace { node: node.parse().unwrap(), free_bytes }).into(),
         }
     }
 

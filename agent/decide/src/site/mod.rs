@@ -126,12 +126,12 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> 
 }
 
 fn usual_step(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteStep> {
-    let (cap, is_unreachable) = (&peer.cap, peer.silent_since.is_some());
+    let (vms, cap, is_unreachable) = (state.vm_records(), &peer.cap, peer.silent_since.is_some());
     let peer_flag = if state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
     let failback = format!("`landfall site failback{peer_flag}`");
     let records = || state.vms.primaries.keys().chain(state.vms.replicas.keys()).map(|vm| state.vm(*vm));
     let related = || records().filter(|vm| vm.peer() == Some(cap) && !is_selftest(vm.id));
-    let guests = || state.vm_records().guests().filter(|(_, home)| *home == cap).map(|(vm, _)| state.vm(vm));
+    let guests = || vms.guests().filter(|(_, home)| *home == cap).map(|(vm, _)| state.vm(vm));
     // These VMs run at their home site again, and only that site can start a failback.
     let has_returned = guests().any(|vm| vm.rival().is_some());
     let is_kept_here = |vm: &VmRecord<'_>| vm.rival().is_some_and(|rival| rival.keep == Some(Side::Here));
@@ -140,10 +140,9 @@ fn usual_step(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteS
     let is_back = vms_failed_over_home(state, cap).any(|vm| !is_selftest(vm));
     let is_away = guests().next().is_some()
         || related().any(|vm| vm.lineage().is_some() && vm.is_home() && vm.replica().is_some());
-    let may_take_over =
-        is_unreachable && peer.received > 0 && state.vm_records().refuse_run(cap, Goal::Failover).is_ok();
-    let undecided: Vec<VmId> = related().map(|vm| vm.id).filter(|vm| state.vm(*vm).awaits_choice()).collect();
-    match state.vm_records().active_real_runs().find(|(_, run)| run.peer == *cap) {
+    let may_take_over = is_unreachable && peer.received > 0 && vms.refuse_run(cap, Goal::Failover).is_ok();
+    let undecided: Vec<VmId> = related().filter(|vm| vm.awaits_choice()).map(|vm| vm.id).collect();
+    match vms.active_real_runs().find(|(_, run)| run.peer == *cap) {
         _ if may_take_over && peer.failed_over == 0 => suggest_step(
             Need::Due,
             SiteAction::Failover,

@@ -29,13 +29,13 @@ pub struct ElsewhereVm {
 impl ElsewhereVm {
     /// Describes the VM of `primary`, whose disks have `bytes`, for a move to the site `to`.
     pub fn new(state: &State, primary: &Primary, bytes: u64, to: &Fqdn) -> Self {
-        let chain = state.vm(primary.vm.id).live_chain();
+        let cascade = state.vm(primary.vm.id).live_cascade();
         Self {
             name: primary.vm.name.to_string(),
             site: primary.to.clone(),
             bytes,
-            has_replica: chain.is_some_and(|chain| chain.has_replica_site(to)),
-            is_extended: chain.is_some(),
+            has_replica: cascade.is_some_and(|cascade| cascade.has_replica_site(to)),
+            is_extended: cascade.is_some(),
         }
     }
 }

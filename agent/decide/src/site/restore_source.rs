@@ -21,8 +21,8 @@ pub struct Arrival {
 /// Returns how `vm` arrived, or `None` if it is replicated from its home or does not run at this site.
 pub fn arrival(state: &State, vm: VmId) -> Option<Arrival> {
     let record = state.vm(vm);
-    if let Some(promotion) = record.failover().filter(|promotion| !promotion.state.is_over()) {
-        return Some(Arrival { at: promotion.started_at, from: Some(promotion.point.sequence), is_failed_over: true });
+    if let Some(failover) = record.failover().filter(|failover| !failover.state.is_over()) {
+        return Some(Arrival { at: failover.started_at, from: Some(failover.point.sequence), is_failed_over: true });
     }
     let primary = record.primary().filter(|_| record.lineage().is_some() && !record.is_home())?;
     let stay = state.vm(vm).present_stay();

@@ -355,7 +355,7 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: b
             summarize_names(&unprotected)
         ),
         (_, Goal::Move, _)
-            if run.options.keep && run.taking_part().any(|row| state.vm(row.vm).live_chain().is_some()) =>
+            if run.options.keep && run.taking_part().any(|row| state.vm(row.vm).live_cascade().is_some()) =>
         {
             format!("{vm_count} moved to {to}, which keeps forwarding to the third site. Replication is not reversed.")
         }

@@ -33,7 +33,7 @@ pub fn leftover_advice(state: &State, vm: VmId, name: &str) -> Option<Finding> {
 mod tests {
     use landfall_proto::level::Level;
     use landfall_proto::model::{
-        Boot, Command, DiskSpec, Found, Frequency, Goal, Progress, PromotionId, RunOptions, RunVm, SiteChange, SiteRun,
+        Boot, Command, DiskSpec, FailoverId, Found, Frequency, Goal, Progress, RunOptions, RunVm, SiteChange, SiteRun,
         VmSpec,
     };
     use landfall_proto::selftest::selftest_id;
@@ -56,7 +56,7 @@ mod tests {
         let place = Command::Place {
             vm: Box::new(vm),
             primary: name("home.test"),
-            holder: Found::FOUNDER,
+            host: Found::FOUNDER,
             frequency: Frequency::HalfMinute,
             recovery_points: 0,
             instead_of: None,
@@ -69,7 +69,7 @@ mod tests {
 
     fn drill(vm: VmId) -> SiteRun {
         SiteRun {
-            token: PromotionId(vm.0.as_u128()),
+            token: FailoverId(vm.0.as_u128()),
             goal: Goal::Drill,
             peer: name("home.test"),
             arrives: true,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, MemberId, VmName};
-use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
+use landfall_proto::message::space::{DiskLoad, SpaceNeed, VmLoad};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -32,10 +32,10 @@ pub fn assume_host(state: &State, from: &Fqdn, load: &VmLoad, hosts: &mut [Candi
 }
 
 /// Merges `needs` into one entry per file system. Permanent needs add up, while temporary ones take the maximum.
-pub fn merge_by_file_system(needs: Vec<RoomNeed>) -> Vec<RoomNeed> {
-    let mut sums = BTreeMap::<_, RoomNeed>::new();
+pub fn merge_by_file_system(needs: Vec<SpaceNeed>) -> Vec<SpaceNeed> {
+    let mut sums = BTreeMap::<_, SpaceNeed>::new();
     for need in needs.into_iter().filter(|need| total_bytes(need) > 0 || need.log_bytes > 0) {
-        let empty = RoomNeed { lasting_bytes: 0, ..need.clone() };
+        let empty = SpaceNeed { lasting_bytes: 0, ..need.clone() };
         let sum = sums.entry((need.node, need.file_system)).or_insert(empty);
         sum.available_bytes = sum.available_bytes.min(need.available_bytes);
         sum.lasting_bytes = sum.lasting_bytes.saturating_add(need.lasting_bytes);
@@ -45,13 +45,13 @@ pub fn merge_by_file_system(needs: Vec<RoomNeed>) -> Vec<RoomNeed> {
     sums.into_values().collect()
 }
 
-fn total_bytes(need: &RoomNeed) -> u64 {
+fn total_bytes(need: &SpaceNeed) -> u64 {
     need.lasting_bytes.saturating_add(need.passing_bytes)
 }
 
 /// Describes each file system of `site` that has too little space for `needs`.
-pub fn shortages(site: &Fqdn, needs: Vec<RoomNeed>) -> Vec<String> {
-    let describe = |need: &RoomNeed| {
+pub fn shortages(site: &Fqdn, needs: Vec<SpaceNeed>) -> Vec<String> {
+    let describe = |need: &SpaceNeed| {
         // Sanitize the path, because it may come from another site.
         let folder: String = need.folder.chars().filter(|letter| !letter.is_control()).take(200).collect();
         format!(
@@ -89,7 +89,7 @@ pub struct ReplicaFailback {
     /// Why the VM cannot fail back directly into its own images.
     pub why: String,
     /// The disk space that the replica needs.
-    pub needs: Vec<RoomNeed>,
+    pub needs: Vec<SpaceNeed>,
 }
 
 /// Returns a `doctor` warning if `site` lacks the space for the replicas that `vms` need to fail back.
@@ -123,8 +123,8 @@ pub fn max_image_growth(load: &DiskLoad, file: &FileUsage) -> u64 {
 }
 
 /// Returns a plan warning if `site` may lack the space to log a failback round.
-pub fn log_space_warning(site: &Fqdn, needs: &[RoomNeed]) -> Option<String> {
-    let logs = needs.iter().map(|need| RoomNeed { passing_bytes: need.log_bytes, ..need.clone() });
+pub fn log_space_warning(site: &Fqdn, needs: &[SpaceNeed]) -> Option<String> {
+    let logs = needs.iter().map(|need| SpaceNeed { passing_bytes: need.log_bytes, ..need.clone() });
     let shortage =
         shortages(site, logs.collect()).into_iter().next().filter(|_| needs.iter().any(|need| need.log_bytes > 0))?;
     Some(format!(
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn space_check_sums_permanent_needs_per_file_system_and_counts_temporary_needs_once() {
-        let need = |node: &str, file_system, gibibytes: u64| RoomNeed {
+        let need = |node: &str, file_system, gibibytes: u64| SpaceNeed {
             log_bytes: 0,
             node: node.parse().unwrap(),
             file_system,

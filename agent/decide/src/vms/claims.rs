@@ -9,10 +9,10 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_proto::display::format_duration;
 use landfall_proto::extension::{ClaimReport, ExtensionStep};
 use landfall_proto::id::{Fqdn, Root, UnixMillis, VmId};
-use landfall_proto::model::{FailoverStep, PointName, PromotionId, Rival};
+use landfall_proto::model::{FailoverId, FailoverStep, PointName, Rival};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::ChainRole;
+use landfall_store::state::CascadeRole;
 
 use crate::codes;
 use crate::site::summarize_names;
@@ -31,7 +31,7 @@ pub type SiteViews = BTreeMap<(VmId, Fqdn), SiteView>;
 
 /// Returns true if `report` shows a split brain, given this site's own claim `before` and `after` it asked. In a handover
 /// or a cancelled and repeated failover, the two differ.
-pub fn is_conflict(before: Option<PromotionId>, report: &ClaimReport, after: Option<PromotionId>) -> bool {
+pub fn is_conflict(before: Option<FailoverId>, report: &ClaimReport, after: Option<FailoverId>) -> bool {
     report.claim.is_some() && before.is_some() && before == after
 }
 
@@ -49,7 +49,7 @@ pub enum BarChange {
 /// An answer is ignored if the site's bar has changed meanwhile, because it may describe a handover that has since ended.
 pub fn bar_change(before: &State, after: &State, site: &Fqdn, report: &ClaimReport) -> Option<BarChange> {
     let (vm, bar) = (report.vm, after.vm(report.vm).bar_at(site));
-    let is_home = after.vm(vm).chain_role() == Some(ChainRole::Home) && before.vm(vm).peer() == after.vm(vm).peer();
+    let is_home = after.vm(vm).cascade_role() == Some(CascadeRole::Home) && before.vm(vm).peer() == after.vm(vm).peer();
     if !is_home || !report.is_current || before.vm(vm).bar_at(site) != bar {
         return None;
     }
@@ -69,7 +69,7 @@ pub fn bar_change(before: &State, after: &State, site: &Fqdn, report: &ClaimRepo
 }
 
 /// Returns true if Home neither knows that the failover of the outage `mark` is over, nor bars `vm` for its destination.
-fn is_unknown_outage(state: &State, vm: VmId, mark: PromotionId) -> bool {
+fn is_unknown_outage(state: &State, vm: VmId, mark: FailoverId) -> bool {
     let is_unknown_at = |near| state.vm(vm).bar_at(near).is_none() && state.vm(vm).is_new_bar(near, mark);
     state.vm(vm).peer().is_some_and(is_unknown_at) && !state.vm(vm).superseded_failovers().contains(&mark)
 }
@@ -78,7 +78,7 @@ fn is_unknown_outage(state: &State, vm: VmId, mark: PromotionId) -> bool {
 /// over. Far learns that only with its next point, and a bar would meanwhile keep the VM from starting.
 pub fn without_ended_mark(state: &State, views: &SiteViews, report: &ClaimReport) -> ClaimReport {
     let near = state.vm(report.vm).peer().and_then(|near| views.get(&(report.vm, near.clone()))?.report.as_ref().ok());
-    let has_ended = |mark: &PromotionId| near.is_some_and(|near| near.is_current && near.superseded.contains(mark));
+    let has_ended = |mark: &FailoverId| near.is_some_and(|near| near.is_current && near.superseded.contains(mark));
     ClaimReport { mark: report.mark.filter(|mark| !has_ended(mark)), ..report.clone() }
 }
 
@@ -144,7 +144,7 @@ pub struct FailoverFacts<'a> {
     /// The other replica site, and its answer.
     pub other: (&'a Fqdn, &'a SiteView),
     /// The failovers whose data this site knows to be out of date.
-    pub superseded: &'a [PromotionId],
+    pub superseded: &'a [FailoverId],
     /// When the point from which the VM would start was captured.
     pub captured_at: Option<UnixMillis>,
     /// Whether the other replica site reaches Home although this site does not.
@@ -189,7 +189,7 @@ pub fn check_failover(facts: FailoverFacts<'_>) -> PlanCheck {
 
 /// Returns the note for a failover at a marked Far while `vm` is off at its `home`, whose disks may be the older ones.
 pub fn marked_note(state: &State, vm: VmId, home: &Fqdn) -> Option<String> {
-    let near = &state.vm(vm).extension().filter(|row| row.mark.is_some())?.chain.near;
+    let near = &state.vm(vm).extension().filter(|row| row.mark.is_some())?.cascade.near;
     Some(format!(
         "the VM is off at {home}, and the points here come from its failover at {near}; `landfall status` shows which \
          site has the newest data"
@@ -216,7 +216,7 @@ pub fn check_transfer(home: &Fqdn, third: &Fqdn, view: &SiteView) -> PlanCheck {
 
 /// Checks that `to`, one of the sites of `vm`, would accept data as its destination.
 pub fn check_new_destination(state: &State, vm: VmId, to: &Fqdn, view: &SiteView) -> PlanCheck {
-    let Some(home) = state.vm(vm).extension().map(|row| &row.chain.home).filter(|home| *home != to) else {
+    let Some(home) = state.vm(vm).extension().map(|row| &row.cascade.home).filter(|home| *home != to) else {
         return PlanCheck::default();
     };
     let blocker = match &view.report {

@@ -38,7 +38,7 @@ fn idle() -> ClaimReport {
 }
 
 fn failed_over(number: u128) -> ClaimReport {
-    let id = PromotionId(number);
+    let id = FailoverId(number);
     ClaimReport { claim: Some(id), failover: Some(FailoverReport { id, parent: None, point: POINT }), ..idle() }
 }
 
@@ -88,7 +88,7 @@ fn code(check: &PlanCheck) -> Option<&str> {
 
 #[test]
 fn claim_is_a_split_brain_only_if_this_site_had_one_and_the_same_claim_around_the_question() {
-    let (first, second) = (Some(PromotionId(1)), Some(PromotionId(2)));
+    let (first, second) = (Some(FailoverId(1)), Some(FailoverId(2)));
     assert!(is_conflict(first, &failed_over(3), first));
     for (before, after) in [(None, None), (first, None), (None, first), (first, second)] {
         assert!(!is_conflict(before, &failed_over(3), after), "{before:?}, {after:?}");
@@ -98,7 +98,7 @@ fn claim_is_a_split_brain_only_if_this_site_had_one_and_the_same_claim_around_th
 
 #[test]
 fn outage_mark_bars_home_until_it_is_cleared_or_its_failover_is_known_to_be_over() {
-    let marked = ClaimReport { mark: Some(PromotionId(1)), ..idle() };
+    let marked = ClaimReport { mark: Some(FailoverId(1)), ..idle() };
     let mut home = after(&extended_home(), FAR, &marked);
     assert!(home.vm(VM).is_locked() && home.vm(VM).rival().is_none(), "a mark only blocks starts");
     assert_eq!(change(&home, FAR, &marked), None);
@@ -108,7 +108,7 @@ fn outage_mark_bars_home_until_it_is_cleared_or_its_failover_is_known_to_be_over
     let returned = after(&home, NEAR, &failed_over(1));
     assert_eq!((bar(&returned, FAR), change(&returned, FAR, &marked)), (None, None), "Near's own bar takes its place");
 
-    let ended = SiteViews::from([((VM, name(NEAR)), view(ClaimReport { superseded: vec![PromotionId(1)], ..idle() }))]);
+    let ended = SiteViews::from([((VM, name(NEAR)), view(ClaimReport { superseded: vec![FailoverId(1)], ..idle() }))]);
     assert!(!after(&home, FAR, &without_ended_mark(&home, &ended, &marked)).vm(VM).is_locked());
     let forgotten = SiteViews::from([((VM, name(NEAR)), view(idle()))]);
     assert_eq!(without_ended_mark(&home, &forgotten, &marked), marked, "Near may have lost its record");
@@ -224,7 +224,7 @@ fn transfer_is_refused_if_the_third_site_claims_the_vm() {
 #[test]
 fn new_destination_must_answer_and_have_neither_a_claim_nor_an_outage_mark() {
     let home = extended_home();
-    let marked = ClaimReport { mark: Some(PromotionId(1)), ..idle() };
+    let marked = ClaimReport { mark: Some(FailoverId(1)), ..idle() };
     let cases = [
         (view(idle()), None),
         (silent(), Some("unreachable")),

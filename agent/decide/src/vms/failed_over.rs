@@ -5,8 +5,8 @@ use landfall_api::shapes::values::Step;
 use landfall_api::shapes::vm::ReplicationState;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{NodeName, UnixMillis, VmId};
-use landfall_proto::message::control::RunFigures;
-use landfall_proto::model::{PromotionState, Replica};
+use landfall_proto::message::control::InstanceFigures;
+use landfall_proto::model::{FailoverState, Replica};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
@@ -32,9 +32,9 @@ pub fn seconds_without_point(state: &State, vm: VmId, taken_at: UnixMillis, now:
 /// Returns the health of a failed-over VM. Its primary sends nothing, so only the errors of the replica's hosts and
 /// copies are kept from `replication`.
 pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
-    let Some((promotion, replica)) = vm.failover().zip(vm.replica()) else { return replication };
+    let Some((failover, replica)) = vm.failover().zip(vm.replica()) else { return replication };
     let (mut reasons, status) = (Reasons::new(vm.id), format!("landfall failover status {}", vm.id));
-    let host = state.cluster.members.get(&promotion.holder).map(|member| &member.node);
+    let host = state.cluster.members.get(&failover.host).map(|member| &member.node);
     let mut is_silent = false;
     for detail in replication.details {
         match detail.code.as_str() {
@@ -48,7 +48,7 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
             _ => {}
         }
     }
-    if promotion.state.is_over() {
+    if failover.state.is_over() {
         reasons.warning(codes::FAILED_OVER, "the VM's failover to this site is being cancelled", status);
     } else {
         add_other_versions(&mut reasons, state, replica, reports);
@@ -59,8 +59,8 @@ pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, repli
         reasons.warning(codes::FAILED_OVER, message, status);
         host.into_iter().for_each(|host| add_data_at_risk(&mut reasons, state, replica, host, reports));
     }
-    reasons.into_verdict(match promotion.state {
-        PromotionState::Completed | PromotionState::Reversing => ReplicationState::FailedOver,
+    reasons.into_verdict(match failover.state {
+        FailoverState::Completed | FailoverState::Reversing => ReplicationState::FailedOver,
         _ => ReplicationState::FailedOverWaitingCompletion,
     })
 }
@@ -104,7 +104,7 @@ fn add_runtime_errors(reasons: &mut Reasons, state: &State, vm: VmId, reports: &
         let start = reasons.vm_command("start");
         return reasons.set_remedy(Some(format!("if the VM runs at no other site, run `{start}`")));
     }
-    let is_down = |run: &&RunFigures| match Step::of(&run.step) {
+    let is_down = |run: &&InstanceFigures| match Step::of(&run.step) {
         Some(Step::Running) => false,
         step => (step == Some(Step::Stopped) && !state.vm(vm).stays_off()) || run.fault.is_some(),
     };

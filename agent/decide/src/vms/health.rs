@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
-use landfall_proto::message::control::{HolderFigures, Point, PointState, RunFigures, SenderFigures};
+use landfall_proto::message::control::{InstanceFigures, Point, PointState, ReplicaFigures, SenderFigures};
 use landfall_proto::model::{Primary, Replica, Side};
 use landfall_proto::{Class, Code, Refusal};
 
@@ -213,7 +213,7 @@ pub fn unreplicated_health(vm: VmId, fault: Option<&Refusal>) -> Verdict {
 
 /// Returns the error, shown at both sites, if a node's report `run` shows that it fails to turn a VM's old disks into a
 /// replica.
-pub fn reversal_error(run: Option<&RunFigures>) -> Option<Refusal> {
+pub fn reversal_error(run: Option<&InstanceFigures>) -> Option<Refusal> {
     // Ignore `STILL_RUNNING`: the VM was just stopped, and the step will be retried.
     let fault = run
         .filter(|run| Step::of(&run.step) == Some(Step::Returning))?
@@ -330,9 +330,9 @@ fn check_copy_count(reasons: &mut Reasons, replica: &Replica, possible: usize) {
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaReports {
     /// The replica host's report, or `None` if it is unreachable.
-    pub holder: Option<HolderFigures>,
+    pub replica: Option<ReplicaFigures>,
     /// The reports of the other reachable nodes in the in-sync set.
-    pub copies: Vec<(NodeName, HolderFigures)>,
+    pub copies: Vec<(NodeName, ReplicaFigures)>,
     /// The configured number of copies, capped at the number of nodes that can store one.
     pub possible: usize,
     /// The site that forwards the VM, if this is its third site.
@@ -341,7 +341,7 @@ pub struct ReplicaReports {
 
 /// Adds the problems of second copies. Damage is as critical as on the replica host, since any copy may be the
 /// survivor.
-fn add_copy_faults(reasons: &mut Reasons, vm: VmId, copies: &[(NodeName, HolderFigures)]) {
+fn add_copy_faults(reasons: &mut Reasons, vm: VmId, copies: &[(NodeName, ReplicaFigures)]) {
     for (node, figures) in copies {
         if let Some(damage) = &figures.damage {
             let command = format!("landfall point verify {vm}");
@@ -378,7 +378,7 @@ pub fn expiring_health(vm: VmId) -> Verdict {
 
 /// Returns the health of a VM at its replica site.
 pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) -> Verdict {
-    let holder = reports.holder.as_ref();
+    let figures = reports.replica.as_ref();
     let mut reasons = Reasons::new(replica.vm.id);
     if let Some(stop) = &replica.stopped {
         let (primary, storage, group) = (&replica.primary, &replica.storage, &replica.trust_group);
@@ -393,18 +393,18 @@ pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMill
         reasons.critical(Code::PausedAtReplica.word(), message, command);
         reasons.advise(format!("run `{}` to resume replication", reasons.vm_command("resume")));
     }
-    match holder {
+    match figures {
         None => {
             let message = "the VM's replica host does not answer";
             reasons.critical(codes::HOLDER_SILENT, message, "landfall node list");
             reasons.advise(SILENT_HOST_REMEDY);
         }
-        Some(holder) => {
-            if let Some(fault) = &holder.fault {
+        Some(figures) => {
+            if let Some(fault) = &figures.fault {
                 reasons.critical(codes::REPLICA_FAULT, fault.clone(), "landfall event tail --no-follow");
                 reasons.advise("run `landfall event tail --no-follow` on the replica host for details");
             }
-            if let Some(damage) = &holder.damage {
+            if let Some(damage) = &figures.damage {
                 let hint =
                     format!("to resync the replica, run `{}` at {}", reasons.vm_command("resync"), replica.primary);
                 reasons.critical(
@@ -413,7 +413,7 @@ pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMill
                     format!("landfall point list {}", replica.vm.id),
                 );
             }
-            let newest_point = holder.points.iter().rev().find(|point| point.state != PointState::Unreachable);
+            let newest_point = figures.points.iter().rev().find(|point| point.state != PointState::Unreachable);
             match newest_point {
                 Some(point) => {
                     check_received_point(&mut reasons, replica, reports.forwarder.as_ref(), point, now);
@@ -437,7 +437,7 @@ pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMill
         ReplicationState::Moving
     } else if replica.paused.is_some() {
         ReplicationState::Suspended
-    } else if holder.is_none() {
+    } else if figures.is_none() {
         ReplicationState::Error
     } else if replica.acknowledged {
         ReplicationState::Replicating

@@ -70,12 +70,12 @@ fn of_primary(primary: &Primary, sender: Option<&SenderFigures>, now: UnixMillis
     primary_health(primary, sender, Some(RECEIVER), |member| format!("p{}", member.number()), now)
 }
 
-fn replica_reports(holder: HolderFigures, possible: usize) -> ReplicaReports {
-    ReplicaReports { holder: Some(holder), copies: Vec::new(), possible, forwarder: None }
+fn replica_reports(figures: ReplicaFigures, possible: usize) -> ReplicaReports {
+    ReplicaReports { replica: Some(figures), copies: Vec::new(), possible, forwarder: None }
 }
 
-fn holder_with(points: Vec<Point>) -> HolderFigures {
-    HolderFigures {
+fn figures_with(points: Vec<Point>) -> ReplicaFigures {
+    ReplicaFigures {
         branches: Vec::new(),
         epoch: Epoch::from_number(4),
         points,
@@ -213,11 +213,11 @@ fn paused_or_incomplete_initial_replication_is_a_warning() {
 #[test]
 fn replica_health_is_critical_if_paused_and_warning_if_the_primary_clock_is_ahead() {
     let paused = Replica { paused: Some(NOW), seeding: None, ..replica() };
-    let holder = |taken_at| holder_with(vec![Point { taken_at: UnixMillis(taken_at), ..point(0, PointState::Listed) }]);
-    let verdict = replica_health(&paused, &replica_reports(holder(NOW.0), 1), NOW);
+    let host = |taken_at| figures_with(vec![Point { taken_at: UnixMillis(taken_at), ..point(0, PointState::Listed) }]);
+    let verdict = replica_health(&paused, &replica_reports(host(NOW.0), 1), NOW);
     assert_eq!(verdict.state, ReplicationState::Suspended);
     assert_eq!(codes(&verdict), [(Code::PausedAtReplica.word(), Health::Critical)]);
-    let verdict = replica_health(&Replica { paused: None, ..paused }, &replica_reports(holder(NOW.0 + 30_000), 1), NOW);
+    let verdict = replica_health(&Replica { paused: None, ..paused }, &replica_reports(host(NOW.0 + 30_000), 1), NOW);
     assert_eq!(
         (verdict.state, codes(&verdict)),
         (ReplicationState::Replicating, vec![("clock_skew", Health::Warning)])
@@ -236,16 +236,16 @@ fn replica() -> Replica {
 #[test]
 fn missing_second_replica_copy_warns_only_if_the_site_has_enough_hosts() {
     let one = Replica { seeding: None, ..replica() };
-    let holder = holder_with(vec![point(5, PointState::Listed)]);
-    assert_eq!(codes(&replica_health(&one, &replica_reports(holder.clone(), 1), NOW)), []);
-    let missing = replica_health(&one, &replica_reports(holder.clone(), 2), NOW);
+    let host = figures_with(vec![point(5, PointState::Listed)]);
+    assert_eq!(codes(&replica_health(&one, &replica_reports(host.clone(), 1), NOW)), []);
+    let missing = replica_health(&one, &replica_reports(host.clone(), 2), NOW);
     assert_eq!(codes(&missing), [("copies_missing", Health::Warning)]);
     assert!(missing.reasons()[0].contains("1 of 2"), "{missing:?}");
     let two = Replica { in_sync: [1, 2].map(MemberId::from_number).into(), ..one.clone() };
-    assert_eq!(codes(&replica_health(&two, &replica_reports(holder.clone(), 2), NOW)), []);
+    assert_eq!(codes(&replica_health(&two, &replica_reports(host.clone(), 2), NOW)), []);
     let new = Replica { acknowledged: false, ..one };
     assert_eq!(
-        codes(&replica_health(&new, &replica_reports(holder.clone(), 2), NOW)),
+        codes(&replica_health(&new, &replica_reports(host.clone(), 2), NOW)),
         [],
         "before the first point there is nothing to copy"
     );
@@ -254,9 +254,9 @@ fn missing_second_replica_copy_warns_only_if_the_site_has_enough_hosts() {
 #[test]
 fn forwarded_point_is_late_only_after_the_allowances_of_both_hops() {
     let is_late = |age_seconds: u64, forwarder: Option<&str>| {
-        let holder = holder_with(vec![point(age_seconds, PointState::Listed)]);
+        let host = figures_with(vec![point(age_seconds, PointState::Listed)]);
         let reports =
-            ReplicaReports { forwarder: forwarder.map(|site| site.parse().unwrap()), ..replica_reports(holder, 1) };
+            ReplicaReports { forwarder: forwarder.map(|site| site.parse().unwrap()), ..replica_reports(host, 1) };
         let replica = Replica { frequency: Frequency::HalfMinute, ..replica() };
         replica_health(&replica, &reports, NOW).details.iter().any(|detail| detail.code == "point_late")
     };
@@ -266,20 +266,20 @@ fn forwarded_point_is_late_only_after_the_allowances_of_both_hops() {
 
 #[test]
 fn recovery_point_on_unreachable_host_does_not_count_toward_replica_health() {
-    let holder = holder_with(vec![point(5, PointState::Unreachable)]);
-    let verdict = replica_health(&replica(), &replica_reports(holder.clone(), 1), NOW);
+    let host = figures_with(vec![point(5, PointState::Unreachable)]);
+    let verdict = replica_health(&replica(), &replica_reports(host.clone(), 1), NOW);
     assert_eq!((verdict.state, verdict.health), (ReplicationState::Seeding, Health::Warning));
     assert!(verdict.reasons().iter().any(|reason| reason.contains("initial replication")), "{verdict:?}");
 }
 
 #[test]
 fn damage_and_faults_of_second_copy_appear_in_replica_health() {
-    let holder = holder_with(vec![point(5, PointState::Listed)]);
+    let figures = figures_with(vec![point(5, PointState::Listed)]);
     let damage = Some("point 2 is damaged: disk vda, bytes 0 to 65536".to_owned());
-    let other = HolderFigures { damage, fault: Some("the disk is full".to_owned()), ..holder.clone() };
+    let other = ReplicaFigures { damage, fault: Some("the disk is full".to_owned()), ..figures.clone() };
     let two = Replica { seeding: None, in_sync: [1, 2].map(MemberId::from_number).into(), ..replica() };
     let told = ReplicaReports {
-        holder: Some(holder),
+        replica: Some(figures),
         copies: vec![("r2".parse().unwrap(), other)],
         possible: 2,
         forwarder: None,
@@ -303,8 +303,8 @@ proptest! {
             let replica = Replica { seeding: None, paused, ..replica() };
             let word = |wrong: bool| wrong.then(|| "why".to_owned());
             let points = vec![point(age, PointState::Listed)];
-            let holder = HolderFigures { fault: word(faulty), damage: word(damaged), ..holder_with(points) };
-            replica_health(&replica, &replica_reports(holder, possible), NOW)
+            let figures = ReplicaFigures { fault: word(faulty), damage: word(damaged), ..figures_with(points) };
+            replica_health(&replica, &replica_reports(figures, possible), NOW)
         };
         let worse = [0, 1, 2].map(|at| before[at] || more[at]);
         let (before, after) = (of(before), of(worse));

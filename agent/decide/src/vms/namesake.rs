@@ -157,7 +157,7 @@ mod tests {
         let command = Command::Place {
             vm: Box::new(VmSpec { id: NEW, ..old.vm }),
             primary: old.primary,
-            holder: Found::FOUNDER,
+            host: Found::FOUNDER,
             frequency: old.frequency,
             recovery_points: 0,
             instead_of: None,

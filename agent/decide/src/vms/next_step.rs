@@ -13,7 +13,7 @@ use landfall_api::shapes::third_site::VmHops;
 use landfall_api::shapes::values::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis};
-use landfall_proto::model::{DepartureState, PromotionState, Side};
+use landfall_proto::model::{DepartureState, FailoverState, Side};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
 
@@ -40,7 +40,7 @@ pub struct Observed {
     /// The error that blocks the node which carries out the VM's failover.
     pub fault: Option<Refusal>,
     /// Whether the replica host is unreachable.
-    pub holder_silent: bool,
+    pub is_host_unreachable: bool,
     /// At the primary site: whether the sender is working but has no acknowledged point yet.
     pub is_copying: bool,
     /// At the replica site after a reversal: when the VM left, if this site only has its disks from that time.
@@ -71,7 +71,7 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Optio
         Phase::RightUnknown => advisor.unknown_right_step(),
         _ if third_site.is_some() && vm.failover().is_none() => third_site?,
         // The loss of the VM's host is more urgent than a choice.
-        _ if state.vm(vm.id).awaits_choice() && !(vm.is_failed_over() && observed.holder_silent) => {
+        _ if state.vm(vm.id).awaits_choice() && !(vm.is_failed_over() && observed.is_host_unreachable) => {
             advisor.choose_version()
         }
         _ if state.vm(vm.id).inbound().is_some() => advisor.inbound_failback_step()?,
@@ -283,12 +283,12 @@ impl StepAdvisor<'_> {
     }
 
     /// Returns the step that takes precedence if a failed-over VM has lost its host, cannot start, or is being moved.
-    fn priority_step(&self, failover: PromotionState) -> Option<NextStep> {
+    fn priority_step(&self, failover: FailoverState) -> Option<NextStep> {
         let id = self.vm.id;
         let failed_start = self.seen.fault.as_ref().filter(|_| self.seen.step.is_some_and(Step::is_starting));
         match failed_start {
             _ if failover.is_over() => None,
-            _ if self.seen.holder_silent => Some(due_step(Side::Here, None, lost_host_remedy(self.state, id))),
+            _ if self.seen.is_host_unreachable => Some(due_step(Side::Here, None, lost_host_remedy(self.state, id))),
             Some(fault) if fault.code == codes::RUN_LOST => {
                 Some(due_step(Side::Here, None, lost_images_remedy(self.state, id)))
             }
@@ -311,23 +311,23 @@ impl StepAdvisor<'_> {
         }
     }
 
-    fn failed_over_step(&self, branch: bool, state: PromotionState) -> NextStep {
+    fn failed_over_step(&self, branch: bool, state: FailoverState) -> NextStep {
         match state {
-            PromotionState::Running if self.seen.step.is_some_and(Step::is_starting) => {
+            FailoverState::Running if self.seen.step.is_some_and(Step::is_starting) => {
                 with_alternatives(waiting_step("the VM is starting at this site".to_owned()), [Action::Cancel])
             }
-            PromotionState::Running if branch => {
+            FailoverState::Running if branch => {
                 let what = "once you have checked that the VM works, make its failover final";
                 with_alternatives(self.due_command(Side::Here, Action::Complete, what), [Action::Cancel])
             }
-            PromotionState::Running => with_alternatives(self.reversal_step(state), [Action::Cancel]),
-            PromotionState::Completed | PromotionState::Reversing => self.reversal_step(state),
-            PromotionState::Withdrawing => waiting_step(
+            FailoverState::Running => with_alternatives(self.reversal_step(state), [Action::Cancel]),
+            FailoverState::Completed | FailoverState::Reversing => self.reversal_step(state),
+            FailoverState::Withdrawing => waiting_step(
                 "the VM is being stopped, and what it wrote at this site is kept as a branch (a saved \
                      version of its disks)"
                     .to_owned(),
             ),
-            PromotionState::Abandoning => waiting_step(
+            FailoverState::Abandoning => waiting_step(
                 "the VM is being stopped, and what it wrote at this site is kept as a branch (a saved \
                      version of its disks)"
                     .to_owned(),
@@ -335,8 +335,8 @@ impl StepAdvisor<'_> {
         }
     }
 
-    fn reversal_step(&self, state: PromotionState) -> NextStep {
-        let (peer, is_reversing) = (self.peer, state == PromotionState::Reversing);
+    fn reversal_step(&self, state: FailoverState) -> NextStep {
+        let (peer, is_reversing) = (self.peer, state == FailoverState::Reversing);
         match &self.seen.reversal {
             ReversalStatus::Open if is_reversing => waiting_step(match self.seen.verified_percent {
                 Some(percent) => {
@@ -358,7 +358,7 @@ impl StepAdvisor<'_> {
                 let mut sentence = format!(
                     "{peer} does not answer; once that site is back, run `landfall status` to see the next step"
                 );
-                if state == PromotionState::Completed {
+                if state == FailoverState::Completed {
                     let vm = vm_argument(self.state, self.vm);
                     sentence += &format!("; if that site is permanently lost, run `landfall vm disable {vm}`");
                 }

@@ -41,11 +41,10 @@ pub fn lost_images_remedy(state: &State, vm: VmId) -> String {
 /// Returns instructions for continuing from the newest surviving data of the failed-over `vm`.
 fn newest_data_remedy(state: &State, vm: VmId) -> String {
     let host = host_name(state, vm);
-    if state.vm(vm).failover().is_some_and(|promotion| promotion.state.is_over()) {
+    if state.vm(vm).failover().is_some_and(|failover| failover.state.is_over()) {
         return force_cancel_remedy(vm);
     }
-    let second =
-        state.vm(vm).replica().and_then(|replica| replica.in_sync.iter().find(|copy| **copy != replica.holder));
+    let second = state.vm(vm).replica().and_then(|replica| replica.in_sync.iter().find(|copy| **copy != replica.host));
     let source = match second.and_then(|second| state.cluster.members.get(second)) {
         Some(second) => format!("its newest recovery point on {}", second.node),
         None => "the newest recovery point on any remaining host".to_owned(),
@@ -67,6 +66,6 @@ pub fn describe_restart(state: &State, vm: VmId) -> Option<String> {
 }
 
 fn host_name(state: &State, vm: VmId) -> &str {
-    let member = state.vm(vm).failover().and_then(|promotion| state.cluster.members.get(&promotion.holder));
+    let member = state.vm(vm).failover().and_then(|failover| state.cluster.members.get(&failover.host));
     member.map_or("the VM's host", |member| member.node.as_str())
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use landfall_api::shapes::next::Phase as Shown;
 use landfall_api::shapes::vm::{Health, ReplicationState};
-use landfall_proto::message::control::RunFigures;
+use landfall_proto::message::control::InstanceFigures;
 use landfall_proto::model::Command;
 
 use super::*;
@@ -46,7 +46,7 @@ fn reachable() -> Vec<Sites> {
         for at in 0..2 {
             // `resolve` needs two branches, or a right that is unknown.
             let vm = sites.states[at].vm(VM);
-            let is_branch = vm.failover().is_some_and(|promotion| promotion.order.is_none());
+            let is_branch = vm.failover().is_some_and(|failover| failover.order.is_none());
             let can_resolve = is_branch || vm.rival().is_some() || vm.unknown_right().is_some();
             let verbs = VERBS.into_iter().filter(|verb| can_resolve || verb.request().unwrap().1.is_none());
             // Test failovers combined with a recovery would double the time without covering more code.
@@ -264,7 +264,8 @@ fn failed_over_vm_is_critical_if_stopped_or_host_is_unreachable() {
     let away = &Sites::new().after(1, Action::Unplanned).states[1];
     let shown =
         |run, replication| build_view(away, &away.vm(VM), &Reports { run, ..Reports::default() }, replication).verdict;
-    let run = |step: Step, fault| Some(RunFigures { step: step.word().to_owned(), fault, ..RunFigures::default() });
+    let run =
+        |step: Step, fault| Some(InstanceFigures { step: step.word().to_owned(), fault, ..InstanceFigures::default() });
     assert_eq!(shown(run(Step::Running, None), healthy_verdict()).health, Health::Warning);
     let stopped = shown(run(Step::Stopped, None), healthy_verdict()).details.remove(0);
     assert_eq!((stopped.code.as_str(), stopped.severity), ("failed_over_stopped", Health::Critical));

@@ -3,7 +3,7 @@
 use landfall_api::shapes::next::{Action, Need, NextStep};
 use landfall_api::shapes::third_site::{HopRole, HopState, VmHops};
 use landfall_api::shapes::values::Step;
-use landfall_proto::model::{PromotionState, Side};
+use landfall_proto::model::{FailoverState, Side};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
 
@@ -21,7 +21,7 @@ pub(in crate::vms) fn third_site_step(state: &State, vm: &VmRecord<'_>, seen: &O
         Phase::FailedOver { state: failover, .. } => {
             let step = advisor.three_way_choice(hops).or_else(|| outdated_data_step(hops));
             let step = step.or_else(|| advisor.choice_before_failback()).or_else(|| advisor.forwarded_outage(hops))?;
-            Some(with_alternatives(step, (failover == PromotionState::Running).then_some(Action::Cancel)))
+            Some(with_alternatives(step, (failover == FailoverState::Running).then_some(Action::Cancel)))
         }
         Phase::Receiving if hops.role != HopRole::Home => {
             outdated_data_step(hops).or_else(|| advisor.other_replica_step(hops))

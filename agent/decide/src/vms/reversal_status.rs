@@ -1,7 +1,7 @@
 //! Classifies the answer of the site that a VM has left, when it is asked whether it would store the VM's replica.
 
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionState;
+use landfall_proto::model::FailoverState;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
@@ -39,7 +39,7 @@ impl ReversalStatus {
     /// Returns true if the next step of `vm` depends on whether replication can be reversed.
     pub fn is_relevant(vm: &VmRecord<'_>) -> bool {
         match vm.phase() {
-            Phase::FailedOver { branch, state: PromotionState::Running } => !branch,
+            Phase::FailedOver { branch, state: FailoverState::Running } => !branch,
             Phase::FailedOver { state, .. } => !state.is_over(),
             _ => false,
         }

@@ -4,8 +4,8 @@ use landfall_api::shapes::next::Action;
 use landfall_proto::id::{Fingerprint, Position, Root, UnixMillis, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{
-    AuthorizationEntry, CaLine, Command, DepartureState, DiskSpec, FailoverStep, Found, Frequency, HandOff, Launch,
-    Member, Outcome, Peer, PointName, PromotionId, PromotionState, Proposal, Rival, Side, Timing, VmSpec,
+    AuthorizationEntry, CaLine, Command, DepartureState, DiskSpec, FailoverId, FailoverState, FailoverStep, Found,
+    Frequency, HandOff, Launch, Member, Outcome, Peer, PointName, Proposal, Rival, Side, Timing, VmSpec,
 };
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
@@ -36,7 +36,7 @@ pub fn founded(site: &str) -> State {
     let changes = [("replication_enabled".to_owned(), Some("true".to_owned()))].into();
     let mut state = State::default();
     let enable = Command::Set { changes, expect: None, by: "root".into() };
-    for command in [Command::Found(Box::new(found)), Command::Claim(Found::FOUNDER), enable] {
+    for command in [Command::Found(Box::new(found)), Command::Lead(Found::FOUNDER), enable] {
         commit(&mut state, command).unwrap();
     }
     state
@@ -91,7 +91,7 @@ impl Sites {
         let place = Command::Place {
             vm: vm.clone(),
             primary: name("home.test"),
-            holder: Found::FOUNDER,
+            host: Found::FOUNDER,
             frequency,
             recovery_points,
             instead_of: None,
@@ -122,7 +122,7 @@ impl Sites {
         let ((verb, keep), cap) = (action.request().unwrap(), self.states[at].cap().unwrap());
         let right = self.states[1 - at].vm(self.vm).right_for(cap);
         let choice =
-            FailoverParams { point: Some(POINT), right, ..FailoverParams::new(PromotionId(self.ids + 1), keep, false) };
+            FailoverParams { point: Some(POINT), right, ..FailoverParams::new(FailoverId(self.ids + 1), keep, false) };
         let vm = self.states[at].vm(self.vm);
         verb::failover_step(&vm, vm.replica(), verb, &choice)
     }
@@ -144,8 +144,8 @@ impl Sites {
     }
 
     pub fn rival(&self, at: usize) -> Rival {
-        let promotion = self.states[at].vm(self.vm).failover().unwrap();
-        Rival::new(self.states[at].cap().unwrap(), promotion.id, promotion.parent, POINT)
+        let failover = self.states[at].vm(self.vm).failover().unwrap();
+        Rival::new(self.states[at].cap().unwrap(), failover.id, failover.parent, POINT)
     }
 
     /// Returns the other site's objections to a reversal at `at`. An old copy runs until it has yielded.
@@ -169,7 +169,7 @@ impl Sites {
         let mut moves = Vec::new();
         if let Some(primary) = vm.primary().filter(|primary| primary.sender.is_none()) {
             let (mut next, epoch) = (self.clone(), primary.sender_epoch);
-            let claim = Command::ClaimSender { vm: self.vm, member: Found::FOUNDER, epoch, down: false };
+            let claim = Command::AcquireSender { vm: self.vm, member: Found::FOUNDER, epoch, down: false };
             moves.push(commit(&mut next.states[at], claim).ok().map(|_| next));
         }
         if let Some(departure) = vm.departure() {
@@ -211,14 +211,14 @@ impl Sites {
         use FailoverStep::*;
         let (there, vm, from) = (1 - at, self.states[at].vm(self.vm), self.states[at].cap().unwrap().clone());
         let mut moves = vec![vm.returning().and_then(|back| self.with(at, Returned { id: back.id }))];
-        if let Some(promotion) = vm.failover() {
-            let (id, parent, branch) = (promotion.id, promotion.parent, promotion.order.is_none());
-            if promotion.state.is_over() {
+        if let Some(failover) = vm.failover() {
+            let (id, parent, branch) = (failover.id, failover.parent, failover.order.is_none());
+            if failover.state.is_over() {
                 moves.push(self.with(at, Withdrawn { id }));
             } else if branch {
                 moves.push(self.with(there, Branch(Box::new(self.rival(at)))));
             }
-            if promotion.state == PromotionState::Reversing {
+            if failover.state == FailoverState::Reversing {
                 let back = landfall_proto::model::Return { id, point: POINT, branch };
                 let kept = self.with(there, Return { back, parent, from: from.clone() });
                 moves.push(kept.as_ref().and_then(|kept| kept.with(at, Reversed { id })));
@@ -256,14 +256,14 @@ impl Sites {
         let survivor = Survivor { member: Found::FOUNDER, points: [self.vm].into(), at: UnixMillis(1) };
         let index = (next.states[at].applied.number() & 0xffff) + 1;
         next.states[at].begin_next_incarnation(index, &survivor).unwrap();
-        commit(&mut next.states[at], Command::Claim(Found::FOUNDER)).unwrap();
+        commit(&mut next.states[at], Command::Lead(Found::FOUNDER)).unwrap();
         next
     }
 
     /// The rows of both sites, with ids numbered by their first appearance.
     pub fn key(&self) -> String {
         let mut ids = Vec::new();
-        let mut number = |id: PromotionId| {
+        let mut number = |id: FailoverId| {
             ids.push(id);
             ids.iter().position(|known| *known == id)
         };

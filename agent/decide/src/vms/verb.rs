@@ -5,8 +5,8 @@ use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{
-    Command, FailbackStep, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, PromotionId, PromotionState,
-    Replica, Right, Side, SiteChange, StayChange, StayStep,
+    Command, FailbackStep, FailoverId, FailoverState, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, Replica,
+    Right, Side, SiteChange, StayChange, StayStep,
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -26,7 +26,7 @@ pub fn stay_command(vm: VmId, step: StayStep) -> Command {
 
 /// Returns the command that commits a `change` of the failed-over `vm`, provided that `run` still identifies its
 /// running instance.
-pub fn change_command(vm: VmId, run: PromotionId, change: StayChange) -> Command {
+pub fn change_command(vm: VmId, run: FailoverId, change: StayChange) -> Command {
     stay_command(vm, StayStep::Change(run, change))
 }
 
@@ -34,7 +34,7 @@ pub fn change_command(vm: VmId, run: PromotionId, change: StayChange) -> Command
 #[derive(Clone, Debug)]
 pub struct FailoverParams {
     /// The ID to use if the step starts a new failover.
-    pub new_id: PromotionId,
+    pub new_id: FailoverId,
     /// The recovery point to start from.
     pub point: Option<PointName>,
     /// The data that an unplanned failover loses.
@@ -51,7 +51,7 @@ pub struct FailoverParams {
 
 impl FailoverParams {
     /// Creates parameters with no recovery point or loss estimate.
-    pub fn new(new_id: PromotionId, keep: Option<Side>, force: bool) -> Self {
+    pub fn new(new_id: FailoverId, keep: Option<Side>, force: bool) -> Self {
         Self { new_id, point: None, loss: Loss::default(), if_died: None, keep, force, right: Right::Unknown }
     }
 }
@@ -74,7 +74,7 @@ pub fn no_replica_error(vm: VmId) -> Refusal {
 pub fn newer_data_error(state: &State, vm: VmId, wanted: u64) -> Refusal {
     let failover_command = format!("`landfall failover unplanned {vm} --point {wanted} --force`");
     let remedy = match state.vm(vm).failover() {
-        Some(promotion) if promotion.state == PromotionState::Running => {
+        Some(failover) if failover.state == FailoverState::Running => {
             format!("run `landfall failover cancel {vm} --wait`, then {failover_command}")
         }
         _ => format!("run {failover_command} to stop the VM and restart it from that time"),
@@ -101,7 +101,7 @@ pub fn failover_step(
     params: &FailoverParams,
 ) -> Result<FailoverStep, Refusal> {
     let FailoverParams { new_id: id, loss, right, .. } = *params;
-    let promotion = || vm.failover().map(|promotion| promotion.id).ok_or_else(|| no_failover_error(vm.id));
+    let failover = || vm.failover().map(|failover| failover.id).ok_or_else(|| no_failover_error(vm.id));
     let start_point = || -> Result<(Epoch, PointName), Refusal> {
         let epoch = replica.ok_or_else(|| no_replica_error(vm.id))?.epoch;
         Ok((epoch, params.point.ok_or_else(|| Refusal::not_found("point", "newest"))?))
@@ -112,14 +112,14 @@ pub fn failover_step(
         FailoverAction::Planned => FailoverStep::Depart { id },
         FailoverAction::Unplanned => {
             let (epoch, point) = start_point()?;
-            FailoverStep::Promote { epoch, id, point, loss, if_died: Since(params.if_died) }
+            FailoverStep::Unplanned { epoch, id, point, loss, if_died: Since(params.if_died) }
         }
-        FailoverAction::Complete => FailoverStep::Complete { id: promotion()? },
-        FailoverAction::Reverse => FailoverStep::Reverse { id: promotion()? },
+        FailoverAction::Complete => FailoverStep::Complete { id: failover()? },
+        FailoverAction::Reverse => FailoverStep::Reverse { id: failover()? },
         FailoverAction::Cancel => match vm.departure() {
             Some(departure) => FailoverStep::Recall { id: departure.id },
-            None if params.force => FailoverStep::GiveUp { id: promotion()? },
-            None => FailoverStep::Withdraw { id: promotion()? },
+            None if params.force => FailoverStep::GiveUp { id: failover()? },
+            None => FailoverStep::Withdraw { id: failover()? },
         },
         FailoverAction::Resolve => match (params.keep, vm.rival()) {
             (None, _) => return Err(missing_keep_error()),
@@ -127,9 +127,9 @@ pub fn failover_step(
                 FailoverStep::Decide { keep, right, begin: start_point().ok() }
             }
             (Some(keep), Some(rival)) => FailoverStep::Resolve { id: rival.id, keep },
-            (Some(Side::There), None) => FailoverStep::Abandon { id: promotion()?, decided_there: false },
+            (Some(Side::There), None) => FailoverStep::Abandon { id: failover()?, decided_there: false },
             // The other site gives up its version, so nothing changes at this site.
-            (Some(Side::Here), None) => FailoverStep::Start { id: promotion()? },
+            (Some(Side::Here), None) => FailoverStep::Start { id: failover()? },
         },
         FailoverAction::Discard => return Err(no_failover_error(vm.id)),
     })

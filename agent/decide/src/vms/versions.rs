@@ -19,8 +19,8 @@ const UNREPORTED_MILLIS: u64 = 10_000;
 /// has no version of it. Call this only if the VM is known to have been failed over.
 pub fn failover_time(state: &State, vm: VmId, now: UnixMillis) -> Option<FailoverTime> {
     let record = state.vm(vm);
-    if let Some(promotion) = record.failover() {
-        return Some(FailoverTime::At(promotion.started_at));
+    if let Some(failover) = record.failover() {
+        return Some(FailoverTime::At(failover.started_at));
     }
     let reported = state.vm(vm).failed_over_at().map(FailoverTime::At);
     let has_yielded = record.rival().is_some_and(|rival| rival.yielded);

@@ -7,8 +7,8 @@ use landfall_api::shapes::values::Step;
 use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::message::control::RunFigures;
-use landfall_proto::model::{DepartureState, PromotionState, Side};
+use landfall_proto::message::control::InstanceFigures;
+use landfall_proto::model::{DepartureState, FailoverState, Side};
 use landfall_store::State;
 use landfall_store::state::{LastImages, Phase, VmRecord};
 
@@ -37,7 +37,7 @@ pub struct Reports {
     /// The inputs for the next step. [`build_view`] fills in those that follow from the other fields.
     pub seen: Observed,
     /// The report of the node that carries out the VM's failover, or `None` if that node is idle or unreachable.
-    pub run: Option<RunFigures>,
+    pub run: Option<InstanceFigures>,
     /// When the other site became unreachable, if it is.
     pub silent_since: Option<UnixMillis>,
     /// At the replica site: the age in seconds of the newest usable point, and the loss if the primary site has died.
@@ -98,7 +98,7 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
         peer_silent: reports.silent_since.is_some(),
         step: reports.run.as_ref().and_then(|run| Step::of(&run.step)),
         fault: reports.run.as_ref().and_then(|run| run.fault.clone()),
-        holder_silent: verdict.details.iter().any(|detail| detail.code == codes::HOLDER_SILENT),
+        is_host_unreachable: verdict.details.iter().any(|detail| detail.code == codes::HOLDER_SILENT),
         ..reports.seen.clone()
     };
     let next = next_step(state, vm, &seen);
@@ -153,7 +153,7 @@ fn phase(vm: &VmRecord<'_>, seen: &Observed) -> next::Phase {
         Phase::Branched { yielded: true, .. } | Phase::Leaving(DepartureState::Departed(_)) => next::Phase::Left,
         Phase::Branched { .. } => next::Phase::Branched,
         Phase::Leaving(_) => next::Phase::Leaving,
-        Phase::FailedOver { state: PromotionState::Reversing, .. } => next::Phase::Reversing,
+        Phase::FailedOver { state: FailoverState::Reversing, .. } => next::Phase::Reversing,
         Phase::FailedOver { state, .. } if state.is_over() => next::Phase::Cancelling,
         Phase::FailedOver { .. } => next::Phase::FailedOver,
         Phase::Returning => next::Phase::Returning,
@@ -165,15 +165,15 @@ fn phase(vm: &VmRecord<'_>, seen: &Observed) -> next::Phase {
 }
 
 /// Returns the step name for `failover status`. The node's report is used unless the committed step is definitive.
-pub fn step_name<'a>(vm: &VmRecord<'_>, run: Option<&'a RunFigures>) -> &'a str {
+pub fn step_name<'a>(vm: &VmRecord<'_>, run: Option<&'a InstanceFigures>) -> &'a str {
     let (committed, is_final) = match (vm.failover(), vm.departure(), vm.rival()) {
         _ if vm.is_right_unknown() => (Step::Unknown, true),
-        (Some(promotion), ..) => match promotion.state {
-            PromotionState::Running => (Step::Preparing, false),
-            PromotionState::Withdrawing => (Step::Stopping, false),
-            PromotionState::Abandoning => (Step::Abandoning, false),
-            PromotionState::Completed => (Step::Completed, true),
-            PromotionState::Reversing => (Step::Reversing, true),
+        (Some(failover), ..) => match failover.state {
+            FailoverState::Running => (Step::Preparing, false),
+            FailoverState::Withdrawing => (Step::Stopping, false),
+            FailoverState::Abandoning => (Step::Abandoning, false),
+            FailoverState::Completed => (Step::Completed, true),
+            FailoverState::Reversing => (Step::Reversing, true),
         },
         (_, Some(departure), _) => match departure.state {
             DepartureState::Preparing => (Step::Stopping, false),

@@ -1,6 +1,6 @@
 //! Inspects a folder that another installation wrote, before it is imported, and then claims it.
 //!
-//! Such a folder is untrusted (R14): nothing in it may lead to a file outside it. Only [`claim_folder`] and
+//! Such a folder is untrusted (R14): nothing in it may lead to a file outside it. Only [`take_folder`] and
 //! [`disown_start`] write. All functions perform blocking I/O.
 
 use std::fs;
@@ -8,12 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use landfall_proto::id::{Epoch, UnixMillis};
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
 
+use super::branches::instance::{
+    IMAGES_FOLDER, STARTED_FILE, instance_name, list_files, list_instances, read_base_point,
+};
 use super::branches::own_disks::read_own_disks;
-use super::branches::run::{IMAGES_FOLDER, STARTED_FILE, list_files, list_runs, read_base_point, run_name};
 use super::damage::overwritten::read_marked;
 use super::failovers::old_images::RECORD_FILE;
 use super::layout::{LOCK, Layout, MANIFEST, is_plain};
@@ -28,9 +30,9 @@ const DEPTH_MAX: usize = 8;
 
 /// The images of a failover in a replica's folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredRun {
+pub struct StoredInstance {
     /// The run's ID.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// The point that backs the images, or `None` if they are raw copies.
     pub base: Option<u64>,
     /// When the VM was last started from them.
@@ -42,15 +44,15 @@ pub struct StoredRun {
 }
 
 /// Returns the failovers that have images in `folder`, the last one started last.
-pub fn stored_runs(folder: &Path) -> Result<Vec<StoredRun>, Refusal> {
+pub fn stored_instances(folder: &Path) -> Result<Vec<StoredInstance>, Refusal> {
     let mut runs = Vec::new();
-    for (id, _) in list_runs(folder)?.into_iter().filter(|(_, is_test)| !is_test) {
-        let run = folder.join(run_name(id, false));
+    for (id, _) in list_instances(folder)?.into_iter().filter(|(_, is_test)| !is_test) {
+        let run = folder.join(instance_name(id, false));
         let started = fs::metadata(run.join(STARTED_FILE)).and_then(|started| started.modified()).ok();
         let started = started.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
         let images = list_files(&run.join(IMAGES_FOLDER))?;
         let uses_own_disks = read_own_disks(&run)?.is_some_and(|own| !own.disks.is_empty() || !own.new.is_empty());
-        runs.push(StoredRun {
+        runs.push(StoredInstance {
             id,
             base: read_base_point(&run)?,
             started_at: started.map(|at| UnixMillis(at.as_millis() as u64)),
@@ -155,14 +157,14 @@ fn check_references(root: &Path, image: &Path) -> Result<(), Refusal> {
 
 /// Records that the VM of `run`, if it has started, did so in no boot of this host. It then starts as after a reboot,
 /// even if only Landfall's state was lost.
-pub fn disown_start(folder: &Path, run: PromotionId) -> Result<(), Refusal> {
-    let started = folder.join(run_name(run, false)).join(STARTED_FILE);
+pub fn disown_start(folder: &Path, run: FailoverId) -> Result<(), Refusal> {
+    let started = folder.join(instance_name(run, false)).join(STARTED_FILE);
     if started.exists() { durable::replace(&started, b"imported") } else { Ok(()) }
 }
 
 /// Makes an imported `folder` usable by this installation, whose replica is at `epoch`. Idempotent. The folder's store
 /// must be closed.
-pub fn claim_folder(folder: &Path, epoch: Epoch) -> Result<(), Refusal> {
+pub fn take_folder(folder: &Path, epoch: Epoch) -> Result<(), Refusal> {
     let path = folder.join(MANIFEST);
     if !path.exists() {
         return Ok(());

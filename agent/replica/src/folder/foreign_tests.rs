@@ -5,15 +5,15 @@ use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::Epoch;
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::model::{FailoverId, PointName};
 
-use super::foreign::{check_foreign_folder, claim_folder, stored_runs};
+use super::foreign::{check_foreign_folder, stored_instances, take_folder};
 use super::record_tests::make_fifo;
 use super::test_primary::{Primary, VM, check_points, epochs, listed, setup};
 use super::{Epochs, Manifest, ReplicaStore};
 use crate::image::qcow2::be32;
 
-const RUN: PromotionId = PromotionId(7);
+const RUN: FailoverId = FailoverId(7);
 
 /// A closed replica with two points, and a started failover from the first.
 struct Folder {
@@ -30,7 +30,7 @@ impl Folder {
     fn new() -> Self {
         let (outside, primary, mut store) = setup(&[102_400], 2);
         let point = store.manifest().point(1).unwrap().clone();
-        let run = store.begin_run(RUN, PointName { sequence: 1, root: point.root }, false).unwrap();
+        let run = store.begin_instance(RUN, PointName { sequence: 1, root: point.root }, false).unwrap();
         run.make(&|_| false, &mut |_| Ok(())).unwrap();
         run.record_start("boot").unwrap();
         let overlay = run.image(&point.disks[0].target, false);
@@ -76,7 +76,7 @@ fn imported_replica_folder_with_failover_and_preserved_vm_version_is_accepted_at
     let folder = Folder::new();
     let mut store = ReplicaStore::open(&folder.path, VM).unwrap();
     let root = store.manifest().point(2).unwrap().root;
-    store.hold_point(PromotionId(8), PointName { sequence: 2, root }).unwrap();
+    store.hold_point(FailoverId(8), PointName { sequence: 2, root }).unwrap();
     drop(store);
     let moved = folder.outside.path().join("moved");
     fs::rename(&folder.path, &moved).unwrap();
@@ -88,12 +88,12 @@ fn replica_folder_lists_failovers_that_have_disk_images_and_omits_test_failovers
     let folder = Folder::new();
     let mut store = ReplicaStore::open(&folder.path, VM).unwrap();
     let point = PointName { sequence: 2, root: store.manifest().point(2).unwrap().root };
-    store.begin_run(PromotionId(8), point, true).unwrap().make(&|_| false, &mut |_| Ok(())).unwrap();
-    store.begin_run(PromotionId(9), point, false).unwrap();
-    store.begin_run(PromotionId(10), point, false).unwrap().make(&|_| false, &mut |_| Ok(())).unwrap();
-    let runs = stored_runs(&folder.path).unwrap();
+    store.begin_instance(FailoverId(8), point, true).unwrap().make(&|_| false, &mut |_| Ok(())).unwrap();
+    store.begin_instance(FailoverId(9), point, false).unwrap();
+    store.begin_instance(FailoverId(10), point, false).unwrap().make(&|_| false, &mut |_| Ok(())).unwrap();
+    let runs = stored_instances(&folder.path).unwrap();
     let found = Vec::from_iter(runs.iter().map(|run| (run.id, run.base, run.started_at.is_some())));
-    assert_eq!(found, [(PromotionId(10), Some(2), false), (RUN, Some(1), true)]);
+    assert_eq!(found, [(FailoverId(10), Some(2), false), (RUN, Some(1), true)]);
     assert_eq!(runs[1].images, ["vda.qcow2"]);
 }
 
@@ -179,7 +179,7 @@ fn replica_folder_that_is_in_use_cannot_be_imported() {
     let folder = Folder::new();
     let store = ReplicaStore::open(&folder.path, VM).unwrap();
     assert_eq!(folder.refusal().as_deref(), Some("replica_in_use"));
-    assert_eq!(claim_folder(&folder.path, Epoch::from_number(3)).unwrap_err().code, "replica_in_use");
+    assert_eq!(take_folder(&folder.path, Epoch::from_number(3)).unwrap_err().code, "replica_in_use");
     drop(store);
     assert_eq!(folder.refusal(), None);
 }
@@ -193,7 +193,7 @@ fn importing_replica_folder_lowers_fencing_epoch_forgets_original_image_paths_an
     assert!(manifest().epoch > epoch);
     fs::write(folder.path.join("old-images"), "{}").unwrap();
     for claimed in [epoch, epoch, Epoch::from_number(20)] {
-        claim_folder(&folder.path, claimed).unwrap();
+        take_folder(&folder.path, claimed).unwrap();
         assert_eq!(manifest(), expected);
         assert!(!folder.path.join("old-images").exists());
     }
@@ -206,7 +206,7 @@ fn importing_replica_folder_lowers_fencing_epoch_forgets_original_image_paths_an
 #[test]
 fn importing_a_replica_folder_without_manifest_writes_nothing() {
     let empty = tempfile::tempdir().unwrap();
-    claim_folder(empty.path(), Epoch::from_number(3)).unwrap();
+    take_folder(empty.path(), Epoch::from_number(3)).unwrap();
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 }
 
@@ -243,7 +243,7 @@ fn imported_replica_with_vmdk_backing_format_is_refused() {
 #[test]
 fn failover_images_count_as_outdated_until_their_external_snapshot_is_block_committed() {
     let folder = Folder::new();
-    let is_superseded = || stored_runs(&folder.path).unwrap()[0].is_superseded;
+    let is_superseded = || stored_instances(&folder.path).unwrap()[0].is_superseded;
     assert!(!is_superseded());
     let snapshot = folder.overlay.with_extension("s1");
     fs::copy(&folder.overlay, &snapshot).unwrap();

@@ -17,10 +17,10 @@
 //!   tails                           where a change set of an initial replication writes straight into the bases
 //!   proofs                          verification results and file stamps
 //!   sweep                           the progress of the background scrub
-//!   run-<id>/                       the writable images of a failed-over VM (`run`); `test-<id>/` for a test
+//!   run-<id>/                       the writable images of a failed-over VM (`instance`); `test-<id>/` for a test
 //!   branch-<id>/                    a saved version of the VM's disks (`branch`)
 //!   old-images                      the record of the images that the VM left on this host (`old_images`)
-//!   <point>.ticks, <point>.logs/    the rewind journal: the change sets that followed a point (`trail`)
+//!   <point>.ticks, <point>.logs/    the rewind journal: the change sets that followed a point (`journal`)
 //!   staged.log                      a change set that is being staged or is fully staged
 //!   applying.log                    a change set that is being applied
 //!   moving                          marks the copy of a move to another storage location, until it is committed
@@ -59,7 +59,7 @@
 //! | `branches` | `Branches` | runs and branches, how they end, and the pins on their points |
 //! | `intake` | `Intake` | the session, the change set in flight, and the indexes |
 //! | `damage` | `Verifier` | verification results, file stamps and the scrub |
-//! | `trail` | `Journal` | the rewind journal |
+//! | `journal` | `Recorder` | the rewind journal |
 //! | `core` | `Core` | the folder, its lock, the manifest and the parts |
 //! | `reading` | | exports and compares points |
 //! | `chains` | | the qcow2 files of the points |
@@ -79,6 +79,7 @@ pub mod foreign;
 mod forwarded;
 pub mod identity;
 mod intake;
+pub mod journal;
 pub mod layout;
 pub mod leftover;
 pub mod manifest;
@@ -94,7 +95,6 @@ mod replacement;
 pub mod retention;
 mod rewind;
 pub mod store;
-pub mod trail;
 mod verifying;
 
 #[cfg(test)]
@@ -116,9 +116,9 @@ mod record_tests;
 #[cfg(test)]
 pub(crate) mod test_primary;
 
+pub use branches::instance::{InstanceDir, NetworkPlaces};
 pub use branches::removal;
-pub use branches::run::{NetworkPlaces, RunFolder};
-pub use branches::{branch, closing, run};
+pub use branches::{branch, closing, instance};
 pub use chains::fold_counter;
 pub use chains::{base, chain};
 pub use copying::alike::Similar;

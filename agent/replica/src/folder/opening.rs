@@ -7,18 +7,18 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::Class;
 
-use super::branches::{Branches, branch, run};
+use super::branches::{Branches, branch, instance};
 use super::core::Core;
 use super::damage::Verifier;
 use super::identity::FolderIdentity;
 use super::intake::direct::DirectWrites;
 use super::intake::{Intake, Staging};
+use super::journal::recording::{Recorder, reconcile_journal};
 use super::layout::APPLYING;
 use super::merging::MergeQueue;
 use super::open_check::{check_acknowledged, list_folder, make_folder};
 use super::pins::{Nothing, Wants};
 use super::store::ReplicaStore;
-use super::trail::recording::{Journal, reconcile_journal};
 use super::{leftover, manifest, replacement};
 use crate::codes;
 use crate::image::change_set::ChangeSetReader;
@@ -43,7 +43,7 @@ impl ReplicaStore {
             branches: Branches::default(),
             verifier: Verifier::load(core.layout())?,
             merge_queue: MergeQueue::default(),
-            journal: Journal::default(),
+            recorder: Recorder::default(),
             core,
         };
         store.recover()?;
@@ -65,7 +65,7 @@ impl ReplicaStore {
             }
         }
         // Load runs before retention: a run may need a point that has otherwise expired.
-        self.branches.runs = run::load_runs(&self.core.shared)?;
+        self.branches.runs = instance::load_instances(&self.core.shared)?;
         self.branches.saved = branch::load_branches(&self.core.shared)?;
         reconcile_journal(&self.core)?;
         Staging::resume_commit(&layout, &self.core.manifest)?;

@@ -127,7 +127,7 @@ struct PinState {
     /// How many branches are based on each point.
     bases: BTreeMap<u64, u32>,
     /// The base point of each segment of the rewind journal.
-    trail_bases: Vec<u64>,
+    journal_bases: Vec<u64>,
     /// Whether a rewind point is being replayed.
     is_replaying: bool,
     /// The number of replica copies that are reading the raw files.
@@ -171,10 +171,10 @@ impl Shared {
     pub(super) fn holds(&self, sequence: u64) -> Vec<Hold> {
         let mut holds = self.policy.holds(sequence);
         holds.retain(|hold| !(hold.reason.is_use() && planted::is(Bug::WantedPointGoes)));
-        let begins_leg = self.lock_state().trail_bases.contains(&sequence);
+        let begins_segment = self.lock_state().journal_bases.contains(&sequence);
         holds.extend(self.is_open(sequence).then_some(HoldReason::Read.undated()));
         holds.extend(self.is_branch_base(sequence).then_some(HoldReason::Branch.undated()));
-        holds.extend(begins_leg.then_some(HoldReason::Trail.undated()));
+        holds.extend(begins_segment.then_some(HoldReason::Journal.undated()));
         holds
     }
 
@@ -227,12 +227,12 @@ impl Shared {
         self.lock_state().copies > 0
     }
 
-    pub(super) fn has_trail(&self) -> bool {
-        !self.lock_state().trail_bases.is_empty()
+    pub(super) fn has_journal(&self) -> bool {
+        !self.lock_state().journal_bases.is_empty()
     }
 
-    pub(super) fn set_trail_bases(&self, bases: Vec<u64>) {
-        self.lock_state().trail_bases = bases;
+    pub(super) fn set_journal_bases(&self, bases: Vec<u64>) {
+        self.lock_state().journal_bases = bases;
     }
 
     pub(super) fn is_replaying(&self) -> bool {

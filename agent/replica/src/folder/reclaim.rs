@@ -12,12 +12,12 @@ use super::chains::chain::chain;
 use super::chains::fold_counter::FoldCounter;
 use super::chains::job::merge_bytes;
 use super::core::Core;
+use super::journal::Journal;
 use super::layout::Layout;
 use super::leftover::manifest_of;
 use super::manifest::{PointEntry, RECOVERY_POINTS_MAX};
 use super::merging::scheduler::Merges;
 use super::store::ReplicaStore;
-use super::trail::Trail;
 use crate::codes;
 
 /// Maximum bytes folded to free space before a failover: a few seconds of work for a hard disk.
@@ -36,8 +36,8 @@ pub fn expire_points(store: &mut ReplicaStore) -> Result<(), Refusal> {
 /// oldest retained point. `is_held` tells whether the site retains a point. Does not need an open store.
 pub fn mergeable_bytes(folder: &Path, vm: VmId, is_held: impl Fn(u64) -> bool) -> u64 {
     let Some(manifest) = manifest_of(folder, vm) else { return 0 };
-    let Ok(trail) = Trail::of(folder) else { return 0 };
-    let bases: BTreeSet<u64> = trail.legs.iter().map(|leg| leg.base).collect();
+    let Ok(journal) = Journal::of(folder) else { return 0 };
+    let bases: BTreeSet<u64> = journal.segments.iter().map(|segment| segment.base).collect();
     let (held, others): (Vec<_>, Vec<_>) =
         manifest.points.iter().partition(|point| bases.contains(&point.sequence) || is_held(point.sequence));
     let hourly = others.into_iter().rev().filter(|point| point.stays).take(manifest.recovery_points.into());
@@ -128,7 +128,7 @@ impl ReplicaStore {
         self.detect_external_changes()?;
         self.merge_queue.drop_folds();
         let mut bytes_left = FAILOVER_FOLD_BYTES_MAX;
-        while let Some(bytes) = self.merge_queue.fold_for_room(&self.core, &mut self.verifier, bytes_left)? {
+        while let Some(bytes) = self.merge_queue.fold_for_space(&self.core, &mut self.verifier, bytes_left)? {
             bytes_left = bytes_left.saturating_sub(bytes);
             self.remove_unused_files()?;
             self.verifier.record_stamps(&self.core)?;

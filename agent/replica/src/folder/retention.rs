@@ -14,6 +14,9 @@ use landfall_proto::model::{Hold, HoldReason};
 
 use super::chains::chain;
 use super::core::Core;
+use super::journal::REPLAY_INFIX;
+use super::journal::recording::reconcile_journal;
+use super::journal::replay::replayed_points;
 use super::layout::{
     LOCK, MANIFEST, filling_name, hash_log_name, index_name, is_ours, leaves_name, parse_leaves_name,
     rebuilt_leaves_name, spare_leaves_name,
@@ -21,9 +24,6 @@ use super::layout::{
 use super::manifest::PointEntry;
 use super::open_check::list_folder;
 use super::store::ReplicaStore;
-use super::trail::REPLAY_INFIX;
-use super::trail::recording::reconcile_journal;
-use super::trail::replay::replayed_points;
 use crate::image::durable;
 use crate::image::index::leaves::hashed_pages;
 
@@ -39,7 +39,7 @@ impl ReplicaStore {
         if !self.verifier.overwritten.is_empty() {
             return Ok(());
         }
-        if self.core.shared.has_trail() {
+        if self.core.shared.has_journal() {
             reconcile_journal(&self.core)?;
         }
         unlist_expired_points(&mut self.core)?;

@@ -4,9 +4,9 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::message::data::Tip;
 use landfall_proto::{Class, Refusal};
 
+use super::journal::replay::{Replay, Replayed, replayed_points};
 use super::manifest::PointEntry;
 use super::store::ReplicaStore;
-use super::trail::replay::{Replay, Replayed, replayed_points};
 use crate::codes;
 
 /// Maximum number of replayed points listed at a time, unless more are in use.
@@ -15,12 +15,12 @@ const REPLAYED_POINTS_MAX: usize = 4;
 impl ReplicaStore {
     /// Records that the change set for `tip` started to arrive at time `at`.
     pub fn date(&mut self, tip: Tip, at: UnixMillis) {
-        self.journal.arrival = Some((tip, at));
+        self.recorder.arrival = Some((tip, at));
     }
 
     /// Returns when the change set for `tip` started to arrive, if this process still knows.
     pub fn date_of(&self, tip: Tip) -> Option<UnixMillis> {
-        self.journal.date_of(tip)
+        self.recorder.date_of(tip)
     }
 
     /// Returns the listed points that have no known damage.

@@ -12,19 +12,19 @@ use super::core::Core;
 use super::damage::Verifier;
 use super::damage::proofs::Damage;
 use super::intake::Intake;
+use super::journal::Journal;
+use super::journal::recording::Recorder;
 use super::layout::Layout;
 use super::manifest::{Manifest, PointEntry};
 use super::merging::MergeQueue;
 pub use super::open_check::{check_acknowledged, make_folder};
 use super::reading::export::PinnedPoint;
-use super::trail::Trail;
-use super::trail::recording::Journal;
 
 /// The epochs that identify a replication session. Data from lower epochs is rejected (R3). Sender epochs are compared
 /// only within one cluster. The replica site's Raft state decides which cluster may send at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Epochs {
-    /// The epoch at which the holder (replica host) was assigned.
+    /// The epoch at which the replica host was assigned.
     pub assignment: Epoch,
     /// The fingerprint of the primary cluster's CA.
     pub cluster: Fingerprint,
@@ -52,7 +52,7 @@ pub struct ReplicaStore {
     pub(super) branches: Branches,
     pub(super) verifier: Verifier,
     pub(super) merge_queue: MergeQueue,
-    pub(super) journal: Journal,
+    pub(super) recorder: Recorder,
     /// Dropped last, because it holds the folder's lock.
     pub(super) core: Core,
 }
@@ -112,7 +112,7 @@ impl ReplicaStore {
     }
 
     /// Loads the replica's rewind journal.
-    pub fn trail(&self) -> Result<Trail, Refusal> {
-        Trail::of(self.folder())
+    pub fn journal(&self) -> Result<Journal, Refusal> {
+        Journal::of(self.folder())
     }
 }

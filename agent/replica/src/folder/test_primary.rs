@@ -16,7 +16,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::{Begun, Epochs, ReplicaStore};
 use crate::image::durable::faults;
-use crate::image::index::align::{Alignment, Holder};
+use crate::image::index::align::{Alignment, ReplicaHost};
 use crate::image::test_disk::MemoryDisk;
 use crate::image::tree::content_root_of;
 use crate::image::{
@@ -178,8 +178,8 @@ impl Primary {
                 indexes.find(target, &root).unwrap().unwrap()
             });
             let mut update = faults::outside(|| indexes.begin_update(target, &own)).unwrap();
-            let mut holder = StoredDisk { store: &mut *store, target };
-            let mut alignment = Alignment::new(&mut holder);
+            let mut host = StoredDisk { store: &mut *store, target };
+            let mut alignment = Alignment::new(&mut host);
             while !alignment.step(&mut update, u64::MAX).unwrap() {}
             let mut sink = |extent: Extent| {
                 extents.push(extent);
@@ -217,7 +217,7 @@ struct StoredDisk<'a> {
     target: &'a DiskTarget,
 }
 
-impl Holder for StoredDisk<'_> {
+impl ReplicaHost for StoredDisk<'_> {
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
         let answer = |asked: &Question| self.store.hashes(self.target, asked.node_bytes, asked.first, asked.count);
         questions.iter().map(answer).collect()

@@ -18,7 +18,7 @@ const MAX_REQUESTS_IN_FLIGHT: usize = 64;
 const MAX_LEAVES_IN_FLIGHT: usize = 256;
 
 /// A connection to the replica host that stores the VM's recovery points.
-pub trait Holder {
+pub trait ReplicaHost {
     /// Sends `requests` and returns one response for each. Fails if any request is refused.
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal>;
 
@@ -34,7 +34,7 @@ pub(super) fn protocol_error() -> Refusal {
 }
 
 /// Callback that receives the differing leaves in order. Returning `false` stops the comparison.
-pub(super) type LeafVisitor<'a> = &'a mut dyn FnMut(&mut dyn Holder, &[u64]) -> Result<bool, Refusal>;
+pub(super) type LeafVisitor<'a> = &'a mut dyn FnMut(&mut dyn ReplicaHost, &[u64]) -> Result<bool, Refusal>;
 
 /// A comparison of one local disk's hash index with a recovery point.
 pub(super) struct DiskComparison<'a> {
@@ -53,24 +53,24 @@ impl<'a> DiskComparison<'a> {
     }
 
     /// Passes the differing leaves to `visit`. Returns true if the end of the disk was reached.
-    pub(super) fn run(&self, holder: &mut dyn Holder, visit: LeafVisitor<'_>) -> Result<bool, Refusal> {
+    pub(super) fn run(&self, host: &mut dyn ReplicaHost, visit: LeafVisitor<'_>) -> Result<bool, Refusal> {
         let top_nodes: Vec<u64> = (0..self.index.disk_bytes().div_ceil(HASHES * SECTION_BYTES)).collect();
-        self.descend(holder, SECTION_BYTES, &top_nodes, visit)
+        self.descend(host, SECTION_BYTES, &top_nodes, visit)
     }
 
     /// Compares the children of `parents`, each of size `node_bytes`, and recurses into those that differ.
     fn descend(
         &self,
-        holder: &mut dyn Holder,
+        host: &mut dyn ReplicaHost,
         node_bytes: u64,
         parents: &[u64],
         visit: LeafVisitor<'_>,
     ) -> Result<bool, Refusal> {
         for parents in parents.chunks(MAX_REQUESTS_IN_FLIGHT) {
-            for nodes in self.differing_nodes(holder, node_bytes, parents)?.chunks(MAX_LEAVES_IN_FLIGHT) {
+            for nodes in self.differing_nodes(host, node_bytes, parents)?.chunks(MAX_LEAVES_IN_FLIGHT) {
                 let should_continue = match node_bytes {
-                    LEAF_BYTES => visit(holder, nodes)?,
-                    _ => self.descend(holder, node_bytes / HASHES, nodes, visit)?,
+                    LEAF_BYTES => visit(host, nodes)?,
+                    _ => self.descend(host, node_bytes / HASHES, nodes, visit)?,
                 };
                 if !should_continue {
                     return Ok(false);
@@ -80,12 +80,17 @@ impl<'a> DiskComparison<'a> {
         Ok(true)
     }
 
-    fn differing_nodes(&self, holder: &mut dyn Holder, node_bytes: u64, parents: &[u64]) -> Result<Vec<u64>, Refusal> {
+    fn differing_nodes(
+        &self,
+        host: &mut dyn ReplicaHost,
+        node_bytes: u64,
+        parents: &[u64],
+    ) -> Result<Vec<u64>, Refusal> {
         let disk_bytes = self.index.disk_bytes();
         let request =
             |parent: &u64| RoundRequest::Hashes { disk: self.target.clone(), node_bytes, first: parent * HASHES };
         let mut differing = Vec::new();
-        for (parent, answer) in parents.iter().zip(holder.ask(parents.iter().map(request).collect())?) {
+        for (parent, answer) in parents.iter().zip(host.ask(parents.iter().map(request).collect())?) {
             let RoundAnswer::Hashes(remote_hashes) = answer else { return Err(protocol_error()) };
             let mut remote_hashes = remote_hashes.into_iter();
             let first = parent * HASHES;

@@ -29,9 +29,9 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::data::Extent;
 use landfall_proto::message::rounds::{OfferedPoint, OldCopyBranch};
-use landfall_proto::model::{DiskSpec, PromotionId};
+use landfall_proto::model::{DiskSpec, FailoverId};
 use landfall_proto::seam::Clock;
-pub use leaf_comparison::Holder;
+pub use leaf_comparison::ReplicaHost;
 pub use rounds::Scope;
 use serde::{Deserialize, Serialize};
 
@@ -42,7 +42,7 @@ use crate::image::extent::Order;
 use crate::image::qemu::{self, WritableImage};
 use crate::image::unchanged::{Volumes, uncache};
 use crate::image::{
-    Baseline, ExtentSink, FileStamp, HashIndex, Image, ImageFormat, IndexFolder, IndexForm, data_bytes, room, scan,
+    Baseline, ExtentSink, FileStamp, HashIndex, Image, ImageFormat, IndexFolder, IndexForm, data_bytes, scan, space,
 };
 
 /// A disk image at the VM's home site, and its last known content.
@@ -91,7 +91,7 @@ pub struct HomeDisks {
     file: PathBuf,
     indexes: IndexFolder,
     /// The destination branch and the progress of an unfinished upload of the images' previous content.
-    uploaded: Option<(PromotionId, Order)>,
+    uploaded: Option<(FailoverId, Order)>,
     log: Option<rounds::OpenLog>,
 }
 
@@ -216,7 +216,7 @@ impl HomeDisks {
         image.bytes = crate::image::Readable::bytes(&content);
         let index_bytes = IndexForm::Leaves.bytes(image.bytes, data_bytes(&content)?);
         let _reservation =
-            room::reserve(durable::folder_of(&self.indexes.fuzzy_path(target)), "an index", index_bytes)?;
+            space::reserve(durable::folder_of(&self.indexes.fuzzy_path(target)), "an index", index_bytes)?;
         let writer = self.indexes.begin(target, image.bytes)?;
         let root = scan(&content, 0, Baseline::None, writer, clock, &mut ProgressSink(progress))?.root;
         drop(content);

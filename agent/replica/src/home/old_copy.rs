@@ -9,7 +9,7 @@ use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
-use super::leaf_comparison::{DiskComparison, Holder, protocol_error};
+use super::leaf_comparison::{DiskComparison, ReplicaHost, protocol_error};
 use super::{HomeDisk, HomeDisks};
 use crate::image::extent::{self, Order};
 use crate::image::qemu::WritableImage;
@@ -22,7 +22,7 @@ impl HomeDisks {
     pub fn keep_old_copy(
         &mut self,
         targets: &[DiskTarget],
-        holder: &mut dyn Holder,
+        host: &mut dyn ReplicaHost,
         packer: &mut Packer,
     ) -> Result<(), Refusal> {
         if self.record.branch.is_some() {
@@ -38,18 +38,18 @@ impl HomeDisks {
             Ok((DiskSpec { target: image.target.clone(), bytes: image.bytes }, root))
         };
         let disks = to_save.iter().map(spec_and_root).collect::<Result<_, Refusal>>()?;
-        let RoundAnswer::Branch(branch) = holder.ask_one(RoundRequest::OpenBranch { disks, are_recent })? else {
+        let RoundAnswer::Branch(branch) = host.ask_one(RoundRequest::OpenBranch { disks, are_recent })? else {
             return Err(protocol_error());
         };
         if !branch.is_whole {
-            let bytes = to_save.iter().map(|disk| self.upload_bytes(&disk.image, holder)).sum::<Result<_, _>>()?;
-            holder.ask_one(RoundRequest::Reserve(bytes))?;
+            let bytes = to_save.iter().map(|disk| self.upload_bytes(&disk.image, host)).sum::<Result<_, _>>()?;
+            host.ask_one(RoundRequest::Reserve(bytes))?;
         }
         let mut position =
             self.uploaded.take().filter(|(id, _)| *id == branch.id).map(|(_, position)| position).unwrap_or_default();
         for (number, HomeDisk { image, .. }) in (0..).zip(&to_save).filter(|_| !branch.is_whole) {
             let matched_index = self.is_known(&image.target);
-            let uploaded = self.upload_image(number, image, &mut position, holder, packer);
+            let uploaded = self.upload_image(number, image, &mut position, host, packer);
             self.uploaded = Some((branch.id, position));
             if matched_index {
                 self.refresh_stamps(&image.target)?;
@@ -57,7 +57,7 @@ impl HomeDisks {
             uploaded?;
         }
         loop {
-            match holder.ask_one(RoundRequest::Verify) {
+            match host.ask_one(RoundRequest::Verify) {
                 Ok(RoundAnswer::Working) => {}
                 Ok(RoundAnswer::Done) => break,
                 Ok(_) => return Err(protocol_error()),
@@ -74,10 +74,10 @@ impl HomeDisks {
 
     /// Returns the disk space that `image` needs in a branch: its non-zero leaves that differ from the branch's base
     /// point.
-    fn upload_bytes(&self, image: &Image, holder: &mut dyn Holder) -> Result<u64, Refusal> {
+    fn upload_bytes(&self, image: &Image, host: &mut dyn ReplicaHost) -> Result<u64, Refusal> {
         let index = self.index(&image.target)?;
         let mut bytes = 0;
-        DiskComparison::whole_disk(&image.target, &index).run(holder, &mut |_, leaves| {
+        DiskComparison::whole_disk(&image.target, &index).run(host, &mut |_, leaves| {
             for leaf in leaves {
                 bytes += LEAF_BYTES
                     * u64::from(index.read(*leaf, 1)? != [crate::image::zeroes::node(image.bytes, LEAF_BYTES, *leaf)]);
@@ -92,7 +92,7 @@ impl HomeDisks {
         disk: u16,
         image: &Image,
         position: &mut Order,
-        holder: &mut dyn Holder,
+        host: &mut dyn ReplicaHost,
         packer: &mut Packer,
     ) -> Result<(), Refusal> {
         let resume_at = *position;
@@ -102,7 +102,7 @@ impl HomeDisks {
             is_done: &|end| resume_at.has_reached(disk, end),
             ..DiskComparison::whole_disk(&image.target, &index)
         };
-        let mut send = |holder: &mut dyn Holder, leaves: &[u64]| {
+        let mut send = |host: &mut dyn ReplicaHost, leaves: &[u64]| {
             let content = match &opened {
                 Some(content) => content,
                 None => opened.insert(WritableImage::open(image, &self.volumes)?),
@@ -120,18 +120,18 @@ impl HomeDisks {
                 next_position.check(&extent)?;
                 requests.push(RoundRequest::Upload(DataRequest::from(packer.pack(extent))));
             }
-            holder.ask(requests)?;
+            host.ask(requests)?;
             *position = next_position;
             Ok(true)
         };
-        comparison.run(holder, &mut send).map(drop)
+        comparison.run(host, &mut send).map(drop)
     }
 
     /// Tells the other site that the images are about to be overwritten. If their branch no longer exists, fails and
     /// forgets the branch, so that the next attempt uploads it again.
-    pub fn announce_writing(&mut self, holder: &mut dyn Holder) -> Result<(), Refusal> {
+    pub fn announce_writing(&mut self, host: &mut dyn ReplicaHost) -> Result<(), Refusal> {
         let branch = self.record.branch.ok_or_else(|| Refusal::not_found("branch", "of the old copy"))?;
-        let answer = holder.ask_one(RoundRequest::Overwrite(branch.id));
+        let answer = host.ask_one(RoundRequest::Overwrite(branch.id));
         match answer {
             Err(refusal) if refusal.class == Class::NotFound => {
                 self.record.branch = None;

@@ -11,7 +11,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::message::rounds::{NO_BRANCH, OfferedPoint, RoundAnswer, RoundRequest};
 
-use super::leaf_comparison::{Holder, protocol_error};
+use super::leaf_comparison::{ReplicaHost, protocol_error};
 use super::rounds::{OpenLog, OutdatedDisk, Scope, leaf_requests};
 use super::sources::index_hashes;
 use super::{HomeDisk, HomeDisks};
@@ -25,7 +25,7 @@ use crate::image::{HashIndex, Image, IndexFolder, durable, links, zeroes};
 /// Answers requests for hashes from a local index.
 struct LocalIndex(HashIndex);
 
-impl Holder for LocalIndex {
+impl ReplicaHost for LocalIndex {
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal> {
         let answer = |request| match request {
             RoundRequest::Hashes { node_bytes, first, .. } => {
@@ -37,9 +37,9 @@ impl Holder for LocalIndex {
     }
 }
 
-/// Estimates the disk space that writing the point open on `holder` allocates for `disk`, whose content `index`
+/// Estimates the disk space that writing the point open on `host` allocates for `disk`, whose content `index`
 /// describes. Returns 0 for a volume.
-fn estimate_growth(disk: &OutdatedDisk, index: &HashIndex, holder: &mut dyn Holder) -> Result<u64, Refusal> {
+fn estimate_growth(disk: &OutdatedDisk, index: &HashIndex, host: &mut dyn ReplicaHost) -> Result<u64, Refusal> {
     let file = stored_in(&disk.image.path);
     let Some(metadata) = file.metadata().ok().filter(Metadata::is_file) else { return Ok(0) };
     let allocates_all = links::is_empty(file) || links::has_snapshots(file);
@@ -58,7 +58,7 @@ fn estimate_growth(disk: &OutdatedDisk, index: &HashIndex, holder: &mut dyn Hold
     let mut rewritten = UnitCounter::new(record_bytes(file).unwrap_or_default().max(LEAF_BYTES));
     // The empty leaves of a unit that has data may be holes too.
     let mut gap_bytes = 0;
-    disk.comparison(index).run(holder, &mut |_, leaves| {
+    disk.comparison(index).run(host, &mut |_, leaves| {
         for range in leaves.iter().map(|leaf| leaf * LEAF_BYTES..(leaf + 1) * LEAF_BYTES) {
             rewritten.add(&range);
             if new_units.has(&range) || !(allocates_all || is_zero(range.clone())?) {
@@ -93,10 +93,10 @@ pub trait Recovering {
     fn allow_overwrite(&mut self) -> Result<(), Refusal>;
     /// Fetches the late log, which reverts the guest's writes since the round started. `point` may list additional
     /// disks after those of the round.
-    fn fetch_late(&mut self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<(), Refusal>;
+    fn fetch_late(&mut self, point: &OfferedPoint, host: &mut dyn ReplicaHost) -> Result<(), Refusal>;
     /// Estimates each image's growth when `point` is written, from hashes alone. A lack of space would otherwise be
     /// discovered only once the VM is off, or halfway through the batches.
-    fn expected_growth(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<Vec<(Image, u64)>, Refusal>;
+    fn expected_growth(&self, point: &OfferedPoint, host: &mut dyn ReplicaHost) -> Result<Vec<(Image, u64)>, Refusal>;
     /// Returns true if applying the verified log yields exactly the round's recovery point.
     fn is_round_whole(&self) -> bool;
     /// Moves the images' hash indexes into the `sender` folder.
@@ -132,7 +132,7 @@ impl Recovering for HomeDisks {
         self.save()
     }
 
-    fn fetch_late(&mut self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<(), Refusal> {
+    fn fetch_late(&mut self, point: &OfferedPoint, host: &mut dyn ReplicaHost) -> Result<(), Refusal> {
         let roots = self.roots();
         let round = self.record.round.clone().filter(|round| roots.iter().any(|root| !round.from.contains(root)));
         let Some(mut round) = round else { return Ok(()) };
@@ -145,9 +145,9 @@ impl Recovering for HomeDisks {
         for disk in self.outdated_disks(point, &Scope::Whole)? {
             let target = &disk.image.target;
             let index = self.index(target)?;
-            let mut fetch = |holder: &mut dyn Holder, leaves: &[u64]| {
+            let mut fetch = |host: &mut dyn ReplicaHost, leaves: &[u64]| {
                 let answers =
-                    holder.ask(leaf_requests(&index, leaves, |known| RoundRequest::Blocks(disk.number, known))?)?;
+                    host.ask(leaf_requests(&index, leaves, |known| RoundRequest::Blocks(disk.number, known))?)?;
                 log.append_extents(&disk, answers).map(|()| true)
             };
             let logged = round
@@ -156,9 +156,9 @@ impl Recovering for HomeDisks {
                 .find(|(name, _)| name == target && usize::from(disk.number) < round.point.disks.len());
             match logged.map(|(_, root)| self.indexes.find(target, root)).transpose()?.flatten() {
                 Some(old_index) => {
-                    disk.comparison(&index).run(&mut LocalIndex(old_index), &mut |_, leaves| fetch(holder, leaves))?
+                    disk.comparison(&index).run(&mut LocalIndex(old_index), &mut |_, leaves| fetch(host, leaves))?
                 }
-                None => disk.comparison(&index).run(holder, &mut fetch)?,
+                None => disk.comparison(&index).run(host, &mut fetch)?,
             };
         }
         log.writer.seal(None)?;
@@ -167,10 +167,10 @@ impl Recovering for HomeDisks {
         self.save()
     }
 
-    fn expected_growth(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<Vec<(Image, u64)>, Refusal> {
+    fn expected_growth(&self, point: &OfferedPoint, host: &mut dyn ReplicaHost) -> Result<Vec<(Image, u64)>, Refusal> {
         let mut growth = Vec::new();
         for disk in self.outdated_disks(point, &Scope::Whole)? {
-            let bytes = estimate_growth(&disk, &self.index(&disk.image.target)?, holder)?;
+            let bytes = estimate_growth(&disk, &self.index(&disk.image.target)?, host)?;
             growth.extend((bytes > 0).then_some((disk.image, bytes)));
         }
         Ok(growth)

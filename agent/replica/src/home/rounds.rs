@@ -11,7 +11,7 @@ use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::HomeDisks;
-use super::leaf_comparison::{DiskComparison, Holder, protocol_error};
+use super::leaf_comparison::{DiskComparison, ReplicaHost, protocol_error};
 use crate::codes;
 use crate::evidence::{ONLY_COPY, Uses};
 use crate::image::change_set::{HEADER_BYTES, logged_bytes};
@@ -158,21 +158,21 @@ impl HomeDisks {
         point.disks.iter().all(|(disk, root)| self.root(&disk.target) == Some(*root) && self.is_known(&disk.target))
     }
 
-    /// Returns an upper bound on the log size for `point`, from hashes alone. The replica host (`holder`) must have
+    /// Returns an upper bound on the log size for `point`, from hashes alone. `host` must have
     /// the point open.
-    pub fn estimate(&self, point: &OfferedPoint, holder: &mut dyn Holder) -> Result<u64, Refusal> {
+    pub fn estimate(&self, point: &OfferedPoint, host: &mut dyn ReplicaHost) -> Result<u64, Refusal> {
         let leaves = self
             .outdated_disks(point, &Scope::Whole)?
             .iter()
-            .map(|disk| self.count_differing_leaves(disk, holder))
+            .map(|disk| self.count_differing_leaves(disk, host))
             .sum::<Result<u64, _>>()?;
         Ok(2 * HEADER_BYTES + leaves * MAX_LEAF_LOG_BYTES)
     }
 
-    /// Counts the leaves of `disk` that differ from the recovery point open on `holder`.
-    fn count_differing_leaves(&self, disk: &OutdatedDisk, holder: &mut dyn Holder) -> Result<u64, Refusal> {
+    /// Counts the leaves of `disk` that differ from the recovery point open on `host`.
+    fn count_differing_leaves(&self, disk: &OutdatedDisk, host: &mut dyn ReplicaHost) -> Result<u64, Refusal> {
         let mut count = 0;
-        disk.comparison(&self.index(&disk.image.target)?).run(holder, &mut |_, leaves| {
+        disk.comparison(&self.index(&disk.image.target)?).run(host, &mut |_, leaves| {
             count += leaves.len() as u64;
             Ok(true)
         })?;
@@ -188,16 +188,16 @@ impl HomeDisks {
     pub fn measure(
         &self,
         point: &OfferedPoint,
-        holder: &mut dyn Holder,
+        host: &mut dyn ReplicaHost,
         most_bytes: u64,
     ) -> Result<Option<u64>, Refusal> {
         let mut bytes = 2 * HEADER_BYTES;
         for disk in self.outdated_disks(point, &Scope::Whole)? {
             let index = self.index(&disk.image.target)?;
             let comparison = disk.comparison(&index);
-            let fits = comparison.run(holder, &mut |holder, leaves| {
+            let fits = comparison.run(host, &mut |host, leaves| {
                 for answer in
-                    holder.ask(leaf_requests(&index, leaves, |known| RoundRequest::Measure(disk.number, known))?)?
+                    host.ask(leaf_requests(&index, leaves, |known| RoundRequest::Measure(disk.number, known))?)?
                 {
                     let RoundAnswer::Bytes(more) = answer else { return Err(protocol_error()) };
                     bytes = bytes.saturating_add(more);
@@ -243,13 +243,13 @@ impl HomeDisks {
     /// Fetches the rest of the round's log. Returns true if the log contains all differences.
     ///
     /// `progress` receives the log's length, and can cancel the fetch by returning an error.
-    pub fn fetch(&mut self, holder: &mut dyn Holder, progress: super::Progress<'_>) -> Result<bool, Refusal> {
+    pub fn fetch(&mut self, host: &mut dyn ReplicaHost, progress: super::Progress<'_>) -> Result<bool, Refusal> {
         let round = self.record.round.clone().ok_or_else(missing_log_error)?;
         if let Some(is_whole) = round.is_whole {
             return Ok(is_whole);
         }
         let mut log = self.log.take().map_or_else(|| OpenLog::resume(&round.log), Ok)?;
-        let has_all = match self.fill_log(&round, &mut log, holder, progress) {
+        let has_all = match self.fill_log(&round, &mut log, host, progress) {
             Ok(has_all) => has_all,
             Err(why) => {
                 // Keep the writer only after a connection failure. Otherwise, recover the position from the file.
@@ -267,7 +267,7 @@ impl HomeDisks {
         &self,
         round: &OpenRound,
         log: &mut OpenLog,
-        holder: &mut dyn Holder,
+        host: &mut dyn ReplicaHost,
         progress: super::Progress<'_>,
     ) -> Result<bool, Refusal> {
         let max_bytes = if let Scope::Part(bytes) = round.scope { bytes } else { u64::MAX };
@@ -275,21 +275,21 @@ impl HomeDisks {
         for disk in self.outdated_disks(&round.point, &round.scope)? {
             let index = self.index(&disk.image.target)?;
             let is_done = |end| resume_at.has_reached(disk.number, end);
-            let mut fetch_leaves = |holder: &mut dyn Holder, mut leaves: &[u64]| {
+            let mut fetch_leaves = |host: &mut dyn ReplicaHost, mut leaves: &[u64]| {
                 while let count @ 1.. =
                     (max_bytes.saturating_sub(log.bytes) / MAX_LEAF_LOG_BYTES).min(leaves.len() as u64)
                 {
                     let (chunk, rest) = leaves.split_at(count as usize);
                     log.append_extents(
                         &disk,
-                        holder.ask(leaf_requests(&index, chunk, |known| RoundRequest::Blocks(disk.number, known))?)?,
+                        host.ask(leaf_requests(&index, chunk, |known| RoundRequest::Blocks(disk.number, known))?)?,
                     )?;
                     progress(log.bytes)?;
                     leaves = rest;
                 }
                 Ok(leaves.is_empty())
             };
-            if !(DiskComparison { is_done: &is_done, ..disk.comparison(&index) }).run(holder, &mut fetch_leaves)? {
+            if !(DiskComparison { is_done: &is_done, ..disk.comparison(&index) }).run(host, &mut fetch_leaves)? {
                 return Ok(false);
             }
         }

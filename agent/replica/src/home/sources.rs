@@ -6,7 +6,7 @@ use landfall_proto::message::data::Extent;
 use landfall_proto::message::rounds::{HASHES, KnownLeaf, LEAVES_MAX};
 use landfall_proto::message::rounds::{RoundAnswer, RoundRequest};
 
-use super::leaf_comparison::{DiskComparison, Holder, protocol_error};
+use super::leaf_comparison::{DiskComparison, ReplicaHost, protocol_error};
 use crate::folder::Offer;
 use crate::folder::changes::blocks_to_extents;
 use crate::folder::export::PinnedPoint;
@@ -73,7 +73,7 @@ pub fn differing_blocks(
 /// Answers a comparison's requests for hashes from a point on this host.
 struct LocalHashes<'a>(&'a Offer);
 
-impl Holder for LocalHashes<'_> {
+impl ReplicaHost for LocalHashes<'_> {
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal> {
         let answer = |request| match request {
             RoundRequest::Hashes { disk, node_bytes, first } => {

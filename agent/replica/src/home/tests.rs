@@ -72,7 +72,7 @@ impl Away {
     }
 }
 
-impl Holder for Away {
+impl ReplicaHost for Away {
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal> {
         requests.into_iter().map(|request| self.answer(request)).collect()
     }

@@ -63,7 +63,7 @@ pub fn total_bytes(path: &Path) -> Result<u64, Refusal> {
 
 /// Builds a disk-full error: `folder` has `free` bytes, but `what` requires `needed` bytes in addition to the `kept`
 /// bytes reserved for the agent's state.
-pub fn no_room(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> Refusal {
+pub fn no_space(folder: &Path, what: &str, free: u64, needed: u64, kept: u64) -> Refusal {
     // Resolve symlinks, or the message would point to the wrong file system.
     let quoted_path = quoted(&folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy());
     let mut message = format!("{quoted_path} has {} free, but {what} needs {}", format_size(free), format_size(needed));

@@ -289,7 +289,7 @@ impl NbdClient {
     }
 
     /// Returns the stretch of data or hole that starts at `offset`, limited to `max` bytes.
-    pub fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    pub fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let Some(allocation) = self.negotiated.allocation_context else {
             return Ok(Stretch { hole: false, length: max });
         };

@@ -41,8 +41,8 @@ fn qemu_nbd_export_yields_disk_content_holes_and_dirty_bitmap() {
     let server = QemuNbd::show(&folder.path().join("nbd"), &image, "qcow2", Some("mark"));
     let source = Source::view(&export(&server.socket, "qemu:dirty-bitmap:mark"), 12 * MIB).unwrap();
     assert!(read_all(&source) == content);
-    assert_eq!(source.run_at(3 * MIB, 9 * MIB).unwrap(), Stretch { hole: true, length: 2 * MIB });
-    assert_eq!(source.run_at(4 * MIB, 4096).unwrap(), Stretch { hole: true, length: 4096 });
+    assert_eq!(source.span_at(3 * MIB, 9 * MIB).unwrap(), Stretch { hole: true, length: 2 * MIB });
+    assert_eq!(source.span_at(4 * MIB, 4096).unwrap(), Stretch { hole: true, length: 4096 });
     let changed = [MIB..MIB + 131_072, 5 * MIB..5 * MIB + 65_536, 10 * MIB..10 * MIB + 65_536];
     assert_eq!(source.changed().unwrap().unwrap(), changed);
     let unknown = Source::view(&export(&server.socket, "qemu:dirty-bitmap:other"), 12 * MIB).unwrap();

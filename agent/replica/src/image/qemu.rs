@@ -283,9 +283,9 @@ impl Readable for WritableImage {
         self.disk.bytes()
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         self.disk
-            .run_at(offset, max)
+            .span_at(offset, max)
             .map_err(|why| super::damage::annotate_read_error(self.target.as_str(), offset, why))
     }
 

@@ -131,7 +131,7 @@ fn may_have_hole(disk: &WritableImage, range: &Range<u64>, unit_bytes: u64) -> R
     }
     let mut offset = range.start;
     while offset < range.end {
-        let stretch = disk.run_at(offset, u64::MAX)?;
+        let stretch = disk.span_at(offset, u64::MAX)?;
         if stretch.hole {
             return Ok(true);
         }

@@ -36,7 +36,7 @@ pub(crate) fn read_all(content: &dyn Readable) -> Vec<u8> {
     let mut out = vec![0; content.bytes() as usize];
     let mut at = 0;
     while at < content.bytes() {
-        let run = content.run_at(at, content.bytes() - at).unwrap();
+        let run = content.span_at(at, content.bytes() - at).unwrap();
         if !run.hole {
             content.read_at(at, &mut out[at as usize..(at + run.length) as usize]).unwrap();
         }
@@ -53,7 +53,7 @@ impl Readable for MemoryDisk {
         self.0.len() as u64
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let rest = &self.0[offset as usize..(offset + max) as usize];
         let skipped = rest.as_chunks::<512>().0.iter().take_while(|sector| super::tree::is_zero(*sector)).count() * 512;
         let zeroes = (skipped + rest[skipped..].iter().take_while(|byte| **byte == 0).count()) as u64;

@@ -23,7 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use super::durable::{fault, folder_of};
 use super::index::regions::{REGION_BYTES, SECTION_BYTES};
 use super::index::{HASH_BYTES, UNKNOWN};
-use super::room;
+use super::space;
 use super::tree::{self, Hash, LEAF_BYTES, MAX_DISK_BYTES, Merger};
 
 /// Disk bytes covered by one part of the cache file. Hashing less than this causes no noticeable delay.
@@ -167,7 +167,7 @@ impl ZeroFile {
     pub fn grow(&mut self, disk_bytes: u64, is_wanted: &(dyn Fn() -> bool + Sync)) -> Result<(), Refusal> {
         let missing = Mutex::new(self.missing_parts(disk_bytes));
         let bytes = missing.lock().len() as u64 * PART_FILE_BYTES;
-        let _reservation = room::reserve(folder_of(&self.path), "the hash table for empty disk regions", bytes)?;
+        let _reservation = space::reserve(folder_of(&self.path), "the hash table for empty disk regions", bytes)?;
         let (written, failure) = (Mutex::new(Vec::new()), Mutex::new(None));
         let work = || {
             // On Linux, `nice` affects only the calling thread.

@@ -61,7 +61,7 @@ fn readmit(
     }
     let enrolment = identity_files.enrolment(&node.name)?.ok_or_else(no_quorum_error)?;
     address_change::redirect(node, member, addresses);
-    let cas = node.ca_chain();
+    let cas = node.ca_line();
     let certificate = match identity_files.authority(cas.newest())? {
         Some(authority) => renewal::issue_certificate(node, &authority, &member.fqdn, member.id, public_key)?,
         // A witness cannot issue certificates, so the caller keeps its current certificate.
@@ -109,7 +109,7 @@ pub async fn request_welcome(node: &Node) -> Result<Welcome, Refusal> {
         data,
         witness: node.config.witness,
     };
-    let ca = ca_fingerprint(node.ca_chain().newest());
+    let ca = ca_fingerprint(node.ca_line().newest());
     let mut last_error = renewal::no_issuer_error();
     for member in own_cluster.list.members.iter().filter(|member| !member.witness && member.id != node.me) {
         let address = address_change::with_current_addresses(node, member).control;
@@ -147,7 +147,7 @@ pub fn apply_welcome(node: &Node, identity_files: &IdentityFiles, welcome: Welco
                 address_change::redirect(node, listed_member, address_change::listed_addresses(member));
             }
         }
-        let own = own_trust(&enrolment.found, &node.ca_chain(), own.list.clone());
+        let own = own_trust(&enrolment.found, &node.ca_line(), own.list.clone());
         node.trust.set(TrustView { own: Some(own), peers: view.peers.clone() });
     }
     Ok(())

@@ -53,7 +53,7 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
     let mut states = node.consensus.watch_state();
     let (mut is_failing, mut rotation_done) = (false, true);
     loop {
-        let last_ca_change = node.stored_ca_chain.load().changed;
+        let last_ca_change = node.stored_ca_line.load().changed;
         let ca_changed = async { states.wait_for(|state| state.trust.ca.line.changed > last_ca_change).await.is_ok() };
         tokio::select! {
             _ = interval.tick() => {}
@@ -96,7 +96,7 @@ async fn renew_if_ca_retired(node: &Node, identity_files: &IdentityFiles) -> Res
         return Ok(());
     }
     let welcome = rejoin::request_welcome(node).await?;
-    match welcome.line.changed > node.ca_chain().changed {
+    match welcome.line.changed > node.ca_line().changed {
         true => rejoin::apply_welcome(node, identity_files, welcome),
         false => Ok(()),
     }
@@ -110,8 +110,7 @@ fn rotation_jitter(node: &Node) -> Duration {
 /// Returns true if the certificate is past half of its lifetime or was not issued by the newest CA.
 fn is_renewal_due(node: &Node) -> bool {
     let now = node.trust.time(node.outside.clock.wall());
-    let expiry =
-        own_certificate(node).and_then(|certificate| trust::expires_at(&certificate, node.ca_chain().newest()));
+    let expiry = own_certificate(node).and_then(|certificate| trust::expires_at(&certificate, node.ca_line().newest()));
     expiry.is_none_or(|expiry| renewal::is_due(now, expiry))
 }
 
@@ -129,7 +128,7 @@ fn save_ca_succession(node: &Node, identity_files: &IdentityFiles, cas: &CaLine)
     }
     identity_files.promote_next_ca_key(cas.present())?;
     identity_files.save_enrolment(&Enrolment { line: cas.clone(), ..enrolment.clone() }, &[])?;
-    node.set_ca_chain(cas.clone());
+    node.set_ca_line(cas.clone());
     let identity = node.calls.endpoint(Alpn::Control).identity();
     set_tls_identity(node, &identity.as_ref().clone().following(cas))
 }
@@ -145,7 +144,7 @@ fn set_tls_identity(node: &Node, identity: &Identity) -> Result<(), Refusal> {
 async fn confirm_rotation(node: &Node, identity_files: &IdentityFiles) -> bool {
     let state = node.state();
     // A node that has just joined may know of a rotation before it has applied the log entry.
-    let Some(rotation) = &state.trust.ca.rotation else { return !node.ca_chain().rotating };
+    let Some(rotation) = &state.trust.ca.rotation else { return !node.ca_line().rotating };
     if rotation.renewed.contains(&node.me) {
         return true;
     }
@@ -169,7 +168,7 @@ async fn confirm_rotation(node: &Node, identity_files: &IdentityFiles) -> bool {
 /// Returns the expiry of this node's certificate, or `None` if no trusted CA issued it.
 pub fn certificate_expiry(node: &Node) -> Option<UnixMillis> {
     own_certificate(node)
-        .and_then(|certificate| node.ca_chain().trusted().iter().find_map(|ca| trust::expires_at(&certificate, ca)))
+        .and_then(|certificate| node.ca_line().trusted().iter().find_map(|ca| trust::expires_at(&certificate, ca)))
 }
 
 /// Returns true if this node's certificate has expired or its CA is retired.
@@ -188,7 +187,7 @@ pub fn set_clock_floor(node: &Node) {
 async fn renew(node: &Node, identity_files: &IdentityFiles) -> Result<UnixMillis, Refusal> {
     let identity = node.calls.endpoint(Alpn::Control).identity();
     let public_key = identity.key().public_key().to_vec();
-    let cas = node.ca_chain();
+    let cas = node.ca_line();
     let mut authority = identity_files.authority(cas.newest())?;
     if authority.is_none() && has_expired(node) {
         rejoin::apply_welcome(node, identity_files, rejoin::request_welcome(node).await?)?;
@@ -234,7 +233,7 @@ pub fn install_credentials(node: &Node, identity_files: &IdentityFiles, welcome:
     let Welcome { certificate, line: cas, ca_keys, .. } = welcome;
     identity_files.save_ca_keys(&ca_keys)?;
     install_certificate(node, identity_files, &cas, certificate)?;
-    node.set_ca_chain(cas);
+    node.set_ca_line(cas);
     Ok(())
 }
 
@@ -265,7 +264,7 @@ async fn request_certificate(node: &Node, public_key: &[u8]) -> Result<Vec<u8>, 
         let Some(target) = control_target(&state, member.id) else { continue };
         match rpc::renew(public_key.to_vec()).ask(&node.calls, &target, ISSUE_DEADLINE).await {
             // A member that has not learned of the new CA yet still signs with the old CA.
-            Ok(Ok(certificate)) if trust::expires_at(&certificate, node.ca_chain().newest()).is_some() => {
+            Ok(Ok(certificate)) if trust::expires_at(&certificate, node.ca_line().newest()).is_some() => {
                 return Ok(certificate);
             }
             Ok(Ok(_)) => {

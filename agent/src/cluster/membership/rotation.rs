@@ -110,7 +110,7 @@ pub fn handle_new_key(
     let try_save = || {
         node.check_term(term)?;
         let state = node.state();
-        let is_from_owner = state.cluster.claim.is_none_or(|claim| claim.term < term || claim.member == from);
+        let is_from_owner = state.cluster.leadership.is_none_or(|leader| leader.term < term || leader.member == from);
         if node.config.witness || !is_from_owner || state.trust.ca.rotation.is_some() {
             let message = "the new CA key was rejected because the sender is not the leader, a rotation is in progress, or \
                  this host is a witness";
@@ -143,7 +143,7 @@ pub fn handle_key_request(node: &Node, identity_files: &IdentityFiles, ca: &Fing
 
 /// Fetches the newest CA's key from another issuer and stores it. Returns the CA, if any issuer has the key.
 pub async fn fetch_ca_key(node: &Node, identity_files: &IdentityFiles) -> Result<Option<Authority>, Refusal> {
-    let (state, cas) = (node.state(), node.ca_chain());
+    let (state, cas) = (node.state(), node.ca_line());
     let question = rpc::ca_key(ca_fingerprint(cas.newest()));
     for member in issuers(&state, node.me) {
         if let Some(key) = question.try_ask_member(node, member.id, KEY_TRANSFER_TIMEOUT).await

@@ -53,7 +53,7 @@ pub async fn sync_with_state(node: Node, wire: RaftWire, identity_files: Identit
     let mut applied_list_position = None;
     let mut last_synced: Option<(Arc<State>, CaLine)> = None;
     loop {
-        let (state, cas) = (states.latest_and_update(), node.ca_chain());
+        let (state, cas) = (states.latest_and_update(), node.ca_line());
         // Most entries change neither members nor CAs. Skip those, because work in this loop delays replication.
         let is_unchanged = last_synced
             .as_ref()

@@ -1,4 +1,4 @@
-//! Retries telling replica sites that a VM is no longer replicated. The state calls a pending notice a *farewell*.
+//! Retries telling replica sites that a VM is no longer replicated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -54,7 +54,8 @@ async fn awaits_first_point(node: &Node, vm: VmId, cap: &Fqdn) -> bool {
 /// Tells the cluster `cap` that `vm` is no longer replicated. Aborts if replication to that cluster is enabled again.
 pub(crate) async fn notify_peer(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice {
     let state = node.state();
-    let (Some(farewell), Some(peer)) = (state.vms.disable_notices.get(&(vm, cap.clone())), state.peers.get(cap)) else {
+    let (Some(disable_notice), Some(peer)) = (state.vms.disable_notices.get(&(vm, cap.clone())), state.peers.get(cap))
+    else {
         return PeerNotice::Ended;
     };
     let broker = BrokerClient::new(node.calls.clone(), cap.clone(), peer.list.dialled().collect());
@@ -62,21 +63,21 @@ pub(crate) async fn notify_peer(node: &Node, vm: VmId, cap: &Fqdn) -> PeerNotice
     let mut states = node.consensus.watch_state();
     let answer = tokio::select! {
         answer = broker.remove(vm, NOTIFY_TIMEOUT) => answer.map(drop),
-        _ = states.wait_for(|state| state.vms.disable_notices.get(&key) != Some(farewell)) => return PeerNotice::Ended,
+        _ = states.wait_for(|state| state.vms.disable_notices.get(&key) != Some(disable_notice)) => return PeerNotice::Ended,
     };
-    let notice = record_answer(node, vm, cap, farewell.at, &answer).await;
+    let notice = record_answer(node, vm, cap, disable_notice.at, &answer).await;
     let event = match (notice, &answer) {
         (PeerNotice::Ended, _) => {
             let message = format!(
                 "{cap} was notified that {} is no longer replicated, and has ended the replication on its side",
-                farewell.name
+                disable_notice.name
             );
             Happening::info("replica_ended", message)
         }
         (PeerNotice::Kept, Err(refusal)) => {
             let message = format!(
                 "{} is no longer replicated, but {cap} did not remove its copy of the VM: {refusal}",
-                farewell.name
+                disable_notice.name
             );
             Happening::warning(codes::REPLICA_LEFT, message)
         }

@@ -82,7 +82,7 @@ async fn start_next_move(node: &Node, state: &State, member: MemberId, move_atte
             if let Outcome::Epoch(new_epoch) = outcome
                 && new_epoch != epoch
             {
-                node.tasks.spawn(peers::announce_holder(node.clone(), vm, new_epoch));
+                node.tasks.spawn(peers::announce_host(node.clone(), vm, new_epoch));
             }
             let message = format!("{from} is drained, so the replica of {name} is moving to {to}");
             node.events.record(Happening::info("replica_drained", message).vm(vm).node(&to));
@@ -102,7 +102,7 @@ pub fn remaining_replicas<'a>(node: &Node, state: &'a State, member: MemberId) -
         .map(|replica| {
             let vm = replica.vm.id;
             let usage = ReplicaUsage {
-                promoted: state.vm(vm).is_failed_over() && (replica.holder == member || !state.vm(vm).has_forked()),
+                failed_over: state.vm(vm).is_failed_over() && (replica.host == member || !state.vm(vm).has_forked()),
                 tested: state.vm(vm).test().is_some(),
                 returning: state.vm(vm).returning().is_some(),
             };

@@ -86,7 +86,7 @@ fn report_change(node: &Node, change: QuarantineEvent) {
 /// Returns the members that the leader has quarantined, as far as this node knows.
 pub fn quarantined_nodes(node: &Node) -> Vec<(NodeName, QuarantineReport)> {
     let state = node.state();
-    let Some(owner) = state.cluster.claim.map(|claim| claim.member) else { return Vec::new() };
+    let Some(owner) = state.cluster.leadership.map(|leader| leader.member) else { return Vec::new() };
     let view = node.view.latest();
     let reports = match view.get(&owner).filter(|status| status.live).and_then(|status| status.facts.as_ref()) {
         _ if owner == node.me => node.quarantines.announcements(node.owner.active_term().is_some()),

@@ -48,7 +48,7 @@ impl Admissions {
 
     /// Returns the replica of `vm` if this host stores a copy of it and the VM is not already failed over here.
     pub(super) fn standby_replica<'a>(&self, state: &'a State, vm: VmId) -> Option<&'a Replica> {
-        let runs_here = state.vm(vm).failover().is_some_and(|promotion| promotion.holder == self.node.me);
+        let runs_here = state.vm(vm).failover().is_some_and(|failover| failover.host == self.node.me);
         state.vm(vm).replica().filter(|replica| replica.is_kept_at(self.node.me) && !runs_here)
     }
 
@@ -146,7 +146,7 @@ impl Admissions {
         self.verdicts.lock().retain(|vm, verdict| {
             let Some(replica) = self.standby_replica(&state, *vm) else { return false };
             // Report only for a second copy. An obstacle on the replica host is already part of the VM's health.
-            notes.extend(admission::refusal(verdict).filter(|_| replica.holder != self.node.me).map(|why| Note {
+            notes.extend(admission::refusal(verdict).filter(|_| replica.host != self.node.me).map(|why| Note {
                 vm: *vm,
                 code: codes::REPLICA_NOT_STARTABLE.to_owned(),
                 message: format!("the VM could not be started from the replica's second copy: {}", why.message),

@@ -127,9 +127,9 @@ impl Admissions {
         }
         match record.failover() {
             _ if freshness == Freshness::Recent => {}
-            Some(promotion) => adjust_for_host_move(
+            Some(failover) => adjust_for_host_move(
                 &mut verdict,
-                &notes::fetch_from_member(&self.node, promotion.holder, Some(start.vm), PREFLIGHT_TIMEOUT).await,
+                &notes::fetch_from_member(&self.node, failover.host, Some(start.vm), PREFLIGHT_TIMEOUT).await,
             ),
             // A paused replica would not accept the VM's final changes.
             None => verdict.obstacle = verdict.obstacle.take().or_else(|| rejections::paused_error(record.replica()?)),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::values::Step;
 use landfall_proto::id::VmId;
-use landfall_proto::message::control::RunFigures;
+use landfall_proto::message::control::InstanceFigures;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
@@ -66,33 +66,34 @@ impl Admissions {
 
     /// Like [`Self::run_status`], but checks for obstacles again. The replica may be new or a missing program just
     /// installed, and the VM's handover depends on the result.
-    pub async fn fresh_run_status(&self, vm: VmId) -> Option<RunFigures> {
+    pub async fn fresh_run_status(&self, vm: VmId) -> Option<InstanceFigures> {
         let state = self.node.state();
         let replica = state.vm(vm).replica().filter(|replica| replica.is_kept_at(self.node.me));
         // A VM that is failed over to another node may be about to move here.
-        let runs_elsewhere = state.vm(vm).failover().is_some_and(|promotion| promotion.holder != self.node.me);
+        let runs_elsewhere = state.vm(vm).failover().is_some_and(|failover| failover.host != self.node.me);
         let is_standby = !state.vm(vm).is_pinned() || runs_elsewhere;
         let Some(replica) = replica.filter(|_| is_standby) else { return self.run_status(vm) };
         if let Some(test_status) = self.failing_test(&state, vm) {
             return Some(test_status);
         }
         match self.check_replica(replica, Freshness::Recent).await.map(|verdict| refusal(&verdict)) {
-            Ok(Some(fault)) => Some(RunFigures { fault: Some(fault), ..self.run_status(vm).unwrap_or_default() }),
+            Ok(Some(fault)) => Some(InstanceFigures { fault: Some(fault), ..self.run_status(vm).unwrap_or_default() }),
             Ok(None) => self.run_status(vm).filter(|figures| figures.fault.is_none()),
             Err(_) => self.run_status(vm),
         }
     }
 
     fn why_not_running(&self, state: &State, replica: &Replica) -> Option<Refusal> {
-        let promotion = state.vm(replica.vm.id).failover().filter(|promotion| promotion.holder == self.node.me)?;
-        not_running_error(replica, promotion, self.node.failover_progress.lock().get(&replica.vm.id)?)
+        let failover = state.vm(replica.vm.id).failover().filter(|failover| failover.host == self.node.me)?;
+        not_running_error(replica, failover, self.node.failover_progress.lock().get(&replica.vm.id)?)
             .filter(|_| !state.vm(replica.vm.id).stays_off())
     }
 
     /// Returns the status of a test failover of `vm` that is failing to start on this host.
-    pub(super) fn failing_test(&self, state: &State, vm: VmId) -> Option<RunFigures> {
+    pub(super) fn failing_test(&self, state: &State, vm: VmId) -> Option<InstanceFigures> {
         state.vm(vm).test()?;
-        let is_failing = |run: &&RunFigures| run.fault.is_some() && Step::of(&run.step).is_some_and(Step::is_starting);
+        let is_failing =
+            |run: &&InstanceFigures| run.fault.is_some() && Step::of(&run.step).is_some_and(Step::is_starting);
         self.node.failover_progress.lock().get(&vm).filter(is_failing).cloned()
     }
 
@@ -105,9 +106,13 @@ impl Admissions {
     }
 
     /// Returns this host's status in the failover of `vm`. Without a failover, reports any obstacle to running the VM.
-    pub fn run_status(&self, vm: VmId) -> Option<RunFigures> {
-        let obstacle =
-            || Some(RunFigures { fault: Some(self.replicas.statistics.obstacles.get(vm)?), ..RunFigures::default() });
+    pub fn run_status(&self, vm: VmId) -> Option<InstanceFigures> {
+        let obstacle = || {
+            Some(InstanceFigures {
+                fault: Some(self.replicas.statistics.obstacles.get(vm)?),
+                ..InstanceFigures::default()
+            })
+        };
         self.node.failover_progress.lock().get(&vm).cloned().or_else(obstacle)
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::selftest::is_selftest;
 use landfall_replica::folder::leftover;
 use landfall_replica::image::durable;
@@ -142,7 +142,7 @@ impl Cleanup {
             } else if has_image_in(&report, folders) {
                 // A reversal has made the failed-over VM an ordinary VM of this host.
                 self.failed_over.stop_vm(service.as_ref(), vm).await?;
-                let id = PromotionId(self.node.outside.random.u128());
+                let id = FailoverId(self.node.outside.random.u128());
                 self.tasks.call_service("archive a VM's definition", service.retire(vm, id)).await?;
             }
         }

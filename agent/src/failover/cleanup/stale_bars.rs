@@ -137,7 +137,7 @@ impl Cleanup {
     async fn may_have_unread_record(&self, vm: VmId) -> bool {
         let state = self.node.state();
         let can_fail_back = state.vm(vm).left_by().is_some_and(|left_by| can_still_fail_back(&state, vm, left_by));
-        let Some(replica) = state.vm(vm).replica().filter(|replica| can_fail_back && replica.holder == self.node.me)
+        let Some(replica) = state.vm(vm).replica().filter(|replica| can_fail_back && replica.host == self.node.me)
         else {
             return false;
         };

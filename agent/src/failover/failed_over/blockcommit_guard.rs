@@ -12,8 +12,8 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, VmId};
+use landfall_replica::folder::instance::below_instances;
 use landfall_replica::folder::overwritten::marked_in;
-use landfall_replica::folder::run::below_runs;
 use landfall_replica::image::{durable, links};
 use landfall_vm::instant::Note;
 use landfall_vm::qemu_locks::refuse_writers;
@@ -56,7 +56,7 @@ impl FailedOverVms {
         let locked = Arc::clone(&self.guards.locked);
         blocking(move || {
             let mut locked = locked.lock();
-            let files = BTreeSet::from_iter(folders.iter().flat_map(|folder| below_runs(folder)));
+            let files = BTreeSet::from_iter(folders.iter().flat_map(|folder| below_instances(folder)));
             let files: Vec<File> = files.iter().filter_map(|file| refuse_writers(file)).collect();
             _ = if files.is_empty() { locked.remove(&vm) } else { locked.insert(vm, files) };
             Ok(())
@@ -153,7 +153,7 @@ impl FailedOverVms {
         let failover = self.node.state().vm(vm).running().filter(|_| used_by == vm).map(|running| running.id);
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         let store = blocking(move || {
-            let linked = failover.map_or(Ok(()), |id| store.link_into_run(id, &target, &name));
+            let linked = failover.map_or(Ok(()), |id| store.link_into_instance(id, &target, &name));
             store.mark_overwritten(&name).and(linked).map(|()| store)
         })
         .await?;

@@ -13,7 +13,7 @@ use landfall_replica::folder::closing::End;
 use super::last_images::forget_resumed_images;
 use crate::decide::failover::last_images::resumed_images;
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::hosts::runs::DesiredRun;
+use crate::failover::hosts::instances::InstanceSpec;
 use crate::node::vm_service::vm_locations;
 
 impl FailedOverVms {
@@ -21,7 +21,7 @@ impl FailedOverVms {
     /// Without `keep_branch`, a VM that has written nothing leaves no branch.
     pub(in crate::failover) async fn cancel_failover(
         &self,
-        run: &DesiredRun,
+        run: &InstanceSpec,
         keep_branch: bool,
     ) -> Result<(), Refusal> {
         let (vm, id) = (run.replica.vm.id, run.id);
@@ -39,7 +39,7 @@ impl FailedOverVms {
         let end = if keep_branch || has_last_images { End::GaveWay } else { End::Cancelled };
         let end = if planted::is(Bug::CancelDropsWrites) { End::Test(self.node.retention_clock.now()) } else { end };
         if has_files {
-            self.close_run(&run.replica, id, end).await?;
+            self.close_instance(&run.replica, id, end).await?;
         }
         if returned.is_none() {
             forget_resumed_images(&self.node, vm, run.failover).await?;

@@ -5,7 +5,7 @@
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
-use landfall_proto::model::{Command, PointName, PromotionId, Replica};
+use landfall_proto::model::{Command, FailoverId, PointName, Replica};
 use landfall_replica::folder::{Manifest, ReplicaStore};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
@@ -28,11 +28,11 @@ impl FailedOverVms {
     pub(in crate::failover) async fn prune_to_start_point(
         &self,
         replica: &Replica,
-        id: PromotionId,
+        id: FailoverId,
         point: PointName,
     ) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        self.replicas.points.materialize_if_tick(vm, point).await;
+        self.replicas.points.materialize_if_needed(vm, point).await;
         let mut guard = self.replicas.lock_with_fork(replica).await?;
         let first_own_point = self.node.state().vm(vm).first_own_point().unwrap_or(u64::MAX);
         let Some(sequence) = find_sequence(guard.manifest(), point) else {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{PointName, Replica, StayStep};
-use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::InstanceDir;
 use landfall_store::State;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -93,13 +93,13 @@ impl FailedOverVms {
         let vm = replica.vm.id;
         let is_up =
             || state.vm(vm).running().is_some_and(|run| self.settled_runs.lock().iter().any(|(id, _)| *id == run.id));
-        replica.holder == self.node.me && (state.vm(vm).must_fork_back() || (is_fork_due(state, vm) && is_up()))
+        replica.host == self.node.me && (state.vm(vm).must_fork_back() || (is_fork_due(state, vm) && is_up()))
     }
 
     async fn fork_replica(&self, replica: &Replica, required: RequiredPoints) -> Result<(), Refusal> {
         let vm = replica.vm.id;
-        if let Some(start) = required.start.filter(|_| replica.holder != self.node.me) {
-            self.replicas.points.materialize_if_tick(vm, start).await;
+        if let Some(start) = required.start.filter(|_| replica.host != self.node.me) {
+            self.replicas.points.materialize_if_needed(vm, start).await;
         }
         // Keep the store locked until the fork is committed, or an incoming change set could take its number.
         let mut store = self.replicas.lock_with_fork(replica).await?;
@@ -121,7 +121,7 @@ impl FailedOverVms {
 
     /// Starts change tracking before the VM boots. A failure is only logged: the first cycle then reads the disks in
     /// full.
-    pub(super) async fn start_change_tracking(&self, vm: VmId, run: &RunFolder) {
+    pub(super) async fn start_change_tracking(&self, vm: VmId, run: &InstanceDir) {
         let state = self.node.state();
         if !is_reversed_by_run(&state, vm)
             && let Err(refusal) = marks::track_from_start(&self.node, vm, run).await

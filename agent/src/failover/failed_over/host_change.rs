@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::values::Step;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{Command, FailbackStep, PointName, PromotionId, Replica, StayChange, StayStep};
+use landfall_proto::model::{Command, FailbackStep, FailoverId, PointName, Replica, StayChange, StayStep};
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::PlannedRestart;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmState};
@@ -18,8 +18,8 @@ use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::vms::verb::{failback_command, stay_command};
 use crate::failover::context::call_within;
 use crate::failover::failed_over::FailedOverVms;
+use crate::failover::hosts::instances::InstanceSpec;
 use crate::failover::hosts::pending_starts;
-use crate::failover::hosts::runs::DesiredRun;
 use crate::node::vm_service::vm_locations;
 use crate::replica_host::receive::live::LiveRounds;
 use crate::send::schedule::demand::RequestedPoint;
@@ -48,7 +48,7 @@ impl FailedOverVms {
     /// host.
     pub(in crate::failover) async fn hand_to_other_host(
         &self,
-        run: &DesiredRun,
+        run: &InstanceSpec,
         planned: PlannedRestart,
     ) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
@@ -72,7 +72,7 @@ impl FailedOverVms {
 
     /// Stops the VM and captures all its writes in a recovery point. The inner error cancels the move, while the outer
     /// error is retried.
-    async fn prepare_handover(&self, run: &DesiredRun) -> Result<Result<(), Refusal>, Refusal> {
+    async fn prepare_handover(&self, run: &InstanceSpec) -> Result<Result<(), Refusal>, Refusal> {
         let vm = run.replica.vm.id;
         if let Err(why) = self.ensure_images_exist(vm).await.and_then(|()| self.senders.ensure_not_paused(vm)) {
             return Ok(Err(why));
@@ -92,8 +92,8 @@ impl FailedOverVms {
     /// Takes a recovery point and offers it to the failback `token`. For the final point, shuts the VM down first.
     pub(in crate::failover) async fn offer_failback_point(
         &self,
-        run: &DesiredRun,
-        token: PromotionId,
+        run: &InstanceSpec,
+        token: FailoverId,
     ) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         // Catch up first: a host that replays the consensus log sees steps that finished long ago.
@@ -144,7 +144,7 @@ impl FailedOverVms {
 
     /// Reads the current state of the VM's disks without storing a point. With `is_last`, verifies that the VM stayed
     /// off.
-    async fn read_live_disks(&self, run: &DesiredRun, is_last: bool) -> Result<PointName, Refusal> {
+    async fn read_live_disks(&self, run: &InstanceSpec, is_last: bool) -> Result<PointName, Refusal> {
         let vm = run.replica.vm.id;
         self.tasks.set_error(vm, Task::OfferHome, None);
         if !is_last {
@@ -158,7 +158,7 @@ impl FailedOverVms {
     }
 
     /// Shuts the VM down. Returns the obstacle if something prevents restarting it elsewhere.
-    async fn stop_for_restart(&self, run: &DesiredRun) -> Result<Option<Refusal>, Refusal> {
+    async fn stop_for_restart(&self, run: &InstanceSpec) -> Result<Option<Refusal>, Refusal> {
         let (vm, service) = (run.replica.vm.id, self.node.vms.service()?);
         self.tasks.set_step(vm, Step::Stopping, Some(vm));
         let is_running = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running);
@@ -178,14 +178,14 @@ impl FailedOverVms {
         self.local.obstacle_to_stop(&run.replica.vm).await
     }
 
-    async fn stopped_report(&self, run: &DesiredRun) -> Result<VmReport, Refusal> {
+    async fn stopped_report(&self, run: &InstanceSpec) -> Result<VmReport, Refusal> {
         let reports = self.node.vms.service()?.list_vm(run.replica.vm.id).await?;
         let report = reports.into_iter().find(|entry| entry.state == VmState::Stopped);
         report.ok_or_else(|| Refusal::new(Class::Failed, codes::STILL_RUNNING, "the VM has not stopped"))
     }
 
     /// Takes a recovery point that includes all writes of the stopped VM.
-    pub(super) async fn send_last_writes(&self, run: &DesiredRun) -> Result<RequestedPoint, Refusal> {
+    pub(super) async fn send_last_writes(&self, run: &InstanceSpec) -> Result<RequestedPoint, Refusal> {
         let vm = run.replica.vm.id;
         let excluded = self.node.state().vm(vm).excluded().to_vec();
         for _ in 0..FINAL_POINT_ATTEMPTS {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::{Command, PromotionId, Replica};
+use landfall_proto::model::{Command, FailoverId, Replica};
 use landfall_replica::evidence::{USE_UNKNOWN, Uses};
 use landfall_replica::folder::branch::{Branch, set_expiry};
 use landfall_replica::folder::closing::End;
@@ -22,14 +22,15 @@ use crate::node::workers::blocking::blocking;
 
 impl FailedOverVms {
     /// Closes the failover or test run `id`. Returns the reason if its images are kept as a branch.
-    pub(super) async fn close_run(
+    pub(super) async fn close_instance(
         &self,
         replica: &Replica,
-        id: PromotionId,
+        id: FailoverId,
         end: End,
     ) -> Result<Option<Refusal>, Refusal> {
         let host = host_facts(&self.node, file_uses(&self.node, replica.vm.id).await).await?;
-        let keep_reason = self.replicas.change_store(replica, move |store| store.close_run(id, &end, &host)).await?;
+        let keep_reason =
+            self.replicas.change_store(replica, move |store| store.close_instance(id, &end, &host)).await?;
         self.lock_backing_files(replica.vm.id).await.map(|()| keep_reason)
     }
 
@@ -55,7 +56,7 @@ impl FailedOverVms {
     }
 
     /// Records a warning that images were unexpectedly kept as a branch instead of being deleted.
-    pub(super) fn report_kept_branch(&self, replica: &Replica, id: PromotionId, why: &Refusal) {
+    pub(super) fn report_kept_branch(&self, replica: &Replica, id: FailoverId, why: &Refusal) {
         let (vm, name) = (replica.vm.id, &replica.vm.name);
         let message = format!(
             "disk images of {name} were kept as branch {id} because {}; run `landfall failover status {vm}` to \
@@ -88,8 +89,8 @@ impl FailedOverVms {
                 tracing::info!(%vm, %refusal, "an expired branch cannot be removed yet");
             }
         }
-        for vm in with_runs.into_iter().filter(|vm| self.has_no_local_run(&state, *vm)) {
-            self.tasks.spawn_upkeep(self, vm, |this| async move { this.close_leftover_runs(vm).await });
+        for vm in with_runs.into_iter().filter(|vm| self.has_no_local_instance(&state, *vm)) {
+            self.tasks.spawn_upkeep(self, vm, |this| async move { this.close_leftover_instances(vm).await });
         }
         Ok(())
     }
@@ -111,23 +112,23 @@ impl FailedOverVms {
     }
 
     /// Returns true if `vm` has a replica at this site and uses none of its failover images on this host.
-    fn has_no_local_run(&self, state: &State, vm: VmId) -> bool {
+    fn has_no_local_instance(&self, state: &State, vm: VmId) -> bool {
         let record = state.vm(vm);
-        let is_elsewhere = record.failover().is_some_and(|promotion| promotion.holder != self.node.me);
+        let is_elsewhere = record.failover().is_some_and(|failover| failover.host != self.node.me);
         record.replica().is_some() && (!record.is_pinned() || is_elsewhere)
     }
 
     /// Cleans up leftover failover images. They remain if the VM migrated and then left the site from another host, or
     /// if storage that was declared lost comes back.
-    async fn close_leftover_runs(&self, vm: VmId) -> Result<(), Refusal> {
+    async fn close_leftover_instances(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        let Some(replica) = state.vm(vm).replica().filter(|_| self.has_no_local_run(&state, vm)) else {
+        let Some(replica) = state.vm(vm).replica().filter(|_| self.has_no_local_instance(&state, vm)) else {
             return Ok(());
         };
-        // If the VM is still on this host, `abandoned_runs` must stop it first. Ask the service, because a host that
-        // has just started has no report yet.
+        // If the VM is still on this host, `abandoned_instances` must stop it first. Ask the service, because a host
+        // that has just started has no report yet.
         if self.node.vms.service()?.list_vm(vm).await?.iter().any(|report| report.role != VmRole::Replica) {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::{Class, Code, Refusal};
-use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::InstanceDir;
 use landfall_replica::folder::closing::End;
 use landfall_replica::folder::proofs::Damage;
 use landfall_vm::service::VmState;
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::codes;
 use crate::failover::context::host_facts;
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::hosts::runs::DesiredRun;
+use crate::failover::hosts::instances::InstanceSpec;
 use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
 
@@ -29,9 +29,9 @@ const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 impl FailedOverVms {
     /// Creates the images of `run` unless they exist, repairing the recovery point if needed.
-    pub(super) async fn prepare_images(&self, run: &DesiredRun, store: &SharedStore) -> Result<RunFolder, Refusal> {
+    pub(super) async fn prepare_images(&self, run: &InstanceSpec, store: &SharedStore) -> Result<InstanceDir, Refusal> {
         loop {
-            let (folder, known_damage) = self.open_run_folder(run, store).await?;
+            let (folder, known_damage) = self.open_instance_folder(run, store).await?;
             let folder = self.resume_last_images(run, folder).await?;
             let needs_copy = run.replica.vm.disks.iter().any(|disk| run.is_raw(&disk.target));
             if folder.is_made() || !needs_copy || known_damage.is_empty() {
@@ -45,7 +45,7 @@ impl FailedOverVms {
             let (id, mut guard) = (run.id, Arc::clone(store).lock_owned().await);
             // No VM was registered yet, so the run's files are unused.
             let host = host_facts(&self.node, Ok(Vec::new())).await?;
-            blocking(move || guard.close_run(id, &End::Unmade, &host)).await?;
+            blocking(move || guard.close_instance(id, &End::Unmade, &host)).await?;
             if let Err(refusal) = self.repair_start_point(run, store, known_damage).await {
                 let mut states = self.node.consensus.watch_state();
                 drop(timeout(REPAIR_RETRY_DELAY, states.wait_for(|state| !run.is_current(state))).await);
@@ -57,13 +57,13 @@ impl FailedOverVms {
     /// Shortens long backing chains, unless the VM may have them open. A failure does not prevent the start.
     pub(super) async fn shorten_chains(
         &self,
-        run: &DesiredRun,
+        run: &InstanceSpec,
         store: &SharedStore,
-        folder: RunFolder,
-    ) -> Result<RunFolder, Refusal> {
-        let (this, desired_run) = (self.clone(), run.clone());
+        folder: InstanceDir,
+    ) -> Result<InstanceDir, Refusal> {
+        let (this, instance_spec) = (self.clone(), run.clone());
         let (should_shorten, folder) = blocking(move || {
-            Ok((folder.may_have_long_chains() && !this.may_be_running(&desired_run, &folder), folder))
+            Ok((folder.may_have_long_chains() && !this.may_be_running(&instance_spec, &folder), folder))
         })
         .await?;
         if !should_shorten {
@@ -71,7 +71,7 @@ impl FailedOverVms {
         }
         let (this, run, mut guard) = (self.clone(), run.clone(), Arc::clone(store).lock_owned().await);
         blocking(move || {
-            if let Err(refusal) = guard.shorten_below(&folder, &mut |_| this.ensure_run_active(&run)) {
+            if let Err(refusal) = guard.shorten_below(&folder, &mut |_| this.ensure_instance_active(&run)) {
                 let vm = run.replica.vm.id;
                 tracing::warn!(%vm, %refusal, "failed to merge the files of the VM's newest recovery points; starting the VM anyway");
             }
@@ -81,13 +81,13 @@ impl FailedOverVms {
     }
 
     /// Returns true if the VM is reported as running, or was started since this host booted. Performs blocking I/O.
-    fn may_be_running(&self, run: &DesiredRun, folder: &RunFolder) -> bool {
+    fn may_be_running(&self, run: &InstanceSpec, folder: &InstanceDir) -> bool {
         let boot = self.node.vms.service().ok().map(|service| service.boot_id());
         self.node.vms.vm(run.vm()).is_some_and(|report| report.state == VmState::Running)
             || folder.started_in().is_some_and(|started| boot.is_none_or(|boot| boot == started))
     }
 
-    fn ensure_run_active(&self, run: &DesiredRun) -> Result<(), Refusal> {
+    fn ensure_instance_active(&self, run: &InstanceSpec) -> Result<(), Refusal> {
         match run.is_current(&self.node.state()) {
             true => Ok(()),
             false => Err(Refusal::new(Class::Failed, codes::ENDED, "the failover is no longer in progress")
@@ -96,15 +96,15 @@ impl FailedOverVms {
     }
 
     /// Opens the run's folder, which pins its recovery point. Also returns the point's known damage.
-    async fn open_run_folder(
+    async fn open_instance_folder(
         &self,
-        run: &DesiredRun,
+        run: &InstanceSpec,
         store: &SharedStore,
-    ) -> Result<(RunFolder, Vec<Damage>), Refusal> {
+    ) -> Result<(InstanceDir, Vec<Damage>), Refusal> {
         let (id, point, test) = (run.id, run.point, run.test);
         let mut guard = Arc::clone(store).lock_owned().await;
         blocking(move || {
-            let folder = guard.begin_run(id, point, test)?;
+            let folder = guard.begin_instance(id, point, test)?;
             let entry = guard.manifest().point(point.sequence);
             let known_damage = entry.map_or_else(Vec::new, |entry| guard.damage_of(entry));
             Ok((folder, known_damage))
@@ -115,7 +115,7 @@ impl FailedOverVms {
     /// Repairs the run's recovery point, and fails if damage remains. Without `known_damage`, verifies the whole point.
     async fn repair_start_point(
         &self,
-        run: &DesiredRun,
+        run: &InstanceSpec,
         store: &SharedStore,
         known_damage: Vec<Damage>,
     ) -> Result<(), Refusal> {
@@ -143,7 +143,7 @@ impl FailedOverVms {
         ))
     }
 
-    async fn make_images(&self, run: &DesiredRun, folder: RunFolder) -> Result<RunFolder, Refusal> {
+    async fn make_images(&self, run: &InstanceSpec, folder: InstanceDir) -> Result<InstanceDir, Refusal> {
         self.failbacks.finish_home_images(run, &folder).await?;
         let (this, run) = (self.clone(), run.clone());
         blocking(move || {
@@ -151,7 +151,7 @@ impl FailedOverVms {
                 if let Some(status) = this.node.failover_progress.lock().get_mut(&run.replica.vm.id) {
                     status.prepared_bytes = bytes;
                 }
-                this.ensure_run_active(&run)
+                this.ensure_instance_active(&run)
             };
             folder.make(&|target| run.is_raw(target), &mut progress)?;
             Ok(folder)

@@ -4,20 +4,20 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::PointState;
-use landfall_proto::model::{PromotionId, RecoveryStep};
-use landfall_replica::folder::RunFolder;
+use landfall_proto::model::{FailoverId, RecoveryStep};
+use landfall_replica::folder::InstanceDir;
 use landfall_replica::folder::branch::{Branch, set_expiry};
 
 use crate::decide::failover::last_images::resumed_images;
 use crate::failover::branches::branch_expiry;
 use crate::failover::context::file_uses;
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::hosts::runs::DesiredRun;
+use crate::failover::hosts::instances::InstanceSpec;
 use crate::node::Node;
 use crate::node::workers::blocking::blocking;
 
 /// Forgets the last images of `vm` if the failover `id` has taken them over, and will not return them to their branch.
-pub(in crate::failover) async fn forget_resumed_images(node: &Node, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+pub(in crate::failover) async fn forget_resumed_images(node: &Node, vm: VmId, id: FailoverId) -> Result<(), Refusal> {
     let images = resumed_images(&node.state(), vm, id);
     match images {
         Some(images) => node.proposer.commit(RecoveryStep::ForgetImages(images.branch).command(vm)).await.map(drop),
@@ -27,7 +27,11 @@ pub(in crate::failover) async fn forget_resumed_images(node: &Node, vm: VmId, id
 
 impl FailedOverVms {
     /// Moves the VM's last images into `folder` if `run` starts from them. They stay on record for a cancel.
-    pub(super) async fn resume_last_images(&self, run: &DesiredRun, folder: RunFolder) -> Result<RunFolder, Refusal> {
+    pub(super) async fn resume_last_images(
+        &self,
+        run: &InstanceSpec,
+        folder: InstanceDir,
+    ) -> Result<InstanceDir, Refusal> {
         let vm = run.replica.vm.id;
         let Some(images) = resumed_images(&self.node.state(), vm, run.id) else {
             return Ok(folder);
@@ -41,7 +45,7 @@ impl FailedOverVms {
     /// failover starts from them too. Returns that branch if it has the images. The VM must be stopped.
     pub(super) async fn return_last_images(
         &self,
-        run: &DesiredRun,
+        run: &InstanceSpec,
         has_files: bool,
     ) -> Result<Option<Branch>, Refusal> {
         let (vm, id) = (run.replica.vm.id, run.id);

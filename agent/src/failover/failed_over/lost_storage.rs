@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::model::{PromotionId, StayStep};
+use landfall_proto::model::{FailoverId, StayStep};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::check_acknowledged;
-use landfall_replica::folder::run::images_of;
+use landfall_replica::folder::instance::images_of;
 use landfall_replica::image::links;
 use tokio::time::timeout;
 
@@ -17,7 +17,7 @@ use crate::codes;
 use crate::decide::vms::next_step::lost_images_remedy;
 use crate::decide::vms::verb::{no_failover_error, stay_command};
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::hosts::runs::DesiredRun;
+use crate::failover::hosts::instances::InstanceSpec;
 use crate::node::workers::blocking::blocking;
 
 /// How long to wait for the VM's current task to finish.
@@ -30,7 +30,7 @@ fn is_chain_complete(image: &Path) -> bool {
 }
 
 impl FailedOverVms {
-    pub(super) async fn has_created_images(&self, run: &DesiredRun) -> Result<bool, Refusal> {
+    pub(super) async fn has_created_images(&self, run: &InstanceSpec) -> Result<bool, Refusal> {
         let folder = self.replicas.folder(&run.replica.storage, run.replica.vm.id)?;
         let images = images_of(&folder, run.id);
         blocking(move || Ok(images.exists())).await
@@ -68,12 +68,12 @@ impl FailedOverVms {
 
     /// Locks and stops `vm`, whose images an operator has declared lost, and reassigns it to the host `to`. If `to` is
     /// `None`, only checks that the images are missing.
-    pub(crate) async fn abandon_lost_run(&self, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
+    pub(crate) async fn abandon_lost_instance(&self, vm: VmId, to: Option<MemberId>) -> Result<(), Refusal> {
         let state = self.node.state();
         let replica = state
             .vm(vm)
             .replica()
-            .filter(|replica| replica.holder == self.node.me)
+            .filter(|replica| replica.host == self.node.me)
             .ok_or_else(|| no_failover_error(vm))?;
         if !self.lacks_images(vm).await? {
             let host = &self.node.name;
@@ -105,7 +105,7 @@ impl FailedOverVms {
                 "the VM did not stop; power it off with `virsh destroy` and try again",
             ));
         }
-        let step = StayStep::Restart { epoch: replica.epoch, id: PromotionId(self.node.outside.random.u128()), to };
+        let step = StayStep::Restart { epoch: replica.epoch, id: FailoverId(self.node.outside.random.u128()), to };
         self.node.proposer.commit(stay_command(vm, step)).await.map(drop)
     }
 }

@@ -1,19 +1,20 @@
 //! `FailedOverVms` runs VMs from their replicas, for real and test failovers. In this module a *run* is one such VM
 //! instance on one host, with its images.
 //!
-//! - `runs` registers the VM and `starting` starts it, from the files that `images` creates or `last_images` has kept;
-//! - `imported_runs` continues the failovers of another installation;
+//! - `instances` registers the VM and `starting` starts it, from the files that `images` creates or `last_images` has
+//!   kept;
+//! - `imported_instances` continues the failovers of another installation;
 //! - `drill_network` connects the VMs of a drill;
 //! - `forks` lets it add recovery points, and `blockcommit_guard` keeps it from overwriting existing ones;
 //! - `host_change` hands it to another host or to its home site, where `move_in` moves it into its own images;
 //! - `takeover` detects that the home site started it during an interrupted failback;
-//! - `strays` and `abandoned_runs` handle local VMs that the committed state places elsewhere;
+//! - `strays` and `abandoned_instances` handle local VMs that the committed state places elsewhere;
 //! - `move_rollback` returns a VM that fails to start, and `lost_storage` reassigns one whose images are lost;
 //! - `cancellation` ends a failover, `test_cleanup` ends a test, and `image_cleanup` deletes their files once that is
 //!   safe;
 //! - `copy_pruning` prunes the replica's other copies after a failover is completed.
 
-mod abandoned_runs;
+mod abandoned_instances;
 pub(super) mod blockcommit_guard;
 pub(super) mod cancellation;
 pub(super) mod copy_pruning;
@@ -22,12 +23,12 @@ pub(super) mod forks;
 mod host_change;
 pub(super) mod image_cleanup;
 pub(super) mod images;
-mod imported_runs;
+mod imported_instances;
+pub(super) mod instances;
 pub(super) mod last_images;
 mod lost_storage;
 mod move_in;
 pub(super) mod move_rollback;
-pub(super) mod runs;
 mod starting;
 mod strays;
 pub(crate) mod takeover;
@@ -37,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -62,17 +63,17 @@ pub struct FailedOverVms {
     local: Arc<LocalVms>,
     restores: Arc<Restores>,
     failbacks: Arc<Failbacks>,
-    /// The runs that have reached their desired state, each with its `DesiredRun::completed` flag at that time.
-    settled_runs: Arc<Mutex<BTreeSet<(PromotionId, bool)>>>,
+    /// The runs that have reached their desired state, each with its `InstanceSpec::completed` flag at that time.
+    settled_runs: Arc<Mutex<BTreeSet<(FailoverId, bool)>>>,
     /// The imported runs that were left off, because no operator had started them yet.
-    held_runs: Arc<Mutex<BTreeSet<PromotionId>>>,
+    held_runs: Arc<Mutex<BTreeSet<FailoverId>>>,
     /// Failovers completed on another host for which the local replica copy has been pruned.
-    pruned_copies: Arc<Mutex<BTreeMap<VmId, PromotionId>>>,
+    pruned_copies: Arc<Mutex<BTreeMap<VmId, FailoverId>>>,
     /// The time at which this agent archived each VM's outdated definition.
     archived_at: Arc<Mutex<BTreeMap<VmId, Instant>>>,
     pub(super) guards: PointGuards,
     /// The start attempts of each run that can still be rolled back.
-    start_attempts: Arc<Mutex<BTreeMap<PromotionId, StartAttempts>>>,
+    start_attempts: Arc<Mutex<BTreeMap<FailoverId, StartAttempts>>>,
     /// The test networks of drills.
     pub test_networks: TestNetworks,
 }

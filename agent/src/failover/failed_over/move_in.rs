@@ -9,7 +9,7 @@ use std::sync::Arc;
 use landfall_api::shapes::values::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{HistoryStep, PromotionId};
+use landfall_proto::model::{FailoverId, HistoryStep};
 use landfall_vm::service::{STOP_DEADLINE, VmState};
 
 use crate::decide::failover::next_task::Task;
@@ -17,13 +17,13 @@ use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::vms::verb::history_command;
 use crate::failover::context::call_within;
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::hosts::runs::DesiredRun;
+use crate::failover::hosts::instances::InstanceSpec;
 use crate::node::replication::assignment;
 use crate::replica_host::replicas::SharedStore;
 
 impl FailedOverVms {
     /// Stops `run` and takes a recovery point from which the VM continues as the failover `next`. Idempotent.
-    pub(in crate::failover) async fn move_in(&self, run: &DesiredRun, next: PromotionId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn move_in(&self, run: &InstanceSpec, next: FailoverId) -> Result<(), Refusal> {
         let (vm, service) = (run.replica.vm.id, self.node.vms.service()?);
         self.tasks.set_step(vm, Step::Stopping, Some(vm));
         let (folder, report) = self.failbacks.check_movable(&run.replica, run.id, run.point).await?;
@@ -46,8 +46,8 @@ impl FailedOverVms {
         let epochs = assignment::local_sender_epochs(&self.node.state(), &run.replica)?;
         let clock = Arc::clone(&self.node.outside.clock);
         let recording = self.replicas.change_store(&run.replica, move |store| match sent_point {
-            Some(point) => store.record_run_taken(&folder, next).map(|()| point),
-            None => store.take_in_run(&folder, next, &epochs, clock.as_ref()),
+            Some(point) => store.record_instance_taken(&folder, next).map(|()| point),
+            None => store.take_in_instance(&folder, next, &epochs, clock.as_ref()),
         });
         let point = recording.await?;
         // Wait for a fresh report, or the site run would mistake an old one for the VM's next start.
@@ -63,10 +63,10 @@ impl FailedOverVms {
     }
 
     /// Deletes the images of the previous failover, if `run` is the result of moving the VM into its original images.
-    pub(super) async fn close_previous_run(&self, run: &DesiredRun, store: &SharedStore) -> Result<(), Refusal> {
+    pub(super) async fn close_previous_instance(&self, run: &InstanceSpec, store: &SharedStore) -> Result<(), Refusal> {
         let Some((previous_run, end)) = store.lock().await.moved_out_for(run.id)? else { return Ok(()) };
         self.register_vm(run, run.replica.vm.clone(), None, &self.local.start_terms(&run.replica).await?).await?;
-        let keep_reason = self.close_run(&run.replica, previous_run, end).await?;
+        let keep_reason = self.close_instance(&run.replica, previous_run, end).await?;
         keep_reason.iter().for_each(|why| self.report_kept_branch(&run.replica, previous_run, why));
         Ok(())
     }

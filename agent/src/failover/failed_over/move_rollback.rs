@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::codes;
 use crate::decide::vms::verb::change_command;
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::hosts::runs::{DesiredRun, MIN_START_ATTEMPTS, rollback_error};
+use crate::failover::hosts::instances::{InstanceSpec, MIN_START_ATTEMPTS, rollback_error};
 use crate::node::workers::blocking::blocking;
 
 /// Error codes of temporary conditions, which do not count as failed starts.
@@ -30,10 +30,10 @@ pub(in crate::failover) struct StartAttempts {
 
 impl FailedOverVms {
     /// Starts the failed-over VM of `run`, or rolls the handover back if starting keeps failing.
-    pub(in crate::failover) async fn start_or_roll_back(&self, run: &DesiredRun) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn start_or_roll_back(&self, run: &InstanceSpec) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         if !self.node.state().vm(vm).may_give_back() {
-            return Box::pin(self.start_run(run.clone())).await;
+            return Box::pin(self.start_instance(run.clone())).await;
         }
         let initial =
             StartAttempts { may_have_started: self.has_created_images(run).await?, ..StartAttempts::default() };
@@ -41,7 +41,7 @@ impl FailedOverVms {
         let why = match &attempts.rollback_reason {
             Some(why) => why.clone(),
             None => {
-                let Err(why) = Box::pin(self.start_run(run.clone())).await else { return Ok(()) };
+                let Err(why) = Box::pin(self.start_instance(run.clone())).await else { return Ok(()) };
                 let should_roll_back = self.count_failure(&mut attempts, &why);
                 self.start_attempts.lock().insert(run.id, attempts.clone());
                 // Lock the VM after each failure, so that nobody can run it unnoticed between attempts.
@@ -78,7 +78,7 @@ impl FailedOverVms {
 
     /// Locks the VM of `run` unless it is running, and returns true if it has written nothing on this host. The next
     /// start attempt unlocks it.
-    pub(super) async fn lock_if_unstarted(&self, run: &DesiredRun) -> Result<bool, Refusal> {
+    pub(super) async fn lock_if_unstarted(&self, run: &InstanceSpec) -> Result<bool, Refusal> {
         let vm = run.replica.vm.id;
         if self.local.is_running_now(vm).await? {
             return Ok(false);
@@ -94,8 +94,10 @@ impl FailedOverVms {
         }
         // Otherwise, only untouched overlays can prove that the VM never ran.
         let mut store = self.replicas.store(&run.replica).await?.lock_owned().await;
-        let DesiredRun { id, point, .. } = *run;
-        blocking(move || store.begin_run(id, point, false).map(|folder| !folder.is_made() || folder.is_unwritten()))
-            .await
+        let InstanceSpec { id, point, .. } = *run;
+        blocking(move || {
+            store.begin_instance(id, point, false).map(|folder| !folder.is_made() || folder.is_unwritten())
+        })
+        .await
     }
 }

@@ -2,17 +2,17 @@
 
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
-use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::InstanceDir;
 
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::hosts::runs::DesiredRun;
+use crate::failover::hosts::instances::InstanceSpec;
 
 impl FailedOverVms {
     /// Starts the VM of `run` once in each boot of the host. A VM that is not `startable` has no start command.
     pub(super) async fn start_if_due(
         &self,
-        run: &DesiredRun,
-        folder: &RunFolder,
+        run: &InstanceSpec,
+        folder: &InstanceDir,
         startable: bool,
     ) -> Result<(), Refusal> {
         let (service, vm) = (self.node.vms.service()?, run.replica.vm.id);

@@ -9,14 +9,14 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{Command, PromotionId};
+use landfall_proto::model::{Command, FailoverId};
 use landfall_store::State;
 use landfall_vm::instant::Note;
 use landfall_vm::service::{STOP_DEADLINE, VmReport, VmRole, VmState};
 use tokio::time::Instant;
 
 use crate::codes;
-use crate::decide::failover::hosts::{held_promotion, is_old_copy, is_outdated, must_end_local_copies};
+use crate::decide::failover::hosts::{held_failover, is_old_copy, is_outdated, must_end_local_copies};
 use crate::decide::failover::next_task::{is_stray, is_unrecorded_failover};
 use crate::failover::context::call_within;
 use crate::failover::failed_over::FailedOverVms;
@@ -32,7 +32,7 @@ impl FailedOverVms {
             let (vm, record) = (report.vm.id, state.vm(report.vm.id));
             let is_running = report.state == VmState::Running;
             let is_away =
-                || held_promotion(&record, me).is_none() && (record.replica().is_some() || state.vm(vm).is_locked());
+                || held_failover(&record, me).is_none() && (record.replica().is_some() || state.vm(vm).is_locked());
             match report.role {
                 VmRole::Primary if is_stray(&record, me, is_running) && is_away() => {
                     notes.push(if is_running {
@@ -59,7 +59,7 @@ impl FailedOverVms {
     pub(in crate::failover) async fn stop_old_copy(&self, vm: VmId) -> Result<(), Refusal> {
         // A VM that a failover started here is not an old copy, even if it was redefined since.
         let state = self.node.state();
-        if let Some(running) = state.vm(vm).running().filter(|_| held_promotion(&state.vm(vm), self.node.me).is_some())
+        if let Some(running) = state.vm(vm).running().filter(|_| held_failover(&state.vm(vm), self.node.me).is_some())
             && self.was_started(vm, running.id).await?
         {
             return Ok(());
@@ -92,7 +92,7 @@ impl FailedOverVms {
             return Ok(());
         }
         // Use a fresh ID. The definition archived under the failover's ID is the one that a failback uses.
-        let archive_id = PromotionId(self.node.outside.random.u128());
+        let archive_id = FailoverId(self.node.outside.random.u128());
         self.tasks.call_service("archive a VM's definition", service.retire(vm, archive_id)).await?;
         self.archived_at.lock().insert(vm, Instant::now());
         let message = format!(
@@ -143,14 +143,14 @@ impl FailedOverVms {
 
     fn unrecorded_vm_note(&self, state: &State, report: &VmReport) -> Note {
         let (vm, host) = (report.vm.id, &self.node.name);
-        let holder = state.vm(vm).failover().and_then(|promotion| state.cluster.members.get(&promotion.holder));
-        let (message, remedy) = match holder.map(|member| &member.node) {
-            Some(holder) => (
+        let replica_host = state.vm(vm).failover().and_then(|failover| state.cluster.members.get(&failover.host));
+        let (message, remedy) = match replica_host.map(|member| &member.node) {
+            Some(replica_host) => (
                 format!(
-                    "the VM is running on {host}, but its disks are stored on {holder}, the host that it was \
+                    "the VM is running on {host}, but its disks are stored on {replica_host}, the host that it was \
                      failed over to"
                 ),
-                format!("leave {holder} running until the VM is protected again"),
+                format!("leave {replica_host} running until the VM is protected again"),
             ),
             None => (
                 format!("the VM is running on {host} as a failed-over VM, but this site has no record of the failover"),

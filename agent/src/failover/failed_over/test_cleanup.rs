@@ -9,17 +9,17 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{Command, PromotionId, Replica};
+use landfall_proto::model::{Command, FailoverId, Replica};
 use landfall_proto::seam::Time;
 use landfall_replica::folder::closing::End;
-use landfall_replica::folder::run::{has_test_files, tests_in};
+use landfall_replica::folder::instance::{has_test_files, tests_in};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 use landfall_vm::service::VmRole;
 
 use crate::failover::context::{CHECK_INTERVAL, SERVICE_DEADLINE, call_within};
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::hosts::runs::test_vm_id;
+use crate::failover::hosts::instances::test_vm_id;
 use crate::node::workers::blocking::blocking;
 use crate::node::workers::changes::{Changed, Changes};
 
@@ -47,7 +47,7 @@ impl CleanFolders {
     }
 
     /// Caches the `scanned` VMs as clean, except those with tests in `found`.
-    fn record_scan(&mut self, scanned: Vec<VmId>, found: &BTreeMap<VmId, Vec<PromotionId>>) {
+    fn record_scan(&mut self, scanned: Vec<VmId>, found: &BTreeMap<VmId, Vec<FailoverId>>) {
         self.vms.extend(scanned);
         self.vms.retain(|vm| !found.contains_key(vm));
     }
@@ -86,7 +86,7 @@ impl FailedOverVms {
     }
 
     /// Returns true if this host still has files of the test failover `id`.
-    pub(crate) async fn has_test_files(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
+    pub(crate) async fn has_test_files(&self, vm: VmId, id: FailoverId) -> Result<bool, Refusal> {
         let folders = self.replicas.locations.test_folders(&self.node.state(), |other| other == vm);
         blocking(move || Ok(folders.iter().any(|(_, folder)| has_test_files(folder, id)))).await
     }
@@ -102,17 +102,17 @@ impl FailedOverVms {
         }
     }
 
-    fn remove_stale_test_images(&self, state: &State, found: BTreeMap<VmId, Vec<PromotionId>>) {
+    fn remove_stale_test_images(&self, state: &State, found: BTreeMap<VmId, Vec<FailoverId>>) {
         for (vm, tests) in found {
             let wanted = state.vm(vm).test().map(|test| test.id);
-            let leftover: Vec<PromotionId> = tests.into_iter().filter(|leftover| Some(*leftover) != wanted).collect();
+            let leftover: Vec<FailoverId> = tests.into_iter().filter(|leftover| Some(*leftover) != wanted).collect();
             // Delete images only after their test VM is gone.
-            let is_registered = |id: &PromotionId| self.node.vms.vm(test_vm_id(*id)).is_some();
+            let is_registered = |id: &FailoverId| self.node.vms.vm(test_vm_id(*id)).is_some();
             if leftover.is_empty() || self.node.vms.vms().is_none() || leftover.iter().any(is_registered) {
                 continue;
             }
             self.tasks.spawn_upkeep(self, vm, |this| async move {
-                this.close_test_runs(&this.replicas.find_replica(vm).await?, leftover).await
+                this.close_test_instances(&this.replicas.find_replica(vm).await?, leftover).await
             });
         }
     }
@@ -132,13 +132,13 @@ impl FailedOverVms {
         call_within(SERVICE_DEADLINE, "unregister a VM", service.unregister(vm)).await
     }
 
-    async fn close_test_runs(&self, replica: &Replica, leftover: Vec<PromotionId>) -> Result<(), Refusal> {
+    async fn close_test_instances(&self, replica: &Replica, leftover: Vec<FailoverId>) -> Result<(), Refusal> {
         // The last report can lack a test VM that has just been defined. Its images would then be kept as a branch.
         let listed = call_within(SERVICE_DEADLINE, "list its VMs", self.node.vms.service()?.list()).await?;
         for id in leftover {
             if listed.iter().all(|report| report.vm.id != test_vm_id(id)) && self.has_test_ended(test_vm_id(id)).await?
             {
-                if let Some(why) = self.close_run(replica, id, End::Test(self.node.retention_clock.now())).await? {
+                if let Some(why) = self.close_instance(replica, id, End::Test(self.node.retention_clock.now())).await? {
                     self.report_kept_branch(replica, id, &why);
                     continue;
                 }
@@ -155,8 +155,8 @@ impl FailedOverVms {
 /// longer identifies its test, so the tests found `earlier` are checked too.
 fn find_tests(
     folders: &[(VmId, PathBuf)],
-    earlier: &BTreeMap<VmId, Vec<PromotionId>>,
-) -> BTreeMap<VmId, Vec<PromotionId>> {
+    earlier: &BTreeMap<VmId, Vec<FailoverId>>,
+) -> BTreeMap<VmId, Vec<FailoverId>> {
     let search = |(vm, folder): &(VmId, PathBuf)| {
         let mut tests = BTreeSet::from_iter(tests_in(folder));
         tests.extend(earlier.get(vm).into_iter().flatten().filter(|id| has_test_files(folder, **id)));
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn test_failover_folder_is_found_again_after_failed_deletion() {
         let replica = tempfile::tempdir().unwrap();
-        let id = PromotionId(7);
+        let id = FailoverId(7);
         let folders = [(VmId(uuid::Uuid::from_u128(1)), replica.path().to_owned())];
         let [whole, partial] = [format!("test-{id}"), format!("run-{id}.begun")].map(|name| replica.path().join(name));
         std::fs::create_dir(&whole).unwrap();
@@ -190,7 +190,7 @@ mod tests {
         let [one, other, new] = [1, 2, 3].map(|number| VmId(uuid::Uuid::from_u128(number)));
         let mut clean = CleanFolders::default();
         clean.clear_if_expired(at(100));
-        clean.record_scan(vec![one, other], &BTreeMap::from([(other, vec![PromotionId(7)])]));
+        clean.record_scan(vec![one, other], &BTreeMap::from([(other, vec![FailoverId(7)])]));
         clean.clear_if_expired(at(159));
         assert!(!clean.needs_scan(one, false) && clean.needs_scan(one, true));
         assert!(clean.needs_scan(other, false) && clean.needs_scan(new, false));

@@ -110,7 +110,7 @@ impl BootCheck<'_> {
 
     /// Bars `vm` if its third site has an outage mark. Only the `silent` site could tell that this failover is over.
     async fn ask_for_mark(&self, vm: VmId, silent: &Fqdn) -> Option<()> {
-        let far = Some(&self.state.vm(vm).extension()?.chain.far).filter(|far| *far != silent)?;
+        let far = Some(&self.state.vm(vm).extension()?.cascade.far).filter(|far| *far != silent)?;
         let question = rpc::site(SiteRequest::Extension(ExtensionRequest::Claims(vec![(vm, None)])));
         let answer = peers::try_ask_peer(&self.calls, self.state.peers.get(far)?, &question, THIRD_SITE_TIMEOUT).await;
         if let SiteAnswer::Extension(ExtensionAnswer::Claims(reports)) = answer.ok()?.ok()?

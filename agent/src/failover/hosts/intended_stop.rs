@@ -3,13 +3,13 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::StayChange;
-use landfall_replica::folder::run::RunFolder;
+use landfall_replica::folder::instance::InstanceDir;
 use landfall_store::state::Start;
 use landfall_vm::service::VmState;
 
 use crate::decide::vms::verb::change_command;
 use crate::failover::hosts::LocalVms;
-use crate::failover::hosts::runs::DesiredRun;
+use crate::failover::hosts::instances::InstanceSpec;
 use crate::node::Node;
 
 /// Commits whether `vm` should stay off. Does nothing unless it is failed over.
@@ -31,8 +31,8 @@ impl LocalVms {
     /// host's current boot ID.
     pub(in crate::failover) async fn should_stay_off(
         &self,
-        run: &DesiredRun,
-        folder: &RunFolder,
+        run: &InstanceSpec,
+        folder: &InstanceDir,
         boot: &str,
     ) -> Result<bool, Refusal> {
         let state = self.node.state();

@@ -3,14 +3,14 @@
 //! - `boot` asks the other sites before a host starts its VMs;
 //! - `locks` sets bars (start blocks) on VMs, and `shutdown` shuts a VM down and confirms that it is off;
 //! - `pending_starts` restarts a VM after an incomplete operation, and `intended_stop` records that it should stay off;
-//! - `runs`, `terms`, `network` and `seed_image` describe how a failover or failback starts a VM.
+//! - `instances`, `terms`, `network` and `seed_image` describe how a failover or failback starts a VM.
 
 pub(crate) mod boot;
+pub(super) mod instances;
 pub(super) mod intended_stop;
 pub(super) mod locks;
 pub(super) mod network;
 pub(super) mod pending_starts;
-pub(super) mod runs;
 mod seed_image;
 mod shutdown;
 mod terms;

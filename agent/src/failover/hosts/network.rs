@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use landfall_proto::Refusal;
-use landfall_proto::model::{Adapter, PromotionId, Replica};
+use landfall_proto::model::{Adapter, FailoverId, Replica};
 use landfall_store::State;
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ struct StoredConfig {
 pub(in crate::failover) fn load_or_create(
     state: &State,
     replica: &Replica,
-    id: PromotionId,
+    id: FailoverId,
     paths: &NetworkPlaces,
 ) -> Result<NetworkConfig, Refusal> {
     let read_error = |error| fault("read", &paths.network, &error);

@@ -1,6 +1,6 @@
 //! Restarts VMs that were stopped for a move, failback or restore that did not complete.
 //!
-//! Before a host shuts such a VM down, it commits a *pending start* (`Debt`), so that the restart survives a crash.
+//! Before a host shuts such a VM down, it commits a *pending start*, so that the restart survives a crash.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, SiteChange};
 use landfall_store::State;
-use landfall_store::state::Debt;
+use landfall_store::state::PendingStart;
 use landfall_vm::instant::Note;
 use landfall_vm::service::{MIGRATED_AWAY, VmReport, VmRole, VmState};
 use parking_lot::Mutex;
@@ -76,7 +76,7 @@ impl LocalVms {
         self.node.vms.set_power(vm, true).await
     }
 
-    fn start_action(&self, pending: &Debt, report: &VmReport) -> StartAction {
+    fn start_action(&self, pending: &PendingStart, report: &VmReport) -> StartAction {
         let mut requests = self.shutdown_requests.lock();
         let request = requests.entry(report.vm.id).or_insert(ShutdownRequest { run: report.run, failure: None });
         let power = match report.state {
@@ -109,7 +109,7 @@ impl LocalVms {
         // Catch up first: a host that replays the consensus log sees pending starts that were completed long ago.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        let is_due = |pending: &&Debt| {
+        let is_due = |pending: &&PendingStart| {
             pending_start::starting_host(&state, vm, pending) == self.node.me && pending_start::is_due(&state, vm)
         };
         let Some(pending) = state.vm(vm).pending_start().filter(is_due) else { return Ok(()) };
@@ -140,7 +140,7 @@ impl LocalVms {
 
     /// Returns alerts for the local VMs that are still off after their deadline, or that fail to start.
     pub(in crate::failover) fn overdue_starts(&self, state: &State) -> Vec<Note> {
-        let overdue = |(&vm, pending): (&VmId, &Debt)| {
+        let overdue = |(&vm, pending): (&VmId, &PendingStart)| {
             let is_off = self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Stopped);
             let failure = self.shutdown_requests.lock().get(&vm).and_then(|request| request.failure.clone());
             let is_late = now(&self.node).is_overdue(pending) || failure.is_some();

@@ -14,7 +14,7 @@ use landfall_replica::image::file_system::hung_mounts::{check_responds, start_pr
 use landfall_replica::image::file_system::shared_bytes;
 use landfall_replica::image::indirect::{is_encrypted, stored_in};
 use landfall_replica::image::unchanged::Volumes;
-use landfall_replica::image::{Image, durable, file_system::mounts, links, room};
+use landfall_replica::image::{Image, durable, file_system::mounts, links, space};
 
 use super::damage::disk_damaged_error;
 use super::encryption::{check_plaintext_disk, encrypted_disks};
@@ -219,7 +219,7 @@ impl PlanRequest {
         };
         Ok(Some(NewImageLocation {
             path: unused_path(&folder, &self.vm, &disk.target, uses),
-            free_bytes: room::available(&folder)?.saturating_add(freed_bytes),
+            free_bytes: space::available(&folder)?.saturating_add(freed_bytes),
         }))
     }
 }
@@ -228,16 +228,16 @@ impl PlanRequest {
 pub(super) fn file_usage(image: &Image) -> Result<Option<FileUsage>, Refusal> {
     let path = stored_in(&image.path);
     let Some(file) = std::fs::metadata(path).ok().filter(|metadata| metadata.is_file()) else { return Ok(None) };
-    let room = FileSystemSpace {
+    let space = FileSystemSpace {
         file_system: file.dev(),
-        free_bytes: room::available(path)?,
+        free_bytes: space::available(path)?,
         total_bytes: durable::total_bytes(path)?,
     };
     Ok(Some(FileUsage {
         allocated_bytes: 512 * file.blocks(),
         keeps_old_data: links::keeps_old_data(path)?,
         shared_bytes: shared_bytes(path),
-        space: room,
+        space,
     }))
 }
 

@@ -14,9 +14,9 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, VmId};
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::site::{Signs, SiteAnswer};
-use landfall_proto::model::{DiskSpec, PointName, PromotionId, Replica, RunStep, SiteChange};
-use landfall_replica::folder::RunFolder;
-use landfall_replica::folder::run::OwnDisks;
+use landfall_proto::model::{DiskSpec, FailoverId, PointName, Replica, RunStep, SiteChange};
+use landfall_replica::folder::InstanceDir;
+use landfall_replica::folder::instance::OwnDisks;
 use landfall_replica::image::unchanged::Volumes;
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
@@ -35,7 +35,7 @@ use crate::failover::admission::peer::authorized_replica;
 use crate::failover::admission::{Admissions, Start};
 use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::hosts::LocalVms;
-use crate::failover::hosts::runs::DesiredRun;
+use crate::failover::hosts::instances::InstanceSpec;
 use crate::failover::own_disks::OwnImages;
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, vm_service::vm_locations};
@@ -53,8 +53,8 @@ pub(super) fn arrival_step(state: &State, vm: VmId) -> Option<RunStep> {
 
 /// Returns the ID of the branch that keeps the temporary replacements of excluded disks. It must differ from the
 /// failover's `id`, which names the branch that a cancel would create.
-fn temporary_disks_branch(id: PromotionId) -> PromotionId {
-    PromotionId(!id.0)
+fn temporary_disks_branch(id: FailoverId) -> FailoverId {
+    FailoverId(!id.0)
 }
 
 /// Brings failed-over VMs back into their own images on this host.
@@ -191,12 +191,12 @@ impl Failbacks {
         overcommit: bool,
     ) -> Result<SiteAnswer, Refusal> {
         let state = self.node.state();
-        let holder = authorized_replica(&state, from, vm)?.holder;
+        let host = authorized_replica(&state, from, vm)?.host;
         let ahead =
             state.vms.replicas.values().filter(|replica| replica.primary == *from && earlier.contains(&replica.vm.id));
-        let mut starts: Vec<Start> = ahead.map(|replica| Start::on(replica.holder, replica.vm.id)).collect();
-        starts.retain(|start| start.host == holder && start.vm != vm);
-        starts.push(Start::on(holder, vm));
+        let mut starts: Vec<Start> = ahead.map(|replica| Start::on(replica.host, replica.vm.id)).collect();
+        starts.retain(|start| start.host == host && start.vm != vm);
+        starts.push(Start::on(host, vm));
         let mut admission = self.admissions.admit(&starts, overcommit).await.remove(starts.len() - 1);
         if state.runs.run_of(vm).is_none_or(|(run, _)| !run.goal.has_two_halves()) {
             let reason = "a planned failover starts the VM from its replica's files";
@@ -208,8 +208,8 @@ impl Failbacks {
     /// Decides, once per failover, which disks use the VM's original images, and writes the final changes to them.
     pub(in crate::failover) async fn finish_home_images(
         &self,
-        run: &DesiredRun,
-        folder: &RunFolder,
+        run: &InstanceSpec,
+        folder: &InstanceDir,
     ) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         let own_disks = match folder.own_disks()? {
@@ -248,7 +248,7 @@ impl Failbacks {
         }
     }
 
-    async fn decide_own_disks(&self, run: &DesiredRun, folder: &RunFolder) -> Result<Option<OwnDisks>, Refusal> {
+    async fn decide_own_disks(&self, run: &InstanceSpec, folder: &InstanceDir) -> Result<Option<OwnDisks>, Refusal> {
         let vm = run.replica.vm.id;
         let point = folder.point().entry();
         let mut own_disks = OwnDisks::default();
@@ -354,9 +354,9 @@ impl Failbacks {
     pub(in crate::failover) async fn check_movable(
         &self,
         replica: &Replica,
-        id: PromotionId,
+        id: FailoverId,
         point: PointName,
-    ) -> Result<(RunFolder, VmReport), Refusal> {
+    ) -> Result<(InstanceDir, VmReport), Refusal> {
         let report = self.node.vms.service()?.list_vm(replica.vm.id).await?.into_iter().next();
         let report =
             report.ok_or_else(|| unusable_image_error("the failover has not started the VM yet".to_owned()))?;
@@ -365,7 +365,7 @@ impl Failbacks {
         let (this, replica) = (self.clone(), replica.clone());
         let mut store = self.replicas.store(&replica).await?.lock_owned().await;
         blocking(move || {
-            let folder = store.begin_run(id, point, false)?;
+            let folder = store.begin_instance(id, point, false)?;
             let disks = folder.point().entry().disks.iter().map(|disk| &disk.target);
             let is_detached = |disk: &&DiskTarget| report.vm.disks.iter().all(|attached| attached.target != **disk);
             if let Some(disk) = disks.filter(|disk| is_disk_of_guest(disk.as_str())).find(is_detached) {

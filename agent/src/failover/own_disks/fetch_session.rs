@@ -10,7 +10,7 @@ use landfall_proto::message::data::Hello;
 use landfall_proto::message::rounds::{RoundAnswer, RoundRequest};
 use landfall_proto::model::Primary;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::home::Holder;
+use landfall_replica::home::ReplicaHost;
 use landfall_store::State;
 use landfall_vm::aside::wait;
 use tokio::sync::{mpsc, oneshot};
@@ -43,7 +43,7 @@ pub(super) struct ReplicaHostSession {
     exchanges: mpsc::Sender<Exchange>,
 }
 
-impl Holder for ReplicaHostSession {
+impl ReplicaHost for ReplicaHostSession {
     fn ask(&mut self, requests: Vec<RoundRequest>) -> Result<Vec<RoundAnswer>, Refusal> {
         let (answers, answered) = oneshot::channel();
         wait(self.exchanges.send(Exchange { requests, answers })).map_err(|_| run_ended_error())?;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_replica::image::indirect::stored_in;
-use landfall_replica::image::room::{self, Reservation};
+use landfall_replica::image::space::{self, Reservation};
 use landfall_vm::service::Image;
 
 use crate::codes;
@@ -49,13 +49,13 @@ impl ReservedGrowth {
     pub(super) fn while_writing(images: impl IntoIterator<Item = (Image, u64)>) -> Result<Self, Refusal> {
         let growing = images.into_iter().filter(|(_, growth)| *growth > 0).map(|(image, growth)| {
             let file = stored_in(&image.path).to_owned();
-            Ok((room::balance(&file)?, file, growth))
+            Ok((space::balance(&file)?, file, growth))
         });
         let growing = growing.collect::<Result<Vec<_>, Refusal>>()?;
         let mut reserved = Vec::new();
         for (balance, file, growth) in &growing {
             let headroom = required_headroom(balance.total);
-            let mut reservation = room::reserve(file, "writing the image", 0)?;
+            let mut reservation = space::reserve(file, "writing the image", 0)?;
             reservation.resize(*growth, headroom).map_err(|_| {
                 let beside = growing.iter().filter(|(other, ..)| other.file_system == balance.file_system);
                 let needed = beside.map(|(.., growth)| growth).sum::<u64>() + headroom.max(balance.kept);

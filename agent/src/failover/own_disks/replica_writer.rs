@@ -2,16 +2,16 @@
 //! image while it is being written, or if it is left half written.
 
 use landfall_proto::id::{DiskTarget, VmId};
-use landfall_proto::model::{DiskSpec, PromotionId, Replica};
+use landfall_proto::model::{DiskSpec, FailoverId, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{IN_USE, ONLY_COPY, Uses};
+use landfall_replica::folder::instance::OwnDisks;
 use landfall_replica::folder::old_images::{OldImages, Writing};
-use landfall_replica::folder::run::OwnDisks;
 use landfall_replica::folder::{PinnedPoint, PointsDisk};
 use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::unchanged::Volumes;
-use landfall_replica::image::{Image, room};
+use landfall_replica::image::{Image, space};
 use landfall_store::State;
 use landfall_vm::service::Terms;
 use landfall_vm::site::Reservation;
@@ -26,7 +26,7 @@ use crate::decide::failover::own_disks::{
 };
 use crate::failover::branches::branch_expiry;
 use crate::failover::context::{RETRY_PAUSE, file_uses};
-use crate::failover::hosts::runs::DesiredRun;
+use crate::failover::hosts::instances::InstanceSpec;
 use crate::failover::own_disks::failback::Failbacks;
 use crate::node::workers::blocking::blocking;
 
@@ -34,7 +34,7 @@ use crate::node::workers::blocking::blocking;
 const MAX_WRITE_ATTEMPTS: u32 = 3;
 
 /// Placeholder failover ID for a VM that was created at the other site, and so never left this one.
-const NEVER_LEFT: PromotionId = PromotionId(0);
+const NEVER_LEFT: FailoverId = FailoverId(0);
 
 /// One pass of writing the images.
 #[derive(Clone)]
@@ -42,7 +42,7 @@ pub(in crate::failover) enum WritePass {
     /// Writes the newest recovery point while the VM is still running elsewhere.
     Ahead,
     /// Writes the failover's recovery point just before the VM starts.
-    Last { run: Box<DesiredRun>, point: u64 },
+    Last { run: Box<InstanceSpec>, point: u64 },
 }
 
 impl WritePass {
@@ -348,7 +348,7 @@ impl Failbacks {
             }
             growth.release_written();
             for folder in new.iter().map(|(image, _)| folder_of(&image.path)) {
-                check_new_image_space(folder, room::available(folder)?, 0)?;
+                check_new_image_space(folder, space::available(folder)?, 0)?;
             }
             // Stay below 100% until the data has been read back.
             let percent = Some(percent.min(99) as u8);

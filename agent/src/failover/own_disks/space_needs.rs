@@ -6,14 +6,14 @@ use landfall_api::shapes::values::Activity;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::message::control::SenderFigures;
-use landfall_proto::message::room::{DiskLoad, RoomNeed, VmLoad};
+use landfall_proto::message::space::{DiskLoad, SpaceNeed, VmLoad};
 use landfall_proto::model::DiskSpec;
 use landfall_proto::{Refusal, feature};
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::image::IndexForm;
 use landfall_replica::image::durable::folder_of;
 use landfall_replica::image::indirect::stored_in;
-use landfall_replica::image::{Image, ImageFormat, MAX_DISK_BYTES, room};
+use landfall_replica::image::{Image, ImageFormat, MAX_DISK_BYTES, space};
 use landfall_store::State;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::VmRole;
@@ -77,14 +77,14 @@ impl OwnImages {
     }
 
     /// Measures the disks of the local `vm`, and the additional disk space that its hash indexes need.
-    pub(crate) async fn measure_vm_and_indexes(&self, vm: VmId) -> Result<(VmLoad, RoomNeed), Refusal> {
+    pub(crate) async fn measure_vm_and_indexes(&self, vm: VmId) -> Result<(VmLoad, SpaceNeed), Refusal> {
         let load = self.measure_vm(vm).await?;
         let this = self.clone();
         blocking(move || this.space_for_indexes(&load).map(|need| (load, need))).await
     }
 
     /// Returns the amount of data that the local `vm` would take to the site `to`, and the disk space needed here.
-    pub(crate) async fn space_for_departure(&self, vm: VmId, to: Fqdn) -> Result<(VmLoad, Vec<RoomNeed>), Refusal> {
+    pub(crate) async fn space_for_departure(&self, vm: VmId, to: Fqdn) -> Result<(VmLoad, Vec<SpaceNeed>), Refusal> {
         let mut load = self.measure_vm(vm).await?;
         let state = self.node.state();
         if state.level_with(&to) >= feature::UNSENT_CHANGES {
@@ -99,7 +99,7 @@ impl OwnImages {
             if state.vm(vm).is_failed_over() {
                 let unsent = sum_over_disks(&load, |disk| disk.written_bytes);
                 let passing_bytes = unsent.min(MIN_SPOOL_BYTES);
-                needs.push(RoomNeed { passing_bytes, ..this.space_for_indexes(&load)? });
+                needs.push(SpaceNeed { passing_bytes, ..this.space_for_indexes(&load)? });
             } else if let Some(folder) = this.replica_folder_for(&state, vm, &to) {
                 // After the move, the VM's disks are imported into a replica on this host.
                 let bytes = sum_over_disks(&load, |disk| disk.data_bytes).saturating_sub(size_of(&folder));
@@ -133,7 +133,7 @@ impl OwnImages {
     }
 
     /// Returns the disk space that this host needs to receive the VM of `load` from the site `from`.
-    pub(crate) async fn space_for_arrival(&self, load: VmLoad, from: Fqdn) -> Result<Vec<RoomNeed>, Refusal> {
+    pub(crate) async fn space_for_arrival(&self, load: VmLoad, from: Fqdn) -> Result<Vec<SpaceNeed>, Refusal> {
         let vm = load.vm;
         let state = self.node.state();
         let old_images = match self.node.vms.vm(vm).filter(|report| report.role == VmRole::Primary) {
@@ -156,7 +156,7 @@ impl OwnImages {
             needs.extend(this.space_for_unsent(&state, &load)?);
             if load.in_rounds {
                 let log_bytes = sum_over_disks(&load, |disk| disk.written_bytes);
-                needs.push(RoomNeed {
+                needs.push(SpaceNeed {
                     log_bytes,
                     ..this.space_need(&this.best_log_location(&own_images)?.folder, 0, required_headroom)?
                 });
@@ -169,7 +169,7 @@ impl OwnImages {
                     sum_over_disks(&load, |disk| old_image(disk).map_or(u64::MAX, data_bytes).min(disk.data_bytes));
                 let passing_bytes = sum_over_disks(&load, |disk| old_image(disk).map_or(0, |_| disk.written_bytes));
                 let bytes = base.saturating_sub(size_of(&folder)).saturating_add(passing_bytes);
-                needs.push(RoomNeed { passing_bytes, ..this.space_for_replica(&state, &folder, bytes)? });
+                needs.push(SpaceNeed { passing_bytes, ..this.space_for_replica(&state, &folder, bytes)? });
             }
             let image_dir =
                 own_images.iter().map(|image| stored_in(&image.path)).find(|path| path.is_file()).map(folder_of);
@@ -198,13 +198,13 @@ impl OwnImages {
     }
 
     /// Returns the disk space that the VM's replica on this host needs for the changes that have not arrived yet.
-    fn space_for_unsent(&self, state: &State, load: &VmLoad) -> Result<Option<RoomNeed>, Refusal> {
+    fn space_for_unsent(&self, state: &State, load: &VmLoad) -> Result<Option<SpaceNeed>, Refusal> {
         let bytes = load.unsent_bytes.0;
         let replica = state.vm(load.vm).replica().filter(|replica| replica.is_kept_at(self.node.me));
         let Some(replica) = replica.filter(|_| bytes > 0 && !load.in_rounds) else { return Ok(None) };
         let need = self.space_for_replica(state, &self.replicas.folder(&replica.storage, load.vm)?, bytes)?;
         // The changes are staged in a log before they become a recovery point.
-        Ok(Some(RoomNeed { passing_bytes: bytes, ..need }))
+        Ok(Some(SpaceNeed { passing_bytes: bytes, ..need }))
     }
 
     /// Returns the folder that would store the replica of `vm` if the site `primary` replicated it here.
@@ -212,12 +212,12 @@ impl OwnImages {
         self.replicas.folder(&state.vm(vm).permit_for(primary).ok()?.storage, vm).ok()
     }
 
-    fn space_for_replica(&self, state: &State, folder: &Path, bytes: u64) -> Result<RoomNeed, Refusal> {
+    fn space_for_replica(&self, state: &State, folder: &Path, bytes: u64) -> Result<SpaceNeed, Refusal> {
         self.space_need(folder_of(folder), bytes, |total| reserve::reserve_bytes(&state.resolved_settings(), total))
     }
 
     /// Returns the additional disk space for the hash indexes that this host needs to replicate the VM.
-    fn space_for_indexes(&self, load: &VmLoad) -> Result<RoomNeed, Refusal> {
+    fn space_for_indexes(&self, load: &VmLoad) -> Result<SpaceNeed, Refusal> {
         let folder = self.senders.folder_path(load.vm);
         let bytes =
             sum_over_disks(load, |disk| IndexForm::Leaves.bytes(disk.disk.bytes.min(MAX_DISK_BYTES), disk.data_bytes));
@@ -231,9 +231,9 @@ impl OwnImages {
         folder: &Path,
         lasting_bytes: u64,
         headroom: impl Fn(u64) -> u64,
-    ) -> Result<RoomNeed, Refusal> {
-        let balance = room::balance(folder)?;
-        Ok(RoomNeed {
+    ) -> Result<SpaceNeed, Refusal> {
+        let balance = space::balance(folder)?;
+        Ok(SpaceNeed {
             node: self.node.name.clone(),
             file_system: file_system_number(balance.file_system.device),
             folder: folder.canonicalize().as_deref().unwrap_or(folder).to_string_lossy().into_owned(),

@@ -11,7 +11,7 @@ use landfall_proto::message::rounds::OfferedPoint;
 use landfall_replica::home::HomeDisks;
 use landfall_replica::image::file_system::hung_mounts::check_responds;
 use landfall_replica::image::indirect::is_encrypted;
-use landfall_replica::image::{durable, room};
+use landfall_replica::image::{durable, space};
 use landfall_vm::service::Image;
 
 use super::fetch_session::ReplicaHostSession;
@@ -43,7 +43,7 @@ impl LogLocation {
 /// A directory that could store the log, with the space that it reports and the headroom that it requires.
 struct Candidate {
     folder: PathBuf,
-    balance: room::Balance,
+    balance: space::Balance,
     headroom_bytes: u64,
 }
 
@@ -102,7 +102,7 @@ impl OwnImages {
             .chain(image_folders)
             .filter(|folder| check_responds(folder).is_ok() && folder.is_dir())
         {
-            let balance = room::balance(folder)?;
+            let balance = space::balance(folder)?;
             let is_reserved = has_replicas && storage.clone().any(|location| location == folder);
             let headroom_bytes = if is_reserved {
                 crate::decide::replica_host::reserve::reserve_bytes(&state.resolved_settings(), balance.total)
@@ -150,8 +150,8 @@ impl OwnImages {
         let fetched = disks.fetch(session, &mut |length| {
             progress(length)?;
             // Stop before the file system fills up: guests and the site's state have priority.
-            let balance = room::balance(&log)?;
-            room::reserve(durable::folder_of(&log), "staging the changed blocks", 0)?
+            let balance = space::balance(&log)?;
+            space::reserve(durable::folder_of(&log), "staging the changed blocks", 0)?
                 .resize(1, required_headroom(balance.total) / 2)
         });
         if fetched.as_ref().is_err_and(|why| why.code == codes::DISK_FULL) {
@@ -183,7 +183,7 @@ mod tests {
     fn folder_with_quota_is_not_credited_with_free_space_of_other_folder_on_same_device() {
         let root = tempfile::tempdir().unwrap();
         let candidate = |folder: &str, device, free, headroom_bytes| {
-            let mut balance = room::balance(root.path()).unwrap();
+            let mut balance = space::balance(root.path()).unwrap();
             balance.file_system.device = device;
             balance.free = free;
             balance.reserved = 0;

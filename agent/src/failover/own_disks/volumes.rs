@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::model::{DiskSpec, LaunchImage, Member, PromotionId, SiteChange};
+use landfall_proto::model::{DiskSpec, FailoverId, LaunchImage, Member, SiteChange};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
@@ -42,7 +42,7 @@ async fn filter_volumes(mut images: Vec<Image>) -> Result<Vec<Image>, Refusal> {
 }
 
 /// Returns true if a failback can still complete the images that `vm` left behind in the failover `left_by`.
-pub(in crate::failover) fn can_still_fail_back(state: &State, vm: VmId, left_by: PromotionId) -> bool {
+pub(in crate::failover) fn can_still_fail_back(state: &State, vm: VmId, left_by: FailoverId) -> bool {
     let is_same_failover = state.vm(vm).left_by() == Some(left_by);
     let may_return = state.vm(vm).replica().is_some() || state.vm(vm).awaits_unreplicated();
     let vm = state.vm(vm);
@@ -102,7 +102,7 @@ impl OwnImages {
     pub(in crate::failover) async fn commit_bar(
         &self,
         vm: VmId,
-        left_by: PromotionId,
+        left_by: FailoverId,
         volumes: &[Image],
     ) -> Result<(), Refusal> {
         let state = self.node.state();
@@ -135,7 +135,7 @@ impl OwnImages {
     pub(super) async fn bar_on_other_hosts(
         &self,
         vm: VmId,
-        left_by: PromotionId,
+        left_by: FailoverId,
         volumes: &[Image],
     ) -> Result<(), Refusal> {
         self.commit_bar(vm, left_by, volumes).await?;
@@ -225,7 +225,7 @@ impl OwnImages {
     pub(in crate::failover::own_disks) async fn hold_images(
         &self,
         vm: VmId,
-        token: PromotionId,
+        token: FailoverId,
         images: Vec<Image>,
         retired: Option<String>,
         mut volumes: Volumes,

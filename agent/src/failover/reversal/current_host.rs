@@ -4,7 +4,7 @@
 use landfall_api::events::Happening;
 use landfall_api::shapes::values::Step;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{Command, FailoverStep, Promotion, Return};
+use landfall_proto::model::{Command, Failover, FailoverStep, Return};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 
@@ -20,7 +20,7 @@ pub(crate) async fn request_reverse_replica(
     node: &Node,
     state: &State,
     vm: VmId,
-    promotion: &Promotion,
+    failover: &Failover,
     check_only: bool,
 ) -> Result<Vec<Refusal>, Refusal> {
     let replica = state.vm(vm).replica().ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))?;
@@ -30,13 +30,13 @@ pub(crate) async fn request_reverse_replica(
             "to pair the sites again, run `landfall peer invite` at {to}, then `landfall peer accept CODE` here"
         ))
     })?;
-    let id = state.vm(vm).rewound_under().unwrap_or(promotion.id);
-    let reversal = Return { id, point: promotion.point, branch: promotion.order.is_none() };
-    peers::ask_peer(node, peer, &rpc::reverse(vm, reversal, promotion.parent, check_only)).await?
+    let id = state.vm(vm).rewound_under().unwrap_or(failover.id);
+    let reversal = Return { id, point: failover.point, branch: failover.order.is_none() };
+    peers::ask_peer(node, peer, &rpc::reverse(vm, reversal, failover.parent, check_only)).await?
 }
 
 impl Reversals {
-    pub(in crate::failover) async fn reverse_replication(&self, vm: VmId, promotion: Promotion) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn reverse_replication(&self, vm: VmId, failover: Failover) -> Result<(), Refusal> {
         let state = self.node.state();
         let needs_precopy = next_destination(&state, vm).is_some() && !self.senders.is_precopy_done(vm);
         if !needs_precopy {
@@ -44,7 +44,7 @@ impl Reversals {
         }
         // An explicitly chosen destination already agreed before the choice was committed.
         if state.vm(vm).destination().is_none() && !self.senders.is_precopy_done(vm) {
-            request_reverse_replica(&self.node, &state, vm, &promotion, false)
+            request_reverse_replica(&self.node, &state, vm, &failover, false)
                 .await?
                 .into_iter()
                 .next()
@@ -58,8 +58,8 @@ impl Reversals {
                 result => return result,
             }
         }
-        forget_resumed_images(&self.node, vm, promotion.id).await?;
-        self.tasks.commit_step(vm, FailoverStep::Reversed { id: promotion.id }).await?;
+        forget_resumed_images(&self.node, vm, failover.id).await?;
+        self.tasks.commit_step(vm, FailoverStep::Reversed { id: failover.id }).await?;
         if let Some(replica) = state.vm(vm).replica() {
             let (name, to) = (&replica.vm.name, state.vm(vm).destination().unwrap_or(&replica.primary));
             let message = format!("this site is now the primary site of {name} and replicates the VM to {to}");
@@ -73,7 +73,7 @@ impl Reversals {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        if !is_owned_by_site(&state, vm) || state.vm(vm).ended_run(&self.node.name).is_some() {
+        if !is_owned_by_site(&state, vm) || state.vm(vm).ended_instance(&self.node.name).is_some() {
             return Ok(());
         }
         let service = self.node.vms.service()?;

@@ -15,7 +15,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::values::Step;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::control::ControlAnswer;
-use landfall_proto::model::{FailoverStep, HandOff, HistoryStep, Promotion, Rival, Side, UnknownRight};
+use landfall_proto::model::{Failover, FailoverStep, HandOff, HistoryStep, Rival, Side, UnknownRight};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
@@ -23,7 +23,7 @@ use landfall_store::state::ONLY_FROM_AWAY;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::decide::failover::next_task::RunProgress;
+use crate::decide::failover::next_task::StartProgress;
 use crate::decide::vms::verb::history_command;
 use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::failed_over::{FailedOverVms, takeover};
@@ -59,13 +59,12 @@ impl SplitBrain {
     /// Announces the branches that run here, and asks about those at the other site. Does not occupy any VM's task
     /// slot.
     pub(in crate::failover) fn exchange_branches(&self, state: &State) {
-        for (vm, promotion) in state.failovers().filter_map(|vm| Some((vm.id, vm.failover()?))) {
-            let is_local = promotion.holder == self.node.me
-                && promotion.is_active_branch()
-                && !planted::is(Bug::BranchNotAnnounced);
+        for (vm, failover) in state.failovers().filter_map(|vm| Some((vm.id, vm.failover()?))) {
+            let is_local =
+                failover.host == self.node.me && failover.is_active_branch() && !planted::is(Bug::BranchNotAnnounced);
             if is_local && self.branch_requests.lock().insert(vm) {
-                let (this, promotion) = (self.clone(), promotion.clone());
-                self.node.tasks.spawn(async move { this.notify_of_branch(vm, promotion).await });
+                let (this, failover) = (self.clone(), failover.clone());
+                self.node.tasks.spawn(async move { this.notify_of_branch(vm, failover).await });
             }
         }
         for (vm, primary) in state.vms.primaries.iter().filter(|(_, primary)| primary.sender == Some(self.node.me)) {
@@ -94,13 +93,13 @@ impl SplitBrain {
     }
 
     /// Sends one notification to the other site. Aborts if the branch ends first, because a late notice would be wrong.
-    async fn notify_of_branch(&self, vm: VmId, promotion: Promotion) {
+    async fn notify_of_branch(&self, vm: VmId, failover: Failover) {
         let guard = NoticeGuard { this: self.clone(), vm };
         let (state, mut states) = (self.node.state(), self.node.consensus.watch_state());
         let mut is_answered = false;
         let peer = state.vm(vm).replica().and_then(|replica| state.peers.get(&replica.primary));
         if let Some(peer) = peer {
-            let Promotion { id, parent, point, .. } = promotion;
+            let Failover { id, parent, point, .. } = failover;
             let branch = rpc::branch(vm, id, parent, point);
             let is_over = |state: &Arc<State>| {
                 !state.vm(vm).failover().is_some_and(|current| current.id == id && current.is_active_branch())
@@ -119,7 +118,7 @@ impl SplitBrain {
         let is_up = self
             .failed_over
             .desired_failover(&state, &state.vm(vm))
-            .is_some_and(|run| self.failed_over.run_progress(&run) > RunProgress::Down);
+            .is_some_and(|run| self.failed_over.run_progress(&run) > StartProgress::Down);
         if is_answered
             && is_up
             && let Err(refusal) = takeover::query_home_site(&self.node, vm).await

@@ -11,7 +11,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::StorageName;
 use landfall_proto::refusal::quoted;
 use landfall_replica::image::file_system::probe::{largest_file, missing_features};
-use landfall_replica::image::room::{self, FileSystem};
+use landfall_replica::image::space::{self, FileSystem};
 use parking_lot::Mutex;
 
 use crate::decide::replica_host::storage_limits::{OtherWriter, StorageLimits};
@@ -81,7 +81,7 @@ async fn probe_all(node: &Node) -> Result<(), Refusal> {
 impl Location {
     /// Probes the file system of `path`, unless that has been done. Performs blocking I/O.
     fn probe_once(&mut self, path: &Path) -> Result<(), Refusal> {
-        let file_system = room::balance(path)?.file_system;
+        let file_system = space::balance(path)?.file_system;
         if self.probed.is_none_or(|(probed, _)| probed != file_system) {
             self.limits.missing = missing_features(path)?;
             self.probed = Some((file_system, largest_file(path)?));

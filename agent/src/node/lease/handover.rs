@@ -157,17 +157,18 @@ impl Owner {
         election_guard: ElectionGuard,
     ) {
         let mut states = self.consensus.watch_state();
-        let mut next_claim = async || {
-            let next_claim = states.wait_for(|state| state.cluster.claim.is_some_and(|claim| claim.term > term));
-            next_claim.await.ok().and_then(|state| state.cluster.claim)
+        let mut next_leadership = async || {
+            let next_leadership =
+                states.wait_for(|state| state.cluster.leadership.is_some_and(|leader| leader.term > term));
+            next_leadership.await.ok().and_then(|state| state.cluster.leadership)
         };
-        let mut claim = timeout(self.lease, next_claim()).await.ok().flatten();
+        let mut leader = timeout(self.lease, next_leadership()).await.ok().flatten();
         drop(election_guard);
-        if claim.is_none() {
+        if leader.is_none() {
             // Invariant R9: once failures stop, there is a leader within four lease periods plus 2 s.
-            claim = timeout(self.lease * 3 + Duration::from_secs(2), next_claim()).await.ok().flatten();
+            leader = timeout(self.lease * 3 + Duration::from_secs(2), next_leadership()).await.ok().flatten();
         }
-        request.complete(claim.map(|claim| (claim.member, claim.term, stopped_at)).ok_or_else(no_quorum_error));
+        request.complete(leader.map(|leader| (leader.member, leader.term, stopped_at)).ok_or_else(no_quorum_error));
     }
 }
 

@@ -44,7 +44,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How many lease periods a sole voter waits for its claim to be committed.
-const SOLE_VOTER_CLAIM_LEASES: u32 = 30;
+const SOLE_VOTER_LEAD_LEASES: u32 = 30;
 
 /// This node's time-limited right to act as the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,7 +143,7 @@ impl Owner {
             }
             // This node has just been elected, or has just lost its lease.
             let since = *last_quorum.get_or_insert_with(|| self.clock.now());
-            let Some(tenure) = self.commit_claim(since).await else {
+            let Some(tenure) = self.commit_leadership(since).await else {
                 self.resign_if_no_quorum(&mut last_quorum).await;
                 continue;
             };
@@ -180,7 +180,7 @@ impl Owner {
 
     /// Commits a leadership claim. Returns `None` if this node no longer leads or the commit failed. `last_quorum` is
     /// when a majority last responded.
-    async fn commit_claim(&self, last_quorum: Time) -> Option<Tenure> {
+    async fn commit_leadership(&self, last_quorum: Time) -> Option<Tenure> {
         let vote_term = self.consensus.status().vote_term;
         if let Some(from) = self.consensus.counts_from(vote_term) {
             sleep(from.since(self.clock.now())).await;
@@ -188,17 +188,14 @@ impl Owner {
         let t0 = self.clock.now();
         self.consensus.hold_votes_until(lease::vote_withheld_until(t0, self.lease));
         let at = self.clock.wall();
-        let proposal = Proposal { request: None, at, term: None, command: Command::Claim(self.me) };
+        let proposal = Proposal { request: None, at, term: None, command: Command::Lead(self.me) };
         let claim_timeout = (self.lease * 2).saturating_sub(t0.since(last_quorum)).max(self.lease / 2);
         // A sole voter has no successor to yield to. If it timed out on a slow disk, new claims would only queue up.
-        let claim_timeout = if self.consensus.status().voters.len() == 1 {
-            self.lease * SOLE_VOTER_CLAIM_LEASES
-        } else {
-            claim_timeout
-        };
+        let claim_timeout =
+            if self.consensus.status().voters.len() == 1 { self.lease * SOLE_VOTER_LEAD_LEASES } else { claim_timeout };
         match timeout(claim_timeout, self.consensus.propose(proposal)).await {
             Ok(Ok(applied)) => match applied.answer {
-                Ok(Outcome::Claimed { term, vacant }) => {
+                Ok(Outcome::Leads { term, vacant }) => {
                     tracing::info!(%term, vacant, "claimed the CAP");
                     Some(Tenure { term, ends_at: Time::default(), since: at, vacant })
                 }
@@ -266,7 +263,7 @@ impl Owner {
                 }
             }
             *last_quorum = Some(t0);
-            if self.consensus.state().cluster.claim.map(|claim| claim.term) != Some(term) {
+            if self.consensus.state().cluster.leadership.map(|leader| leader.term) != Some(term) {
                 tracing::info!(%term, "a newer leader term has started");
                 return TenureEnd::Lost;
             }

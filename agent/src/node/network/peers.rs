@@ -63,10 +63,10 @@ fn local_update(state: &State, cap: &Fqdn) -> Result<News, Refusal> {
 
 /// Commits changes to a peer's member list and CA chain, and its acknowledgement of this cluster's newest CA.
 async fn apply_peer_update(node: &Node, news: News) -> Result<(), Refusal> {
-    let News { list, line: ca_chain, follows } = news;
+    let News { list, line: ca_line, follows } = news;
     let cap = list.cap.clone();
     update_member_list(node, list).await?;
-    adopt_ca_chain(node, &cap, ca_chain).await;
+    adopt_ca_line(node, &cap, ca_line).await;
     let state = node.state();
     let newest = ca_fingerprint(state.trust.ca.line.newest());
     let awaits_ca_ack = state.trust.waits_for_peer(&cap);
@@ -78,14 +78,14 @@ async fn apply_peer_update(node: &Node, news: News) -> Result<(), Refusal> {
 
 /// Adopts a peer's newer CA chain if it descends from the pinned CA. A rejected chain is only reported: the peer's
 /// members remain accepted, because the pinned CA has authenticated them.
-async fn adopt_ca_chain(node: &Node, cap: &Fqdn, ca_chain: CaLine) {
-    let changed = ca_chain.changed;
+async fn adopt_ca_line(node: &Node, cap: &Fqdn, ca_line: CaLine) {
+    let changed = ca_line.changed;
     let is_adopted = |state: &State| state.peers.get(cap).is_none_or(|peer| changed <= peer.line.changed);
     if is_adopted(&node.state()) {
         return;
     }
-    let (ca, rotating) = (ca_fingerprint(ca_chain.newest()), ca_chain.rotating);
-    match node.proposer.commit(Command::Follow { cap: cap.clone(), line: Box::new(ca_chain) }).await {
+    let (ca, rotating) = (ca_fingerprint(ca_line.newest()), ca_line.rotating);
+    match node.proposer.commit(Command::Follow { cap: cap.clone(), line: Box::new(ca_line) }).await {
         Ok(_) => {
             let message = match rotating {
                 true => format!("{cap} is switching to the new CA {ca}, signed by its old CA"),
@@ -368,7 +368,7 @@ async fn first_success<A, E, F: Future<Output = Result<A, E>>>(
 const APPLY_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Notifies the primary site of a replica's new host, once this node has applied the assignment at `epoch`.
-pub async fn announce_holder(node: Node, vm: VmId, epoch: Epoch) {
+pub async fn announce_host(node: Node, vm: VmId, epoch: Epoch) {
     if node.config.testing.drop_moved_notices {
         return;
     }

@@ -10,13 +10,13 @@ use landfall_proto::id::{
 };
 use landfall_proto::message::broker::{BrokerAnswer, Location, Place};
 use landfall_proto::message::control::{
-    CaKey, ControlAnswer, ControlRequest, DiskDifference, Figures, HandOffRequest, LocalVm, News, ProofFigures, Reach,
-    RunFigures, StagingFaults, StoredFiles, VmFiles,
+    CaKey, ControlAnswer, ControlRequest, DiskDifference, Figures, HandOffRequest, InstanceFigures, LocalVm, News,
+    ProofFigures, Reach, StagingFaults, StoredFiles, VmFiles,
 };
 use landfall_proto::message::index::{IndexAnswer, IndexRequest};
 use landfall_proto::message::reading::Note;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Answer, Command, HandOff, LogMark, PointName, PromotionId, Return, Right, Succession};
+use landfall_proto::model::{Answer, Command, FailoverId, HandOff, LogMark, PointName, Return, Right, Succession};
 use landfall_proto::{Class, Refusal};
 
 use super::targets::control_target;
@@ -125,7 +125,7 @@ questions! {
     await_registered(term: Term, vm: VmId, epoch: Epoch, position: Position) -> ():
         Q::AwaitRegistered { term, vm, epoch, position }, A::Done => ();
     figures(vm: VmId) -> Figures: Q::Figures(vm), A::Figures(figures) => *figures;
-    run(vm: VmId) -> Option<RunFigures>: Q::Run(vm), A::Run(figures) => figures.map(|figures| *figures);
+    run(vm: VmId) -> Option<InstanceFigures>: Q::Run(vm), A::Run(figures) => figures.map(|figures| *figures);
     files(vm: VmId) -> VmFiles: Q::Files(vm), A::Files(files) => *files;
     notes(vm: Option<VmId>) -> Vec<Note>: Q::Notes(vm), A::Notes(notes) => notes;
     index(vm: VmId, asked: IndexRequest) -> IndexAnswer: Q::Index(vm, asked), A::Index(answer) => answer;
@@ -139,7 +139,7 @@ questions! {
         Q::Prove { vm, point: Some(point), begin }, A::Proof(figures) => figures;
     difference(vm: VmId, from: u64, to: u64, limit: u32) -> Vec<DiskDifference>:
         Q::Difference { vm, from, to, limit }, A::Difference(disks) => disks;
-    drop_branch(vm: VmId, id: PromotionId, look: bool) -> (): Q::DropBranch { vm, id, look }, A::Done => ();
+    drop_branch(vm: VmId, id: FailoverId, look: bool) -> (): Q::DropBranch { vm, id, look }, A::Done => ();
 }
 
 // Requests to a paired site. Members of this cluster also answer `clock` and `reach_back`.
@@ -153,15 +153,15 @@ questions! {
     resumed(vm: VmId) -> (): Q::Resumed(vm), A::Done => ();
     runs(vm: VmId) -> Option<bool>: Q::Runs(vm), A::Runs(runs) => runs;
     rehearsal(vm: VmId) -> Vec<Note>: Q::Rehearsal(vm), A::Notes(notes) => notes;
-    release(vm: VmId, id: PromotionId, order: Position, point: PointName, wish: HandOffRequest) -> HandOff:
+    release(vm: VmId, id: FailoverId, order: Position, point: PointName, wish: HandOffRequest) -> HandOff:
         Q::HandOff { vm, id, order, point, wish }, A::HandOff(answer) => answer;
-    reverse(vm: VmId, back: Return, parent: Option<PromotionId>, check: bool) -> Vec<Refusal>:
+    reverse(vm: VmId, back: Return, parent: Option<FailoverId>, check: bool) -> Vec<Refusal>:
         Q::Return { vm, back, parent, check }, A::Return { blockers } => blockers;
-    branch(vm: VmId, id: PromotionId, parent: Option<PromotionId>, point: PointName) -> ():
+    branch(vm: VmId, id: FailoverId, parent: Option<FailoverId>, point: PointName) -> ():
         Q::Branch { vm, id, parent, point }, A::Done => ();
     branches(vm: VmId) -> ControlAnswer: Q::Branches(vm), answer @ (A::Branch(_) | A::HandOff(_)) => answer;
-    abandon(vm: VmId, id: PromotionId, look: bool) -> HandOff: Q::Abandon { vm, id, look }, A::HandOff(answer) => answer;
-    give_up(vm: VmId, id: PromotionId) -> (): Q::GiveUp { vm, id }, A::Done => ();
+    abandon(vm: VmId, id: FailoverId, look: bool) -> HandOff: Q::Abandon { vm, id, look }, A::HandOff(answer) => answer;
+    give_up(vm: VmId, id: FailoverId) -> (): Q::GiveUp { vm, id }, A::Done => ();
     rights(vm: VmId, before: Position, contested: bool) -> Right:
         Q::Rights { vm, before, contested }, A::Right(right) => right;
 }

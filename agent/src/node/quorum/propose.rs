@@ -60,7 +60,7 @@ pub struct Proposer {
 /// Returns true for the commands that keep a site's hosts together, which must work at every level.
 fn concerns_membership(command: &Command) -> bool {
     use Command::*;
-    matches!(command, Claim(_) | Probe | Raise(..) | Mark(..) | Yield(_))
+    matches!(command, Lead(_) | Probe | Raise(..) | Mark(..) | Yield(_))
         || matches!(command, AddTicket(_) | RevokeTicket(_) | Join { .. } | Readdress { .. } | Remove(_))
         || matches!(command, RotateCa(_) | Renewed { .. } | Followed { .. } | RetireCa { .. })
 }
@@ -180,7 +180,7 @@ impl Proposer {
         term: Term,
         command: Command,
     ) -> Result<(Answer, Position), Refusal> {
-        if let Command::ClaimSender { vm, down: true, .. } = &command {
+        if let Command::AcquireSender { vm, down: true, .. } = &command {
             // The claiming node sees only gossip. The leader decides whether the current sender is down.
             let state = self.consensus.state();
             let sender = state.vms.primaries.get(vm).and_then(|primary| primary.sender);
@@ -356,7 +356,7 @@ mod tests {
             };
             let mut log = Self { state: State::default(), position: 1 };
             log.apply(None, Command::Found(Box::new(found))).unwrap();
-            log.apply(None, Command::Claim(Found::FOUNDER)).unwrap();
+            log.apply(None, Command::Lead(Found::FOUNDER)).unwrap();
             log
         }
 

@@ -31,7 +31,7 @@ impl Site {
             founder: member(1),
         };
         site.run(Command::Found(Box::new(found)));
-        site.run(Command::Claim(Found::FOUNDER));
+        site.run(Command::Lead(Found::FOUNDER));
         let changes = BTreeMap::from([("replication_enabled".to_owned(), Some("true".to_owned()))]);
         site.run(Command::Set { changes, expect: None, by: "root".to_owned() });
         site
@@ -72,7 +72,7 @@ impl Site {
         self.run(Command::Place {
             vm: Box::new(vm),
             primary: cap.parse().unwrap(),
-            holder: Found::FOUNDER,
+            host: Found::FOUNDER,
             frequency: Frequency::HalfMinute,
             recovery_points: 4,
             instead_of: None,

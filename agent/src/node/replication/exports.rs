@@ -13,7 +13,7 @@ use landfall_proto::message::site::ExportFigures;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::layout::Pulse;
-use landfall_replica::image::room::{self, Reservation};
+use landfall_replica::image::space::{self, Reservation};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
@@ -49,7 +49,7 @@ impl Export {
     pub(crate) fn begin(&self, bytes: u64, folder: &Path) -> Result<(), Refusal> {
         self.progress.lock().total_bytes = bytes;
         // Ignore errors: if the directory is unusable, creating it fails later with the cause.
-        *self.reservation.lock() = room::reserve(folder, "writing the disk images", 0).ok();
+        *self.reservation.lock() = space::reserve(folder, "writing the disk images", 0).ok();
         self.report_progress(0)
     }
 

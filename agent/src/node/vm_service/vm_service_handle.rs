@@ -106,8 +106,8 @@ pub struct VmSide {
     pub stray_notes: Arc<Mutex<Vec<Note>>>,
     /// Findings about failed-over VMs on this host that get no new recovery points.
     pub own_point_notes: Arc<Mutex<Vec<Note>>>,
-    /// Findings about this host's trails (rewind journals).
-    pub trail_notes: Arc<Mutex<Vec<Note>>>,
+    /// Findings about this host's rewind journals.
+    pub journal_notes: Arc<Mutex<Vec<Note>>>,
     /// Notes about the branches on this host that do not expire.
     pub branch_notes: Arc<Mutex<Vec<Note>>>,
     /// Notes about kept points that were recently pruned for lack of disk space.
@@ -134,7 +134,7 @@ impl VmSide {
             bar_notes: Arc::default(),
             stray_notes: Arc::default(),
             own_point_notes: Arc::default(),
-            trail_notes: Arc::default(),
+            journal_notes: Arc::default(),
             branch_notes: Arc::default(),
             pruning_notes: Arc::default(),
             forecast_notes: Arc::default(),
@@ -183,8 +183,8 @@ impl VmSide {
         let agent_notes =
             [self.stray_notes.lock().clone(), self.bar_notes.lock().clone(), self.own_point_notes.lock().clone()]
                 .concat();
-        let trails = [self.trail_notes.lock().clone(), self.pruning_notes.lock().clone()].concat();
-        let notes = agent_notes.into_iter().chain(service.notes().await.unwrap_or_default()).chain(trails);
+        let journals = [self.journal_notes.lock().clone(), self.pruning_notes.lock().clone()].concat();
+        let notes = agent_notes.into_iter().chain(service.notes().await.unwrap_or_default()).chain(journals);
         let mut forecasts = self.forecast_notes.lock().clone();
         if vm.is_none() {
             let proven = self.cpu_proven.lock();

@@ -98,26 +98,30 @@ async fn rebuild_replica(context: &AgentContext, state: &State, replica: &Replic
     for member in &replica.in_sync {
         copies.push((*member, inspect_copy(context, *member, vm).await));
     }
-    let step = choose_step(replica.holder, &copies);
+    let step = choose_step(replica.host, &copies);
     if state.vm(vm).is_pinned() {
         let action = if step == RebuildStep::Nothing { RebuildAction::Unchanged } else { RebuildAction::Refused };
         return row(action, failover_detail(state, replica, action));
     }
-    let (holder, epoch) = (host_name(state, replica.holder), replica.epoch);
+    let (replica_host, epoch) = (host_name(state, replica.host), replica.epoch);
     let (action, detail, command) = match step {
-        RebuildStep::Nothing => return row(RebuildAction::Unchanged, format!("it has recovery points on {holder}")),
+        RebuildStep::Nothing => {
+            return row(RebuildAction::Unchanged, format!("it has recovery points on {replica_host}"));
+        }
         RebuildStep::Undecided(member, why) => {
             let host = host_name(state, member);
             return row(RebuildAction::Refused, format!("{host} may still have its recovery points: {why}"));
         }
         RebuildStep::UseCopy(to) => {
-            let detail = format!("it is missing on {holder}; the second copy on {} takes over", host_name(state, to));
+            let detail =
+                format!("it is missing on {replica_host}; the second copy on {} takes over", host_name(state, to));
             (RebuildAction::SecondCopy, detail, Command::Handover { vm, epoch, to: Some(to) })
         }
         RebuildStep::Resend => {
             let is_disabled = state.vm(vm).ended_at().is_some();
             let condition = if is_disabled { " once you run `landfall vm enable` there" } else { "" };
-            let detail = format!("it is missing on {holder}; {} sends its disks again{condition}", replica.primary);
+            let detail =
+                format!("it is missing on {replica_host}; {} sends its disks again{condition}", replica.primary);
             (RebuildAction::Resend, detail, Command::Site(Box::new(SiteChange::Rebuild(vm, epoch))))
         }
     };
@@ -131,7 +135,7 @@ async fn rebuild_replica(context: &AgentContext, state: &State, replica: &Replic
     let message = format!("an operator has started to rebuild the replica of {}: {detail}", replica.vm.name);
     node.events.record(Happening::warning("replica_rebuilding", message).vm(vm));
     // Notify the primary site in the background, so that its sender does not wait for its next retry.
-    node.tasks.spawn(peers::announce_holder(node.clone(), vm, epoch));
+    node.tasks.spawn(peers::announce_host(node.clone(), vm, epoch));
     row(action, detail)
 }
 

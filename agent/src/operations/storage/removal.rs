@@ -10,7 +10,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::storage::StorageRemoved;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Epoch, VmId};
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, Evidence};
 use landfall_replica::folder::Manifest;
@@ -199,8 +199,8 @@ async fn execute(
     Ok(result)
 }
 
-fn ids(promotions: &[PromotionId]) -> Vec<String> {
-    promotions.iter().map(ToString::to_string).collect()
+fn ids(failovers: &[FailoverId]) -> Vec<String> {
+    failovers.iter().map(ToString::to_string).collect()
 }
 
 fn record_event(context: &AgentContext, selector: &VmSelector, vm: VmId, folder: &VmFolder, bytes: u64) {

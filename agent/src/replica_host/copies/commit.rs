@@ -184,7 +184,7 @@ impl Receiver {
         let WorkerState { reconciled, failed_at } = worker_state;
         let state = self.node.state();
         let is_hosted_here = |replica: &Replica| {
-            replica.holder == self.node.me && replica.receiver() == self.node.me && replica.acknowledged
+            replica.host == self.node.me && replica.receiver() == self.node.me && replica.acknowledged
         };
         reconciled.retain(|vm, _| state.vms.replicas.get(vm).is_some_and(is_hosted_here));
         failed_at.retain(|_, at| at.elapsed() < RETRY_DELAY);

@@ -78,7 +78,7 @@ impl PendingCopies {
     /// Returns the nodes, other than the replica host `me`, that must stage a change set before it is acknowledged.
     pub fn required_copies(&self, replica: Option<&Replica>, me: MemberId) -> BTreeSet<MemberId> {
         let Some(replica) = replica else { return BTreeSet::new() };
-        if replica.receiver() != me || replica.holder != me {
+        if replica.receiver() != me || replica.host != me {
             // A node that is receiving a new full copy has no recovery point in common with the other nodes.
             return BTreeSet::new();
         }
@@ -114,7 +114,7 @@ mod tests {
             storage: "default".parse().unwrap(),
             frequency: Frequency::HalfMinute,
             recovery_points: 0,
-            holder: me,
+            host: me,
             in_sync: [me].into(),
             epoch: Epoch::from_number(9),
             seeding: None,

@@ -15,7 +15,7 @@ use crate::node::workers::blocking::blocking;
 impl Receiver {
     /// Returns the replica of `vm`. Fails unless the VM is failed over to this host at the assignment `epoch`.
     pub(super) fn local_replica<'a>(&self, state: &'a State, vm: VmId, epoch: Epoch) -> Result<&'a Replica, Refusal> {
-        let is_hosted_here = |replica: &&Replica| replica.holder == self.node.me && replica.epoch == epoch;
+        let is_hosted_here = |replica: &&Replica| replica.host == self.node.me && replica.epoch == epoch;
         state.vm(vm).replica().filter(is_hosted_here).filter(|_| state.vm(vm).makes_own_points()).ok_or_else(|| {
             Refusal::new(
                 Class::Refused,

@@ -313,7 +313,7 @@ impl Receiver {
         }
         let state = self.node.state();
         let is_established =
-            |replica: &&Replica| replica.acknowledged && replica.seeding.is_none() && replica.holder == self.node.me;
+            |replica: &&Replica| replica.acknowledged && replica.seeding.is_none() && replica.host == self.node.me;
         if state.vm(vm).replica().filter(is_established).is_none() {
             // No other node has this data and none of it was acknowledged, so commit it locally only.
             store.commit()?;

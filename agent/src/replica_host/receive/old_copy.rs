@@ -12,7 +12,7 @@ use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{MemberId, Root, UnixMillis, VmId};
 use landfall_proto::message::data::{DataRequest, Hello};
 use landfall_proto::message::rounds::{NO_BRANCH, RoundAnswer, RoundRequest};
-use landfall_proto::model::{DiskSpec, FailbackStep, PromotionId, Replica};
+use landfall_proto::model::{DiskSpec, FailbackStep, FailoverId, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::branch::described_in;
 use landfall_replica::folder::{Offer, Upload};
@@ -44,7 +44,7 @@ const SPACE_CHECK_BYTES: u64 = 4 << 20;
 
 #[derive(Clone)]
 pub(super) struct BranchVerification {
-    branch: PromotionId,
+    branch: FailoverId,
     outcome: watch::Receiver<Option<Result<(), Refusal>>>,
 }
 
@@ -125,10 +125,10 @@ fn warn_of_single_copy(node: &Node, replica: &Replica, why: &Refusal) {
 }
 
 impl Receiver {
-    /// Receives a branch upload that `holder`, the replica host of `vm`, forwards to this second copy.
+    /// Receives a branch upload that `host`, the replica host of `vm`, forwards to this second copy.
     pub(super) async fn serve_branch(
         &self,
-        holder: MemberId,
+        host: MemberId,
         vm: VmId,
         mut send: SendStream,
         mut receive: RecvStream,
@@ -140,7 +140,7 @@ impl Receiver {
             let replica = state
                 .vm(vm)
                 .replica()
-                .filter(|replica| replica.holder == holder && replica.in_sync.contains(&self.node.me));
+                .filter(|replica| replica.host == host && replica.in_sync.contains(&self.node.me));
             self.answer_upload(replica.ok_or_else(out_of_order_error)?, &session, request).await
         };
         while let Ok(request) = frame::receive(&mut receive, frame_max).await {
@@ -250,7 +250,7 @@ impl Receiver {
     pub(super) async fn allow_overwrite(
         &self,
         replica: &Replica,
-        mut branch: PromotionId,
+        mut branch: FailoverId,
     ) -> Result<RoundAnswer, Refusal> {
         let vm = replica.vm.id;
         if branch != NO_BRANCH.id || !self.failback_choices(vm).discard_old_copy {
@@ -300,7 +300,7 @@ impl Receiver {
         let (node, replica) = (self.node.clone(), replica.clone());
         self.node.tasks.spawn(async move {
             let outcome = blocking(move || upload.verify()).await;
-            if replica.holder != node.me {
+            if replica.host != node.me {
                 outcome.as_ref().err().into_iter().for_each(|why| warn_of_single_copy(&node, &replica, why));
             } else if outcome.is_ok() && !branch.was_sent {
                 node.events.record(Happening::warning("branch_kept", message).vm(vm).node(&node.name));

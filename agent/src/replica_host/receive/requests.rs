@@ -120,7 +120,7 @@ impl Receiver {
             DataRequest::Begin(set) => {
                 let set = self.begin_change_set(admitted, &mut store, forwarder, set)?;
                 meter.reset(store.partly_staged_bytes().unwrap_or_default(), store.growth_by(&set));
-                meter.parts_bytes = store.room_of_parts();
+                meter.parts_bytes = store.space_for_parts();
                 Ok(Some(DataAnswer::Go))
             }
             DataRequest::Extent(extent) => {

@@ -169,7 +169,7 @@ impl Receiver {
         let state = self.node.state();
         let replica = assignment::replica_sent_by(&state, home.site, home.vm)?;
         let is_here =
-            replica.holder == self.node.me && assignment::peer_ca_fingerprint(&state, home.site, &home.key).is_some();
+            replica.host == self.node.me && assignment::peer_ca_fingerprint(&state, home.site, &home.key).is_some();
         let outbound = state.vm(home.vm).outbound().filter(|_| is_here).ok_or_else(|| {
             Refusal::new(
                 Class::Refused,

@@ -5,7 +5,7 @@ use landfall_proto::extension::ExtensionStep;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::data::Welcome;
 use landfall_proto::message::point::PointState;
-use landfall_proto::model::{PromotionId, Replica};
+use landfall_proto::model::{FailoverId, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -22,7 +22,7 @@ pub(super) enum Source {
     /// The VM's primary site, or this site if the VM is failed over.
     Primary(Fqdn),
     /// The site that forwards the VM to this third site, and its failover that has created the points, if any.
-    Forwarder(Fqdn, Option<PromotionId>),
+    Forwarder(Fqdn, Option<FailoverId>),
 }
 
 impl Source {
@@ -33,7 +33,7 @@ impl Source {
 
     /// Returns the primary site on whose behalf the data of `vm` is sent. Fails if the VM has another sender now.
     pub(super) fn primary_site<'a>(&'a self, state: &'a State, vm: VmId) -> Result<&'a Fqdn, Refusal> {
-        let home = state.vm(vm).extension().map(|row| &row.chain.home);
+        let home = state.vm(vm).extension().map(|row| &row.cascade.home);
         match self {
             Self::Primary(site) if home == Some(site) => state.vm(vm).refuse_direct().map(|()| site),
             Self::Primary(site) => Ok(site),

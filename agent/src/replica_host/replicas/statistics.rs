@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Epoch, UnixMillis, VmId};
-use landfall_proto::message::control::{HolderFigures, Point, PointState, StagingFaults, Traffic};
+use landfall_proto::message::control::{Point, PointState, ReplicaFigures, StagingFaults, Traffic};
 use landfall_proto::seam::Time;
 use landfall_replica::folder::ReplicaStore;
 use landfall_store::State;
@@ -23,7 +23,7 @@ const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The last known state of each replica. The stages that meet an error record it here.
 pub struct Statistics {
-    cache: Mutex<BTreeMap<VmId, HolderFigures>>,
+    cache: Mutex<BTreeMap<VmId, ReplicaFigures>>,
     /// Replicas with a change set that is fully staged but not yet a recovery point.
     awaiting_commit: Mutex<BTreeSet<VmId>>,
     scrub_statuses: Mutex<BTreeMap<VmId, Option<ScrubStatus>>>,
@@ -131,7 +131,7 @@ impl Statistics {
         let mut stats = self.cache.lock();
         let received = stats.get(&vm).map(|stats| stats.received).unwrap_or_default();
         let branches = store.branches();
-        stats.insert(vm, HolderFigures { epoch, points, received, fault, damage, branches });
+        stats.insert(vm, ReplicaFigures { epoch, points, received, fault, damage, branches });
     }
 
     /// Adds `traffic` to the statistics of the replica of `vm`.
@@ -155,7 +155,7 @@ impl Statistics {
     }
 
     /// Returns the cached statistics of a replica, plus any error that has occurred since.
-    pub(super) fn cached_stats(&self, vm: VmId, epoch: Epoch) -> Option<HolderFigures> {
+    pub(super) fn cached_stats(&self, vm: VmId, epoch: Epoch) -> Option<ReplicaFigures> {
         let mut stats = self.cache.lock().get(&vm).cloned()?;
         hide_cancelled(&self.node.state(), vm, &mut stats.points);
         let staging_error = || self.staging_errors.lock().get(&vm).map(|(_, refusal)| refusal.to_string());
@@ -166,7 +166,7 @@ impl Statistics {
         let shortage = || self.shortages.lock().get(&vm).map(|shortage| shortage.refusal.to_string());
         let space_error = || shortage().filter(|_| !self.node.state().vm(vm).is_failed_over());
         let fault = stats.fault.clone().or_else(staging_error).or_else(space_error);
-        Some(HolderFigures { epoch, fault: fault.or_else(obstacle), ..stats })
+        Some(ReplicaFigures { epoch, fault: fault.or_else(obstacle), ..stats })
     }
 
     /// Waits briefly until a fully staged change set of `vm` is committed. The previous replica host may already have

@@ -13,12 +13,12 @@ use landfall_proto::replica_record::ReplicaRecord;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::Manifest;
 use landfall_replica::folder::branch::branches_in;
-use landfall_replica::folder::foreign::{claim_folder, disown_start};
+use landfall_replica::folder::foreign::{disown_start, take_folder};
+use landfall_replica::folder::journal::Journal;
 use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::leftover::manifest_of;
 use landfall_replica::folder::record::{read_former_name, read_record, write_record};
 use landfall_replica::folder::removal::VmFolder;
-use landfall_replica::folder::trail::Trail;
 use landfall_replica::image::durable::fault;
 use landfall_store::State;
 use landfall_vm::config::StorageConfig;
@@ -129,7 +129,7 @@ pub(crate) fn size_of(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let size = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => {
-            Trail::bytes_of_logs(&entry.path()).unwrap_or_else(|| size_of(&entry.path()))
+            Journal::bytes_of_logs(&entry.path()).unwrap_or_else(|| size_of(&entry.path()))
         }
         Ok(metadata) => metadata.blocks() * STAT_BLOCK,
         Err(_) => 0,
@@ -174,14 +174,14 @@ pub(crate) fn make_way(state: &State, folder: &Path, vm: VmId) -> Result<(), Ref
 
 /// Prepares the `folder` of a replica before its store is opened, in case another installation wrote it. Performs
 /// blocking I/O.
-pub(super) fn claim(node: &Node, folder: &Path, vm: VmId) -> Result<(), Refusal> {
+pub(super) fn take_imported(node: &Node, folder: &Path, vm: VmId) -> Result<(), Refusal> {
     let state = node.state();
     let Some(replica) = state.vm(vm).replica() else { return Ok(()) };
     make_way(&state, folder, vm)?;
-    if !needs_claim(&state, folder, vm) || !folder.join(MANIFEST).exists() {
+    if !must_take(&state, folder, vm) || !folder.join(MANIFEST).exists() {
         return Ok(());
     }
-    claim_folder(folder, replica.epoch)?;
+    take_folder(folder, replica.epoch)?;
     state.vm(vm).running().map_or(Ok(()), |run| disown_start(folder, run.id))?;
     // Under the old record, the next point would look like one of the other installation that was not imported.
     current_record(node, &state, vm).map_or(Ok(()), |record| write_record(folder, &record))
@@ -191,7 +191,7 @@ pub(super) fn current_record(node: &Node, state: &State, vm: VmId) -> Option<Rep
     state.vm(vm).replica_record(node.retention_clock.now(), node.config.testing.day_ms())
 }
 
-pub(super) fn needs_claim(state: &State, folder: &Path, vm: VmId) -> bool {
+pub(super) fn must_take(state: &State, folder: &Path, vm: VmId) -> bool {
     match read_record(folder, vm).ok().flatten() {
         Some(record) => !is_own(state, &record),
         None => state.vm(vm).imported().is_some() || is_earlier_folder(state, folder, vm),

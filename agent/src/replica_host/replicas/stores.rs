@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::{Epoch, StorageName, VmId};
-use landfall_proto::message::control::{HolderFigures, Traffic};
+use landfall_proto::message::control::{ReplicaFigures, Traffic};
 use landfall_proto::message::rewind::Which;
 use landfall_proto::model::{PointName, Replica};
 use landfall_proto::{Class, Refusal};
@@ -28,7 +28,7 @@ use super::locations::Locations;
 use super::retention::Retention;
 use super::retention::holds::StorePolicy;
 use super::statistics::Statistics;
-use super::stored::claim;
+use super::stored::take_imported;
 use crate::codes;
 use crate::decide::vms::next_step::lost_images_remedy;
 use crate::node::workers::blocking::blocking;
@@ -45,7 +45,7 @@ const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The timeout for asking the replica host whether it has lost a failed-over VM. Shorter than the callers' timeouts.
-const HOLDER_DEADLINE: Duration = Duration::from_millis(700);
+const REPLICA_HOST_DEADLINE: Duration = Duration::from_millis(700);
 
 /// A replica's store, shared behind an async mutex.
 pub type SharedStore = Arc<AsyncMutex<ReplicaStore>>;
@@ -132,7 +132,7 @@ impl Stores {
         let policy = Arc::new(StorePolicy::new(&self.retention, vm, self.progress_counter(vm)));
         let (fold_counter, node) = (self.fold_counter.clone(), self.node.clone());
         blocking(move || {
-            claim(&node, &folder, vm)?;
+            take_imported(&node, &folder, vm)?;
             let open = if acknowledged { ReplicaStore::open_acknowledged } else { ReplicaStore::open_wanted };
             let mut store = open(&folder, vm, policy.clone())?;
             count_folds(&mut store, fold_counter);
@@ -145,7 +145,7 @@ impl Stores {
     /// Replaces the remedy of a "replica missing" error for a failed-over VM, whose writes the primary cannot resend.
     fn with_failover_remedy(&self, replica: &Replica, why: Refusal) -> Refusal {
         let state = self.node.state();
-        let runs_here = replica.holder == self.node.me && state.vm(replica.vm.id).is_failed_over();
+        let runs_here = replica.host == self.node.me && state.vm(replica.vm.id).is_failed_over();
         if runs_here && why.code == codes::REPLICA_MISSING {
             why.remedy(lost_images_remedy(&state, replica.vm.id))
         } else {
@@ -254,7 +254,7 @@ impl Stores {
     }
 
     /// Returns the recovery points, traffic and errors of this node's copy of a replica. Opens the store if necessary.
-    pub async fn stats(self: &Arc<Self>, vm: VmId) -> Option<HolderFigures> {
+    pub async fn stats(self: &Arc<Self>, vm: VmId) -> Option<ReplicaFigures> {
         let state = self.node.state();
         let replica = state.vm(vm).replica()?;
         if !replica.is_kept_at(self.node.me) {
@@ -268,7 +268,7 @@ impl Stores {
         }
         // A fork makes an older point the newest. Bypass the cache until a committed fork is applied here, because the
         // newest cached point may be the wrong one to use.
-        let has_fork = |stats: &HolderFigures| {
+        let has_fork = |stats: &ReplicaFigures| {
             let newest = stats.points.last().map_or(u64::MAX, |point| point.sequence);
             state.vm(vm).fork().is_none_or(|fork| fork.run.is_some() || is_relisting(&fork) || newest >= fork.number)
         };
@@ -284,12 +284,12 @@ impl Stores {
 
     /// Returns the statistics of this node's out-of-sync copy of a failed-over VM, if the replica host is unreachable
     /// or has lost the VM's images.
-    async fn stale_copy_stats(&self, state: &State, replica: &Replica) -> Option<HolderFigures> {
+    async fn stale_copy_stats(&self, state: &State, replica: &Replica) -> Option<ReplicaFigures> {
         let vm = replica.vm.id;
         let folder = self.folder(&replica.storage, vm).ok().filter(|_| state.vm(vm).is_failed_over())?;
         blocking(move || Ok(manifest_of(&folder, vm))).await.ok()??;
-        if member_view::liveness(&self.node).get(&replica.holder) == Some(&true) {
-            let run = rpc::run(vm).try_ask_member(&self.node, replica.holder, HOLDER_DEADLINE).await??;
+        if member_view::liveness(&self.node).get(&replica.host) == Some(&true) {
+            let run = rpc::run(vm).try_ask_member(&self.node, replica.host, REPLICA_HOST_DEADLINE).await??;
             run.fault.filter(|fault| fault.code == codes::RUN_LOST)?;
         }
         let store = self.store(replica).await.ok()?;
@@ -375,8 +375,8 @@ pub(crate) fn has_point(manifest: &Manifest, point: &PointName) -> bool {
     manifest.point(point.sequence).is_some_and(|listed| listed.root == point.root)
 }
 
-fn error_stats(epoch: Epoch, fault: &Refusal) -> HolderFigures {
-    HolderFigures {
+fn error_stats(epoch: Epoch, fault: &Refusal) -> ReplicaFigures {
+    ReplicaFigures {
         epoch,
         points: Vec::new(),
         received: Traffic::default(),

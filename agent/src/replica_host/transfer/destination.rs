@@ -73,7 +73,7 @@ impl IncomingTransfer<'_> {
         }
         replicas.close(vm).await;
         let started_at = node.outside.clock.now();
-        let mut client = CopyClient::open(replicas, replica, replica.holder).await?;
+        let mut client = CopyClient::open(replicas, replica, replica.host).await?;
         let mut import = self.run_live_passes(&mut client).await?;
         let frozen_at = node.outside.clock.now();
         import = client.start_next_pass(import, true).await?;
@@ -118,7 +118,7 @@ impl IncomingTransfer<'_> {
         tracing::info!(vm = %self.replica.vm.name, %broken, "the copy is complete; waiting for the replica host to commit it");
         self.wait_while_assigned().await;
         match self.node.state().vm(vm).replica() {
-            Some(replica) if purpose == Purpose::Hold && replica.holder == me => Ok(CopyAnswer::Handed(replica.epoch)),
+            Some(replica) if purpose == Purpose::Hold && replica.host == me => Ok(CopyAnswer::Handed(replica.epoch)),
             Some(replica) if purpose == Purpose::Join && replica.in_sync.contains(&me) => Ok(CopyAnswer::Admitted),
             _ => Err(broken),
         }
@@ -182,7 +182,7 @@ impl IncomingTransfer<'_> {
         let (mut start, mut last_bytes, mut last_progress) = (true, 0, Instant::now());
         loop {
             let question = rpc::prove(self.replica.vm.id, point, start);
-            let progress = question.ask_member(self.node, self.replica.holder, IO_TIMEOUT, codes::COPY_BROKEN).await?;
+            let progress = question.ask_member(self.node, self.replica.host, IO_TIMEOUT, codes::COPY_BROKEN).await?;
             start = false;
             if progress.damage.is_some() {
                 return Ok(());

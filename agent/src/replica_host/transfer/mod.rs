@@ -55,7 +55,7 @@ impl Purpose {
     fn is_assigned(self, replica: &Replica, me: MemberId) -> bool {
         let is_destination = replica.handover.as_ref().is_some_and(|handover| handover.to == me);
         match self {
-            Self::Hold => is_destination && replica.holder != me,
+            Self::Hold => is_destination && replica.host != me,
             Self::Join => replica.joiner.is_some_and(|joiner| joiner.member == me),
         }
     }

@@ -16,7 +16,7 @@ use landfall_replica::folder::Import;
 use landfall_replica::folder::relocation::{Relocation, RelocationStep, clean_up, has_arrived};
 use landfall_replica::folder::removal::VmFolder;
 use landfall_replica::image::durable;
-use landfall_replica::image::room::{self, Reservation};
+use landfall_replica::image::space::{self, Reservation};
 use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
@@ -300,8 +300,8 @@ impl Space {
         blocking(move || {
             // A missing location is probably not mounted, so it must not be created.
             std::fs::metadata(&location).map_err(|error| durable::fault("open", &location, &error))?;
-            let keep_free = reserve_bytes(&state.resolved_settings(), room::balance(&location)?.total);
-            let mut reservation = room::reserve(&location, "the replica", 0)?;
+            let keep_free = reserve_bytes(&state.resolved_settings(), space::balance(&location)?.total);
+            let mut reservation = space::reserve(&location, "the replica", 0)?;
             reservation.resize(size_of(&from), keep_free)?;
             Ok(Self { reservation, keep_free })
         })

@@ -7,8 +7,8 @@ use landfall_proto::message::data::{CopyAnswer, CopyRequest};
 use landfall_proto::model::{Command, Outcome, Replica};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::CopySource;
+use landfall_replica::folder::instance::images_of;
 use landfall_replica::folder::leftover::manifest_of;
-use landfall_replica::folder::run::images_of;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -73,7 +73,7 @@ impl SourceSession<'_> {
                     Some(former) => former,
                     None => self.check_assignment()?,
                 };
-                self.ensure_has_run(&replica).await?;
+                self.ensure_has_instance(&replica).await?;
                 let store = self.replicas.store(&replica).await?;
                 let mut store = store.lock_owned().await;
                 let source = blocking(move || store.copy_source(freeze)).await?;
@@ -106,7 +106,7 @@ impl SourceSession<'_> {
 
     /// Fails if the VM is failed over, but its images are not in the replica's folder. An old disk may be mounted over
     /// that folder, and its copy would replace the recovery points of the outage.
-    async fn ensure_has_run(&self, replica: &Replica) -> Result<(), Refusal> {
+    async fn ensure_has_instance(&self, replica: &Replica) -> Result<(), Refusal> {
         let (state, vm) = (self.node.state(), replica.vm.id);
         let Some(run) = state.vm(vm).running().filter(|_| state.vm(vm).makes_own_points()) else { return Ok(()) };
         let images = images_of(&self.replicas.folder(&replica.storage, vm)?, run.id);
@@ -151,7 +151,7 @@ impl SourceSession<'_> {
         let state = self.node.state();
         let record = state.vm(vm);
         let is_for_caller =
-            |replica: &&Replica| record.returning().is_some() && replica.holder == to && replica.epoch == epoch;
+            |replica: &&Replica| record.returning().is_some() && replica.host == to && replica.epoch == epoch;
         let Some(replica) = record.replica().filter(is_for_caller) else { return Ok(None) };
         let folder = self.replicas.folder(&replica.storage, vm).ok();
         let manifest = blocking(move || Ok(folder.and_then(|folder| manifest_of(&folder, vm)))).await?;
@@ -172,7 +172,7 @@ impl SourceSession<'_> {
         match commit_until_answered(self.node, vm, Command::Assign { vm, epoch, to }).await? {
             Outcome::Epoch(epoch) => {
                 // Notify in the background, so that an unreachable primary cannot delay the answer.
-                self.node.tasks.spawn(peers::announce_holder(self.node.clone(), vm, epoch));
+                self.node.tasks.spawn(peers::announce_host(self.node.clone(), vm, epoch));
                 Ok(epoch)
             }
             _ => Err(unexpected_response_error("the leader")),

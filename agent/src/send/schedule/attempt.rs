@@ -57,7 +57,7 @@ impl Sender {
         let SendOutcome { acknowledgement: (point, confirmed), next_part } = sent?;
         session.newest = Some(Tip { sequence: point.sequence, root: point.root });
         if is_part {
-            self.transport.is_holder_unconfirmed = !confirmed;
+            self.transport.is_host_unconfirmed = !confirmed;
             match next_part {
                 Some(next_part) => self.source.promote_read_ahead(&mut self.spool, next_part).await?,
                 None => self.source.record_part_acknowledged(&mut self.spool, session.newest).await?,
@@ -137,7 +137,7 @@ impl Sender {
 
     /// Records that the replica host has stored the spooled change set as `point`, and whether it `confirmed` its role.
     async fn record_point_acknowledged(&mut self, point: Point, confirmed: bool) -> Result<(), SessionError> {
-        self.transport.is_holder_unconfirmed = !confirmed;
+        self.transport.is_host_unconfirmed = !confirmed;
         Ok(self.spool.record_point_acknowledged(point, confirmed).await?)
     }
 }

@@ -46,7 +46,7 @@ impl Sender {
             .record
             .points
             .last()
-            .filter(|point| point.state == PointState::Listed && !self.transport.is_holder_unconfirmed);
+            .filter(|point| point.state == PointState::Listed && !self.transport.is_host_unconfirmed);
         if let Some((point, content)) = point.cloned().zip(self.spool.record.acknowledged.clone()) {
             let (hold, released) = oneshot::channel();
             drop(request.reply.send(RequestedPoint { point, content, _hold: hold }));

@@ -1,7 +1,7 @@
 //! The schedule of a forwarder, and the step by which Home's sender lets the forwarder start.
 
 use landfall_api::shapes::values::Activity;
-use landfall_proto::extension::{ChainState, ExtensionStep};
+use landfall_proto::extension::{CascadeState, ExtensionStep};
 use tokio::time::sleep;
 
 use super::Sender;
@@ -28,11 +28,12 @@ impl Sender {
     }
 
     /// Lets Near forward the VM, now that it has acknowledged a new point. Its earlier points may be older than Far's.
-    pub(super) async fn activate_chain(&self) {
+    pub(super) async fn activate_cascade(&self) {
         let (state, vm) = (self.node.state(), self.primary.vm.id);
-        let chain = state.vm(vm).extension().map(|row| &row.chain);
-        let is_due = chain.is_some_and(|chain| chain.state == ChainState::Inactive && chain.near == self.primary.to);
-        let has_point = self.spool.record.acknowledged.is_some() && !self.transport.is_holder_unconfirmed;
+        let cascade = state.vm(vm).extension().map(|row| &row.cascade);
+        let is_due =
+            cascade.is_some_and(|cascade| cascade.state == CascadeState::Inactive && cascade.near == self.primary.to);
+        let has_point = self.spool.record.acknowledged.is_some() && !self.transport.is_host_unconfirmed;
         if is_due && has_point && state.vm(vm).primary().is_some() {
             let activation = ExtensionStep::Activate(self.primary.created_at).change(vm);
             if let Err(refusal) = self.node.proposer.commit_change(activation).await {

@@ -91,7 +91,7 @@ impl Sender {
                 None => self.run_cycle().await,
             }
             schedule.record_end(self.node.outside.clock.now());
-            self.activate_chain().await;
+            self.activate_cascade().await;
             self.reporter.record_cycle(cycle_start, &schedule).await;
             self.transport.measure_clock_skew().await;
             self.reporter.status.send_modify(|status| {

@@ -23,7 +23,7 @@ impl Sender {
             Box::pin(self.run_cycle()).await;
             self.source.release_initial_slot();
             let elapsed = self.node.outside.clock.now().since(started);
-            if !self.transport.is_holder_unconfirmed && (elapsed < SHORT_CYCLE || elapsed >= previous) {
+            if !self.transport.is_host_unconfirmed && (elapsed < SHORT_CYCLE || elapsed >= previous) {
                 break;
             }
             previous = elapsed;

@@ -81,7 +81,7 @@ impl Senders {
     /// Returns the settings for forwarding `vm` from this host, without a sender epoch.
     fn forwarder_config(&self, state: &State, vm: VmId) -> Option<Primary> {
         let to = state.vm(vm).forwarding_target()?.clone();
-        let replica = state.vm(vm).replica().filter(|replica| replica.holder == self.node.me)?;
+        let replica = state.vm(vm).replica().filter(|replica| replica.host == self.node.me)?;
         let is_slow = u32::from(replica.frequency) > u32::from(Frequency::FiveMinutes);
         Some(Primary {
             // A failed-over VM may have other disks than it had at home.
@@ -141,8 +141,8 @@ impl Senders {
     }
 
     fn needs_forwarder_folder(&self, state: &State, vm: VmId) -> bool {
-        let is_near = state.vm(vm).live_chain().is_some_and(|chain| state.cap() == Some(&chain.near));
-        is_near && state.vm(vm).replica().is_some_and(|replica| replica.holder == self.node.me)
+        let is_near = state.vm(vm).live_cascade().is_some_and(|cascade| state.cap() == Some(&cascade.near));
+        is_near && state.vm(vm).replica().is_some_and(|replica| replica.host == self.node.me)
     }
 
     /// Deletes the folders of VMs that this host will not forward again, whenever that set changes.

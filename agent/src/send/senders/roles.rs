@@ -54,8 +54,8 @@ impl Senders {
         }
         let commit = |step| {
             let command = match step {
-                Step::Claim { down } => {
-                    Command::ClaimSender { vm, member: self.node().me, epoch: primary.sender_epoch, down }
+                Step::Acquire { down } => {
+                    Command::AcquireSender { vm, member: self.node().me, epoch: primary.sender_epoch, down }
                 }
                 Step::Release => Command::ReleaseSender { vm, member: self.node().me },
             };
@@ -70,8 +70,8 @@ impl Senders {
                 let is_sender =
                     self.node().state().vm(vm).primary().is_some_and(|current| current.sender == Some(self.node().me));
                 let message = match step {
-                    Step::Claim { .. } if is_sender => format!("{name} is now replicated from this host"),
-                    Step::Claim { .. } => {
+                    Step::Acquire { .. } if is_sender => format!("{name} is now replicated from this host"),
+                    Step::Acquire { .. } => {
                         format!("{name} exists on this host, but also on another host that is replicating it")
                     }
                     Step::Release => format!("{name} is no longer on this host, so this host stopped replicating it"),

@@ -179,7 +179,7 @@ impl SourceReader {
         let spec = spec.clone();
         self.sender_folder
             .run_locked(move |folder| {
-                let _room = folder.reserve_empty_index(&spec)?;
+                let _reservation = folder.reserve_empty_index(&spec)?;
                 let root = folder.indexes()?.keep_zeroes(&spec.target, spec.bytes)?;
                 Ok(DiskBacklog::in_sync(spec, root))
             })
@@ -223,7 +223,7 @@ impl SourceReader {
     /// Records the reason for an upcoming resync. Fails if the resync must wait for the `auto_resync` window.
     /// `is_for_undo` is true if a sender that is behind runs for the undo point of a restore.
     fn record_resync(&self, session: &Session, indexes: IndexState, is_for_undo: bool) -> Result<(), Refusal> {
-        let (acknowledged, has_new_holder) = {
+        let (acknowledged, has_new_host) = {
             let status = self.reporter.status.latest();
             let acknowledged = status.acknowledged.as_ref();
             let sent_last = status.unconfirmed.as_ref().or(acknowledged);
@@ -235,7 +235,7 @@ impl SourceReader {
             || self.primary.resync.is_some_and(|requested| self.reporter.counters.is_resync_pending(requested));
         let (newest, comparable, has_points) = (session.newest, session.comparable, session.has_points());
         let reason =
-            resync::resync_reason(requested, acknowledged, newest, comparable, has_new_holder, has_points, indexes);
+            resync::resync_reason(requested, acknowledged, newest, comparable, has_new_host, has_points, indexes);
         let Some(reason) = reason else { return Ok(()) };
         let now = self.node.outside.clock.wall();
         let window = self.node.state().resolved_settings().auto_resync;

@@ -20,7 +20,7 @@ use landfall_replica::home::sources::{RoundSource, differing_blocks, index_hashe
 use landfall_replica::image::durable::fault;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{
-    Blocks, ExtentSink, Hash, HashIndex, IndexFolder, IndexForm, LEAF_BYTES, Readable, Stretch, room, scan_ranges,
+    Blocks, ExtentSink, Hash, HashIndex, IndexFolder, IndexForm, LEAF_BYTES, Readable, Stretch, scan_ranges, space,
 };
 use landfall_vm::aside::wait;
 use landfall_vm::instant::{Asked, Instant, Mark};
@@ -221,7 +221,7 @@ impl LiveDisks {
         let max_bytes = if instant.frozen.method == FreezeMethod::Off {
             0
         } else {
-            (room::available(&self.folder)? / 8).min(SPOOL_MAX_BYTES)
+            (space::available(&self.folder)? / 8).min(SPOOL_MAX_BYTES)
         };
         let mut end = 0;
         for disk in &mut self.disks {
@@ -235,7 +235,7 @@ impl LiveDisks {
                 .flat_map(|range| range.step_by(LEAF_BYTES as usize));
             for offset in leaves.take(((max_bytes - end) / LEAF_BYTES) as usize) {
                 let mut data = vec![0; LEAF_BYTES.min(disk.spec.bytes - offset) as usize];
-                if source.run_at(offset, data.len() as u64)? != (Stretch { hole: true, length: data.len() as u64 }) {
+                if source.span_at(offset, data.len() as u64)? != (Stretch { hole: true, length: data.len() as u64 }) {
                     source.read_at(offset, &mut data)?;
                     spool.write_all_at(&data, end).map_err(write_error)?;
                     disk.spooled.insert(offset, end);

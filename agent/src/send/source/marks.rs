@@ -2,7 +2,7 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Root, VmId};
-use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::InstanceDir;
 use landfall_vm::instant::Mark;
 use landfall_vm::service::FreezeMethod;
 use landfall_vm::standstill::Standstill;
@@ -32,7 +32,7 @@ pub(crate) async fn release_with_new_mark(
 }
 
 /// Starts change tracking before `vm` boots, so that its first cycle reads only what the guest has written.
-pub(crate) async fn track_from_start(node: &Node, vm: VmId, run: &RunFolder) -> Result<(), Refusal> {
+pub(crate) async fn track_from_start(node: &Node, vm: VmId, run: &InstanceDir) -> Result<(), Refusal> {
     track_from_root(node, vm, run.point().tip().root, || run.is_unwritten()).await
 }
 

@@ -9,7 +9,7 @@ use landfall_api::shapes::values::Activity;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::extent::Proof;
-use landfall_replica::image::index::align::{Alignment, Holder};
+use landfall_replica::image::index::align::{Alignment, ReplicaHost};
 use landfall_replica::image::{Blocks, Budget, Hash, Proven, Question, Readable, scan_part, search_range};
 use landfall_vm::aside::wait;
 use tokio::sync::mpsc;
@@ -203,7 +203,7 @@ struct RemoteHashes {
     answers: mpsc::Receiver<Vec<Vec<Hash>>>,
 }
 
-impl Holder for RemoteHashes {
+impl ReplicaHost for RemoteHashes {
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
         wait(self.queries.send(questions.to_vec())).map_err(|_| session_ended_error())?;
         wait(self.answers.recv()).ok_or_else(session_ended_error)

@@ -15,7 +15,7 @@ use landfall_proto::message::data::{ChangeSet, Extent, Tip};
 use landfall_proto::message::part;
 use landfall_proto::seam::{Clock, Time};
 use landfall_replica::image::extent::Proof;
-use landfall_replica::image::room::available;
+use landfall_replica::image::space::available;
 use landfall_replica::image::tree::content_root_of;
 use landfall_replica::image::{Budget, Proven, durable, extent, scan_part};
 use landfall_replica::pack::Packer;

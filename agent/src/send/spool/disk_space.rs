@@ -5,8 +5,8 @@ use std::path::Path;
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::DiskSpec;
-use landfall_replica::image::room::Reservation;
-use landfall_replica::image::{ChangeSetReader, HashIndex, IndexForm, Readable, data_bytes, durable, room};
+use landfall_replica::image::space::Reservation;
+use landfall_replica::image::{ChangeSetReader, HashIndex, IndexForm, Readable, data_bytes, durable, space};
 
 use super::folder::SenderFolder;
 use crate::decide::send::rounds::part_bytes;
@@ -24,7 +24,7 @@ pub(crate) const DATA_PER_INDEX_BYTE: u64 = 128;
 /// Reserves disk space for one part (batch) of a VM whose disks total `vm_bytes`. For `new_bytes`, see
 /// [`part_bytes`]. Performs blocking I/O.
 pub(crate) fn reserve_part(folder: &Path, vm_bytes: u64, new_bytes: u64) -> Result<Reservation, Refusal> {
-    room::reserve(folder, "a change set", part_bytes(room::available(folder)?, vm_bytes, new_bytes))
+    space::reserve(folder, "a change set", part_bytes(space::available(folder)?, vm_bytes, new_bytes))
 }
 
 impl SenderFolder {
@@ -37,7 +37,7 @@ impl SenderFolder {
     ) -> Result<Reservation, Refusal> {
         let bytes = content.bytes();
         let has_ample_space =
-            IndexForm::Leaves.bytes(bytes, bytes) <= room::available(&self.path)? / AMPLE_SPACE_FACTOR;
+            IndexForm::Leaves.bytes(bytes, bytes) <= space::available(&self.path)? / AMPLE_SPACE_FACTOR;
         reserve(
             &self.path,
             target,
@@ -56,7 +56,7 @@ impl SenderFolder {
     ) -> Result<(), Refusal> {
         let stored_bytes = index.stored_bytes()?;
         let needed = |data| index.form().bytes(content.bytes(), data).saturating_sub(stored_bytes);
-        let balance = room::balance(&self.path)?;
+        let balance = space::balance(&self.path)?;
         let available = balance.available() + reserved;
         if needed(content.bytes()) <= available {
             return Ok(());
@@ -64,7 +64,7 @@ impl SenderFolder {
         match needed(data_bytes(content)?) {
             needed if needed <= available => Ok(()),
             needed => {
-                Err(durable::no_room(&self.path, &index_name(target), available + balance.kept, needed, balance.kept))
+                Err(durable::no_space(&self.path, &index_name(target), available + balance.kept, needed, balance.kept))
             }
         }
     }
@@ -81,7 +81,7 @@ impl SenderFolder {
 }
 
 fn reserve(folder: &Path, target: &DiskTarget, needed: u64) -> Result<Reservation, Refusal> {
-    room::reserve(folder, &index_name(target), needed)
+    space::reserve(folder, &index_name(target), needed)
 }
 
 fn index_name(target: &DiskTarget) -> String {
@@ -108,7 +108,7 @@ pub fn clear_spools(senders: &Path) -> Result<(), Refusal> {
         }
     }
     for spool in complete {
-        if durable::free_bytes(senders)? >= room::STATE_BYTES {
+        if durable::free_bytes(senders)? >= space::STATE_BYTES {
             break;
         }
         tracing::warn!(spool = %spool.display(), "discarding a queued change set because the disk is full; the changes will be read again");

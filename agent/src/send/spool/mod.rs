@@ -17,7 +17,7 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::message::control::{InFlight, Point, PointState};
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::model::Primary;
-use landfall_replica::image::room::available;
+use landfall_replica::image::space::available;
 use landfall_replica::image::{durable, inspect};
 
 use self::backlog::{Backlog, PartCoverage};

@@ -61,7 +61,7 @@ impl Transport {
         if self.must_place() {
             self.place_again(None).await?;
         }
-        let located = match self.is_holder_unconfirmed {
+        let located = match self.is_host_unconfirmed {
             true => self.broker.locate_newest(vm, BROKER_DEADLINE).await,
             false => self.broker.locate(vm, self.broker.position(), BROKER_DEADLINE).await,
         };

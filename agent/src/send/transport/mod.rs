@@ -73,7 +73,7 @@ pub(crate) struct Transport {
     connect_failed: bool,
     /// Whether the replica host accepted the last change set without confirming its role. If so, the replica is located
     /// again.
-    pub is_holder_unconfirmed: bool,
+    pub is_host_unconfirmed: bool,
 }
 
 impl Transport {
@@ -99,7 +99,7 @@ impl Transport {
             last_clock_poll: None,
             has_placed: false,
             connect_failed: false,
-            is_holder_unconfirmed: false,
+            is_host_unconfirmed: false,
         }
     }
 
@@ -134,7 +134,7 @@ impl Transport {
 
     /// Keeps `session` for the next attempt, unless the replica host could not confirm its role.
     pub(super) fn keep_session(&mut self, session: Session) {
-        if self.is_holder_unconfirmed {
+        if self.is_host_unconfirmed {
             self.location = None;
         } else {
             self.session = Some(session);

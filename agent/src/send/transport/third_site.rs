@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use landfall_proto::Refusal;
-use landfall_proto::extension::{ChainState, ExtensionRequest, ExtensionStep};
+use landfall_proto::extension::{CascadeState, ExtensionRequest, ExtensionStep};
 use landfall_proto::id::Fqdn;
 use landfall_proto::message::site::SiteRequest;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::planted::{self, Bug};
 
 use super::Transport;
@@ -39,7 +39,7 @@ impl Transport {
             self.node.proposer.commit_change(ExtensionStep::WillMark(id).change(vm)).await?;
         }
         // This forwarder may be about to be replaced, and must not report the next failover as ended.
-        let current = self.node.state().vm(vm).failover().map(|promotion| promotion.id);
+        let current = self.node.state().vm(vm).failover().map(|failover| failover.id);
         ended.retain(|id| ![failover, current].contains(&Some(*id)));
         ask_third_site(&self.node, far, ExtensionRequest::Mark { vm, mark: *mark, ended }).await
     }
@@ -49,14 +49,14 @@ impl Transport {
     pub(super) fn must_place(&self) -> bool {
         let state = self.node.state();
         let was_idle =
-            state.vm(self.primary.vm.id).extension().is_some_and(|row| row.chain.state != ChainState::Active);
+            state.vm(self.primary.vm.id).extension().is_some_and(|row| row.cascade.state != CascadeState::Active);
         let is_direct = was_idle && state.vm(self.primary.vm.id).primary().is_some();
         !self.has_placed && (is_direct || matches!(self.destination, Destination::ThirdSite(..)))
     }
 
     /// Returns the failover from which the replica descends. A third site gets that of Home's version even while the VM
     /// is failed over here, because Home would otherwise not recognize a failover at that site as one of its VM.
-    pub(super) fn lineage(&self) -> Option<PromotionId> {
+    pub(super) fn lineage(&self) -> Option<FailoverId> {
         let (state, vm) = (self.node.state(), self.primary.vm.id);
         match self.destination {
             Destination::ThirdSite(..) if !planted::is(Bug::ForwardedUnderFailover) => state.vm(vm).lineage(),

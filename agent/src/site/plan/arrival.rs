@@ -176,7 +176,7 @@ async fn check_admission(context: &AgentContext, state: &State, remote: &SiteRun
 /// Returns the host for an incoming VM: the host with its old copy or original images, or else its replica host.
 pub(in crate::site) fn target_host(context: &AgentContext, state: &State, vm: &VmRecord<'_>) -> Option<MemberId> {
     let live = member_view::capacity_offers(&context.node).into_keys().collect();
-    let replica_host = vm.replica().map(|replica| old_images_host(state, vm.id, &live).unwrap_or(replica.holder));
+    let replica_host = vm.replica().map(|replica| old_images_host(state, vm.id, &live).unwrap_or(replica.host));
     vm.primary().and_then(|primary| primary.sender).or(replica_host)
 }
 

@@ -142,11 +142,11 @@ pub(in crate::site) async fn plan_reprotection(
 ) -> Option<(RunPlan, OldCopies)> {
     let state = context.node.state();
     let row = |vm: VmId| {
-        let (mut row, promotion) = (selection.row(&state, state.vm(vm).spec()?), state.vm(vm).failover()?);
-        let node = state.cluster.members.get(&promotion.holder).map(|member| member.node.clone());
+        let (mut row, failover) = (selection.row(&state, state.vm(vm).spec()?), state.vm(vm).failover()?);
+        let node = state.cluster.members.get(&failover.host).map(|member| member.node.clone());
         if row.progress.step == RunStep::Waiting {
             let step = if state.vm(vm).may_move_in() { RunStep::Waiting } else { RunStep::Finishing };
-            row.progress = Progress { step, failover: Some(promotion.id), node, ..Progress::default() };
+            row.progress = Progress { step, failover: Some(failover.id), node, ..Progress::default() };
         }
         Some(row)
     };

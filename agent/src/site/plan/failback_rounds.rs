@@ -31,15 +31,15 @@ pub(in crate::site) async fn propose_rounds(context: &AgentContext, state: &Stat
         let vm = state.vm(row.vm);
         // A VM that was migrated to another host gets no new recovery points, so it cannot use rounds.
         let location = hosts.locate(row.vm);
-        let has_migrated = |holder| {
-            let has_left = !hosts.unreachable.contains(&holder)
-                && !location.runs_on.contains(&holder)
-                && !location.off_on.contains(&holder);
-            location.runs_on.iter().any(|host| *host != holder) || (has_left && !location.off_on.is_empty())
+        let has_migrated = |replica_host| {
+            let has_left = !hosts.unreachable.contains(&replica_host)
+                && !location.runs_on.contains(&replica_host)
+                && !location.off_on.contains(&replica_host);
+            location.runs_on.iter().any(|host| *host != replica_host) || (has_left && !location.off_on.is_empty())
         };
-        let promotion = vm.failover().filter(|promotion| !has_migrated(promotion.holder));
+        let failover = vm.failover().filter(|failover| !has_migrated(failover.host));
         let is_eligible = vm.peer() == Some(&run.peer) && state.vm(row.vm).may_leave_in_rounds();
-        row.progress.point = promotion.filter(|_| is_eligible).map(|promotion| promotion.point);
+        row.progress.point = failover.filter(|_| is_eligible).map(|failover| failover.point);
     }
 }
 

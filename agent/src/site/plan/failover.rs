@@ -103,14 +103,14 @@ async fn fetch_points(context: &AgentContext, state: &State, replica: &Replica) 
     if !state.vm(replica.vm.id).replica().is_some() {
         let mut former_replicas = history::former_replicas(context, replica.vm.id).await.into_iter();
         return Ok(former_replicas
-            .find(|(former, _)| former.holder == replica.holder)
+            .find(|(former, _)| former.host == replica.host)
             .map(|(_, points)| points)
             .unwrap_or_default());
     }
-    match release::holder_report(context, state, replica).await {
-        Ok(holder) => {
-            ensure_readable(context, state, replica, &holder).await?;
-            Ok(holder.points)
+    match release::replica_report(context, state, replica).await {
+        Ok(host) => {
+            ensure_readable(context, state, replica, &host).await?;
+            Ok(host.points)
         }
         Err(error) => points_of_copy(context, replica).await.ok_or(error),
     }
@@ -132,7 +132,7 @@ pub(in crate::site) async fn find_point(
     }
     points.retain(|point| up_to.is_none_or(|up_to| point.sequence <= up_to));
     let seen_sequence = async {
-        match ask_node(context, replica.holder, MemberRequest::SeenBy(vm, before?), REQUEST_TIMEOUT).await {
+        match ask_node(context, replica.host, MemberRequest::SeenBy(vm, before?), REQUEST_TIMEOUT).await {
             Ok(MemberAnswer::Chosen(sequence)) => Some(sequence),
             _ => None,
         }
@@ -161,7 +161,7 @@ async fn find_rewind_point(
     let is_unread = |why: &Refusal| {
         why.class == Class::Unreachable || matches!(Code::of(why), Some(Code::IoError | Code::PermissionDenied))
     };
-    let answer = match (find(replica.holder).await, replica.in_sync.iter().find(|member| **member != replica.holder)) {
+    let answer = match (find(replica.host).await, replica.in_sync.iter().find(|member| **member != replica.host)) {
         (Err(error), Some(copy)) if is_unread(&error) => find(*copy).await,
         (answer, _) => answer,
     };
@@ -176,7 +176,7 @@ async fn find_rewind_point(
 pub(in crate::site) async fn source_replica(context: &AgentContext, state: &State, vm: VmId) -> Option<Replica> {
     match state.vm(vm).replica() {
         Some(replica) if state.vm(vm).has_vm_itself() => {
-            Some(Replica { in_sync: [replica.holder].into(), ..replica.clone() })
+            Some(Replica { in_sync: [replica.host].into(), ..replica.clone() })
         }
         Some(replica) => Some(replica.clone()),
         None => history::former_replicas(context, vm).await.into_iter().next().map(|(former, _)| former),
@@ -279,10 +279,10 @@ async fn row(context: &AgentContext, state: &State, run: &SiteRun, replica: &Rep
             let why = refused(codes::FAILED_OVER, "the VM is failed over".to_owned());
             leave_out(&mut row, why.remedy("add --before to test one of the VM's older recovery points"));
         }
-        (Some(promotion), _) if run.goal == Goal::Failover && !may_rewind(state, run, vm.id) => {
-            row.progress.point = Some(promotion.point);
+        (Some(failover), _) if run.goal == Goal::Failover && !may_rewind(state, run, vm.id) => {
+            row.progress.point = Some(failover.point);
             row.progress.taken_at =
-                promotion.loss.known_millis().map(|age| UnixMillis(promotion.started_at.0.saturating_sub(age)))
+                failover.loss.known_millis().map(|age| UnixMillis(failover.started_at.0.saturating_sub(age)))
         }
         (_, Some(at)) if before.is_none() => {
             let why = refused(
@@ -338,9 +338,9 @@ fn is_late(context: &AgentContext, state: &State, replica: &Replica, point: &Poi
 /// Returns the highest point number from which `run` may start `vm`, if limited. A site failover never uses the points
 /// that an already failed-over VM has created here.
 fn max_start_point(state: &State, run: &SiteRun, vm: VmId) -> Option<u64> {
-    let promotion =
+    let failover =
         state.vm(vm).failover().filter(|_| run.goal == Goal::Failover && state.vm(vm).first_own_point().is_some());
-    promotion.map(|promotion| promotion.point.sequence)
+    failover.map(|failover| failover.point.sequence)
 }
 
 /// Assigns `point` to the row, or skips the VM if it had been off for a day. A recent shutdown does not count, because
@@ -389,7 +389,7 @@ async fn check_rollback(
 
 /// Returns true if `vm` is already at this site with data newer than the point `sequence`.
 fn needs_rollback(state: &State, vm: VmId, sequence: u64) -> bool {
-    state.vm(vm).has_vm_itself() && state.vm(vm).failover().is_none_or(|promotion| sequence < promotion.point.sequence)
+    state.vm(vm).has_vm_itself() && state.vm(vm).failover().is_none_or(|failover| sequence < failover.point.sequence)
 }
 
 /// Returns warnings about low disk space. Low space is not a blocker: a VM with little space is better than no VM.
@@ -411,11 +411,11 @@ pub(in crate::site) fn assign_hosts<'a>(
 ) {
     let offers = member_view::capacity_offers(&context.node);
     let replicas: Vec<&Replica> = plan.run.taking_part().filter_map(|row| replica(row.vm)).collect();
-    let holders: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.holder)).collect();
+    let hosts: BTreeMap<_, _> = replicas.iter().map(|replica| (replica.vm.id, replica.host)).collect();
     let assignment = capacity::assign_vms(state, replicas, &offers);
     for row in &mut plan.run.vms {
         row.progress.node =
-            assignment.nodes.get(&row.vm).or(holders.get(&row.vm)).map(|member| member_name(state, *member));
+            assignment.nodes.get(&row.vm).or(hosts.get(&row.vm)).map(|member| member_name(state, *member));
         if assignment.unassigned.contains(&row.vm) && !overcommit {
             let no_memory = Refusal::new(
                 Class::Refused,

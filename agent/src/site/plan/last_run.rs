@@ -46,8 +46,7 @@ pub(in crate::site) async fn describe_versions(context: &AgentContext, blockers:
 
 async fn describe_last_run(context: &AgentContext, state: &State, vm: VmId) -> String {
     let record = state.vm(vm);
-    let host =
-        record.failover().map(|promotion| promotion.holder).or(record.primary().and_then(|primary| primary.sender));
+    let host = record.failover().map(|failover| failover.host).or(record.primary().and_then(|primary| primary.sender));
     let answer = ask_node(context, host.unwrap_or(context.node.me), MemberRequest::LastRun(vm), REQUEST_TIMEOUT).await;
     let Ok(MemberAnswer::LastRun { is_running, written_at }) = answer else {
         return "is on a host that does not report its state".to_owned();

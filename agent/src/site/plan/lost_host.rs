@@ -14,7 +14,7 @@ use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{
-    Goal, PromotionId, Replica, RunChoices, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
+    FailoverId, Goal, Replica, RunChoices, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
 };
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -43,11 +43,11 @@ const STOP_DEADLINE: Duration = Duration::from_secs(60);
 /// a member or has rejoined.
 fn ran_on_host(state: &State, vm: VmId, host: &NodeName) -> bool {
     let record = state.vm(vm);
-    let Some(promotion) = record.failover().filter(|promotion| !promotion.state.is_over()) else { return false };
+    let Some(failover) = record.failover().filter(|failover| !failover.state.is_over()) else { return false };
     let member = state.cluster.member_named(host).map(|member| member.id);
-    match record.unknown_right().is_some_and(|mark| mark.lost_run && mark.decided.is_none()) {
+    match record.unknown_right().is_some_and(|mark| mark.lost_instance && mark.decided.is_none()) {
         true => member.is_none() || state.vm(vm).left_behind_on() == Some(host),
-        false => member == Some(promotion.holder),
+        false => member == Some(failover.host),
     }
 }
 
@@ -63,7 +63,7 @@ async fn ask_to_release(context: &AgentContext, host: MemberId, vm: VmId, to: Op
     let state = context.node.state();
     let host_name = member_name(&state, host);
     let deadline = if to.is_some() { STOP_DEADLINE } else { CHECK_DEADLINE };
-    match ask_node(context, host, MemberRequest::GiveUpRun(vm, to), deadline).await {
+    match ask_node(context, host, MemberRequest::GiveUpInstance(vm, to), deadline).await {
         Err(why) if why.code != codes::NODE_ANSWERS => {
             let message = format!("{host_name} is reachable and may still be running its VMs: {}", why.message);
             Err(Refusal::new(Class::Refused, codes::NODE_ANSWERS, message).field("host").remedy(format!(
@@ -100,7 +100,7 @@ async fn choose_host_and_point(
         .locate(vm)
         .runs_on
         .iter()
-        .find(|host| **host != replica.holder)
+        .find(|host| **host != replica.host)
     {
         return Err(Refusal::new(
             Class::Refused,
@@ -111,13 +111,13 @@ async fn choose_host_and_point(
     }
     let live: BTreeSet<MemberId> =
         member_view::liveness(node).into_iter().filter(|(_, is_live)| *is_live).map(|(host, _)| host).collect();
-    let recovered_host = state.vm(vm).is_right_unknown().then_some(replica.holder);
+    let recovered_host = state.vm(vm).is_right_unknown().then_some(replica.host);
     // A host that was briefly down has left the in-sync set, but still has recovery points.
     let out_of_sync = live.iter().copied().filter(|host| {
         !replica.in_sync.contains(host) && state.cluster.members.get(host).is_some_and(|member| !member.witness)
     });
     // The VM's current host is a candidate too: it may have lost the running VM's images but kept the replica.
-    let in_sync = restart_candidates(state, replica, &live).into_iter().chain(live.get(&replica.holder).copied());
+    let in_sync = restart_candidates(state, replica, &live).into_iter().chain(live.get(&replica.host).copied());
     // The fork (the first point since the failover) is unknown if `cluster recover` ran on a host without points.
     let is_since_failover = |point: &&Point| {
         state.vm(vm).fork().map_or(state.vm(vm).runs_from().is_none(), |fork| point.sequence >= fork.number)
@@ -126,7 +126,7 @@ async fn choose_host_and_point(
     let mut unreadable_on = None;
     for host in recovered_host.into_iter().chain(in_sync).chain(out_of_sync) {
         let Some(copy) = fetch_replica_report(context, host, vm).await else { continue };
-        if copy.points.is_empty() && copy.fault.is_some() && host != replica.holder && replica.in_sync.contains(&host) {
+        if copy.points.is_empty() && copy.fault.is_some() && host != replica.host && replica.in_sync.contains(&host) {
             unreadable_on = Some(host);
         }
         let newest_own_point = newest_reachable(&copy.points).filter(is_since_failover);
@@ -169,7 +169,7 @@ async fn plan_row(context: &AgentContext, state: &State, replica: &Replica, sele
     let was_off = |point: &Point| point.consistency == Consistency::Off && is_after_fork(point);
     match choose_host_and_point(context, state, replica).await {
         Ok((_, point)) if was_off(&point) && selection.only.is_empty() && !state.vm(vm).stays_off() => {
-            let host = state.vm(vm).left_behind_on().cloned().unwrap_or_else(|| member_name(state, replica.holder));
+            let host = state.vm(vm).left_behind_on().cloned().unwrap_or_else(|| member_name(state, replica.host));
             let start = format!("run `landfall failover unplanned {} --lost-host {host}` to start it", replica.vm.name);
             // Repeat the remedy in the message, because the run's table shows only the message.
             leave_out(
@@ -179,7 +179,7 @@ async fn plan_row(context: &AgentContext, state: &State, replica: &Replica, sele
         }
         Ok((host, point)) => {
             // A row that starts out with a failover ID makes the run move the VM to the host named in the row.
-            row.progress.failover = state.vm(vm).failover().map(|promotion| promotion.id);
+            row.progress.failover = state.vm(vm).failover().map(|failover| failover.id);
             row.progress.node = Some(member_name(state, host));
             row.progress.stays_off = state.vm(vm).stays_off() && selection.only.is_empty();
             row.progress.point = Some(arrival_times::point_name(&point));
@@ -195,13 +195,13 @@ pub(in crate::site) async fn restart(context: &AgentContext, vm: VmId, to: Membe
     let node = &context.node;
     let state = node.state();
     let replica = state.vm(vm).replica().ok_or_else(|| no_replica_error(vm))?;
-    if member_view::liveness(node).get(&replica.holder) == Some(&true) {
-        return ask_to_release(context, replica.holder, vm, Some(to)).await;
+    if member_view::liveness(node).get(&replica.host) == Some(&true) {
+        return ask_to_release(context, replica.host, vm, Some(to)).await;
     }
-    if replica.holder == to {
+    if replica.host == to {
         return Ok(());
     }
-    let step = StayStep::Restart { epoch: replica.epoch, id: PromotionId(node.outside.random.u128()), to };
+    let step = StayStep::Restart { epoch: replica.epoch, id: FailoverId(node.outside.random.u128()), to };
     node.proposer.commit(stay_command(vm, step)).await.map(drop)
 }
 
@@ -240,7 +240,7 @@ pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) ->
     };
     let mut rows =
         join_bounded(replicas.iter().map(|replica| plan_row(context, &state, replica, &selection)).collect()).await;
-    let warning = match member.filter(|member| replicas.iter().any(|replica| replica.holder == *member)) {
+    let warning = match member.filter(|member| replicas.iter().any(|replica| replica.host == *member)) {
         Some(member) if is_reachable(node, &state, member).await => {
             skip_unreleased_vms(context, member, &mut rows).await?;
             format!(
@@ -255,7 +255,7 @@ pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) ->
     };
     confirm_host(&request)?;
     let run = SiteRun {
-        token: PromotionId(node.outside.random.u128()),
+        token: FailoverId(node.outside.random.u128()),
         goal: Goal::Failover,
         peer: first.primary.clone(),
         arrives: true,
@@ -317,11 +317,12 @@ async fn execute_plan(context: &AgentContext, state: &State, mut plan: RunPlan) 
     for row in plan.run.vms.iter().filter(|row| row.progress.step == RunStep::Waiting) {
         let host = row.progress.node.as_ref().and_then(|host| state.cluster.member_named(host));
         set_stays_off(&context.node, row.vm, row.progress.stays_off).await?;
-        let is_holder = |host: MemberId| state.vm(row.vm).replica().is_some_and(|replica| replica.holder == host);
+        let is_replica_host = |host: MemberId| state.vm(row.vm).replica().is_some_and(|replica| replica.host == host);
         if state.vm(row.vm).is_right_unknown() {
             let keep = FailoverRequest { keep: Some(Side::Here), yes: true, ..FailoverAction::Resolve.into() };
             Box::pin(failover::run_action(context, &row.vm.into(), keep)).await?;
-        } else if let Some(host) = host.filter(|host| active.is_some() || !is_of_peer(row) || is_holder(host.id)) {
+        } else if let Some(host) = host.filter(|host| active.is_some() || !is_of_peer(row) || is_replica_host(host.id))
+        {
             restart(context, row.vm, host.id).await?;
         }
     }

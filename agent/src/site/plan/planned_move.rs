@@ -30,7 +30,7 @@ use crate::site::run::batching;
 use crate::site::run::batching::{compact_run, scale_duration};
 use crate::vms::actions::destination::{Move, check_destination};
 use crate::vms::actions::failover::planned;
-use crate::vms::actions::lost_runs::ensure_run_intact;
+use crate::vms::actions::lost_instances::ensure_instance_intact;
 use crate::vms::actions::old_copy::ReplicaSiteCheck;
 use crate::vms::census::collect_inventory;
 use crate::vms::context::AgentContext;
@@ -166,9 +166,11 @@ pub(in crate::site) async fn plan_departure(
 /// Returns a note for each forwarded VM that fails back through a replica, which reverses its replication.
 fn suspension_notes(state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
     let note = |row: &RunVm| {
-        let chain =
-            state.vm(row.vm).live_chain().filter(|chain| state.cap() == Some(&chain.near) && !run.plans_rounds(row))?;
-        Some((row.vm, format!("{} gets no new recovery points until the VM is back at {}", chain.far, chain.home)))
+        let cascade = state
+            .vm(row.vm)
+            .live_cascade()
+            .filter(|cascade| state.cap() == Some(&cascade.near) && !run.plans_rounds(row))?;
+        Some((row.vm, format!("{} gets no new recovery points until the VM is back at {}", cascade.far, cascade.home)))
     };
     run.taking_part().filter_map(note).collect()
 }
@@ -275,8 +277,8 @@ pub(in crate::site) async fn check_vm(
     let vm = state.vm(row.vm);
     let with_old_copy = |blockers| ReplicaSiteCheck { has_old_copy: true, blockers };
     let mut check = match (vm.failover(), vm.primary()) {
-        (Some(promotion), _) if promotion.state.is_over() => {
-            with_old_copy(landfall_store::state::not_final(promotion).into_iter().collect())
+        (Some(failover), _) if failover.state.is_over() => {
+            with_old_copy(landfall_store::state::not_final(failover).into_iter().collect())
         }
         (_, Some(primary)) if primary.to == *to => with_old_copy(
             crate::vms::actions::failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await,
@@ -290,9 +292,9 @@ pub(in crate::site) async fn check_vm(
         check.blockers.extend(state.check_history(row.vm, &HistoryStep::Rehome(to.clone())).err());
     }
     // An unreachable host is not a blocker, because the run waits for the host.
-    check
-        .blockers
-        .extend(ensure_run_intact(context, state, row.vm).await.err().filter(|why| why.class != Class::Unreachable));
+    check.blockers.extend(
+        ensure_instance_intact(context, state, row.vm).await.err().filter(|why| why.class != Class::Unreachable),
+    );
     // A running old copy is not a blocker, because the run stops it.
     check.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
     check.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));

@@ -9,7 +9,7 @@ use landfall_store::State;
 use super::failover::leave_out;
 use crate::node::network::peers::{self, NoAnswer};
 use crate::node::{Node, network::peer_contact};
-use crate::vms::actions::failover::primary::{Failover, PrimaryCheck};
+use crate::vms::actions::failover::primary::{PrimaryCheck, UnplannedFailover};
 use crate::vms::actions::failover::start_verification;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::plan_checks;
@@ -50,7 +50,8 @@ pub(super) async fn check_other_sites(context: &AgentContext, state: &State, pla
         starting().map(|row| (row.vm, row.progress.taken_at.filter(|_| run.options.before.is_none()))).collect();
     let vms: Vec<VmId> = starting().filter(|row| row.progress.step == RunStep::Waiting).map(|row| row.vm).collect();
     let move_command = &format!("site failover {}", run.peer);
-    let primary = Failover { site: &run.peer, vms: &vms, subject: "these VMs", move_command, force }.check(context);
+    let primary =
+        UnplannedFailover { site: &run.peer, vms: &vms, subject: "these VMs", move_command, force }.check(context);
     let (mut checks, (primary, _)) = tokio::join!(
         Box::pin(plan_checks::check_failovers(&context.node, &captured, force)),
         peer_contact::while_unanswered(Box::pin(primary), Box::pin(verify_first_points(context, run, dry_run))),

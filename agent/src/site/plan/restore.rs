@@ -14,7 +14,7 @@ use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::rewind::{RestoreRequest, RewindAnswer, RewindRequest, Which};
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{
-    Command, Goal, HistoryStep, PointName, Progress, PromotionId, RunChoices, RunOptions, SiteRun,
+    Command, FailoverId, Goal, HistoryStep, PointName, Progress, RunChoices, RunOptions, SiteRun,
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -82,7 +82,7 @@ pub async fn begin(
     let mut row = Selection::default().row(&state, spec);
     row.progress = method.progress;
     let run = SiteRun {
-        token: PromotionId(node.outside.random.u128()),
+        token: FailoverId(node.outside.random.u128()),
         goal: method.goal,
         peer: peer.clone(),
         arrives: true,

@@ -3,8 +3,8 @@
 use landfall_api::shapes::doctor::Finding;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
+use landfall_proto::message::space::{SpaceNeed, VmLoad};
 use landfall_proto::model::Primary;
 
 use super::arrival::target_host;
@@ -38,7 +38,7 @@ pub(in crate::site) async fn local_needs(
     context: &AgentContext,
     from: &Fqdn,
     loads: Vec<VmLoad>,
-) -> Result<Vec<RoomNeed>, Refusal> {
+) -> Result<Vec<SpaceNeed>, Refusal> {
     let state = context.node.state();
     state.site().permit(from)?;
     let mut candidates = member_view::placement_candidates(&context.node, VmId(uuid::Uuid::nil()));

@@ -43,8 +43,7 @@ async fn apply(context: &AgentContext, alerts: &mut Alerts) -> Result<(), Refusa
     if !state.site().has_default_retention() || !node.consensus.has_caught_up() {
         return Ok(());
     }
-    for replica in
-        state.vms.ended.keys().filter_map(|vm| state.vms.replicas.get(vm)).filter(|row| row.holder == node.me)
+    for replica in state.vms.ended.keys().filter_map(|vm| state.vms.replicas.get(vm)).filter(|row| row.host == node.me)
     {
         if let Err(refusal) = Box::pin(expire(context, replica)).await {
             tracing::debug!(vm = %replica.vm.id, %refusal, "expired recovery points cannot be removed yet");

@@ -39,12 +39,12 @@ async fn points_by_host(
 ) -> Result<Vec<(MemberId, Vec<Point>)>, Refusal> {
     let mut host_points = Vec::new();
     if let Some(replica) = state.vm(vm).replica() {
-        host_points.push((replica.holder, release::holder_report(context, state, replica).await?.points));
+        host_points.push((replica.host, release::replica_report(context, state, replica).await?.points));
         host_points
             .extend(copy_reports(context, replica).await.into_iter().map(|(member, copy)| (member, copy.points)));
     } else {
         host_points.extend(
-            history::former_replicas(context, vm).await.into_iter().map(|(former, points)| (former.holder, points)),
+            history::former_replicas(context, vm).await.into_iter().map(|(former, points)| (former.host, points)),
         );
     }
     host_points.iter_mut().for_each(|(_, points)| points.retain(|point| point.state != PointState::Unreachable));
@@ -143,7 +143,7 @@ pub(in crate::site) async fn remove_local(
     let dropped_numbers: Vec<u64> =
         points.iter().filter(|point| state.vm(vm).kept_as(**point).is_some()).map(|point| point.sequence).collect();
     let hosted_replica =
-        state.vm(vm).replica().filter(|replica| replica.holder == node.me && !dropped_numbers.is_empty());
+        state.vm(vm).replica().filter(|replica| replica.host == node.me && !dropped_numbers.is_empty());
     if let Some((replica, newest)) = hosted_replica.zip(newest) {
         let change = SiteChange::Arrived {
             vm,

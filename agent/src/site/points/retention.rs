@@ -31,7 +31,7 @@ pub(in crate::site) fn start_arrival_worker(context: &AgentContext) {
 async fn record_arrivals(context: &AgentContext) -> Result<(), Refusal> {
     let node = &context.node;
     let (state, now) = (node.state(), node.outside.clock.wall());
-    let hosted_replicas = state.vms.replicas.values().filter(|replica| replica.holder == node.me);
+    let hosted_replicas = state.vms.replicas.values().filter(|replica| replica.host == node.me);
     let due_dates = |replica: &Replica| {
         let seen = context.replicas.retention.arrival_times.get(replica.vm.id);
         arrival_times::dates_to_commit(&state, replica, &seen, now, node.config.testing.minute_ms())
@@ -63,7 +63,7 @@ async fn apply_retention(context: &AgentContext) {
     let node = &context.node;
     let state = node.state();
     let policy = policy(node, &state);
-    for replica in state.vms.replicas.values().filter(|replica| replica.holder == node.me && replica.acknowledged) {
+    for replica in state.vms.replicas.values().filter(|replica| replica.host == node.me && replica.acknowledged) {
         let vm = replica.vm.id;
         let has_retention = policy.days > 0 || state.vm(vm).kept_points().next().is_some();
         let is_receiving =

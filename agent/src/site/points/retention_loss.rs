@@ -63,15 +63,14 @@ async fn loss_by_settings(context: &AgentContext, state: &State, changed: &State
         .rewind_span()
         .map_or(u64::MAX, |span| node.outside.clock.wall().0.saturating_sub(span.as_millis() as u64));
     let window = Window { from: UnixMillis(0), to: UnixMillis(to), rows: 1 };
-    let RewindAnswer::Listing(listing) =
-        send_to_member(context, replica.holder, vm, RewindRequest::List(window)).await?
+    let RewindAnswer::Listing(listing) = send_to_member(context, replica.host, vm, RewindRequest::List(window)).await?
     else {
         return Err(unexpected_response_error("the replica host"));
     };
-    let held = into_holds(send_to_member(context, replica.holder, vm, RewindRequest::Holds).await?)?;
+    let held = into_holds(send_to_member(context, replica.host, vm, RewindRequest::Holds).await?)?;
     let hourly: Vec<u64> = listing.points.iter().filter(|point| point.stays).map(|point| point.sequence).collect();
-    let ticks = listing.trail.rows.iter().filter(|_| shortens_journal).map(|row| row.ticks).sum();
-    Ok((count_deleted(&held, &released, &hourly, replica.recovery_points), ticks))
+    let rewind_points = listing.journal.rows.iter().filter(|_| shortens_journal).map(|row| row.rewind_points).sum();
+    Ok((count_deleted(&held, &released, &hourly, replica.recovery_points), rewind_points))
 }
 
 /// Returns the name and the loss of a VM that this site replicates, if `points` is less than it keeps now.
@@ -81,7 +80,7 @@ async fn loss_by_count(context: &AgentContext, vm: &VmSelector, points: u8) -> R
         return Ok(None);
     };
     let answer = match state.vm(vm).replica() {
-        Some(replica) => send_to_member(context, replica.holder, vm, RewindRequest::Holds).await,
+        Some(replica) => send_to_member(context, replica.host, vm, RewindRequest::Holds).await,
         None => ask_replica_site(&context.node, &sending, RewindRequest::Holds).await,
     };
     let loss = answer.and_then(into_holds).map(|held| (count_deleted(&held, &[], &[], points), 0));

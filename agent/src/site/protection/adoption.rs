@@ -17,7 +17,7 @@ use crate::node::{Node, network::peers, network::rpc};
 use crate::site::ask_peer;
 use crate::site::commands::resolve_all;
 use crate::site::names::{confirm_site, join_caps, names_site};
-use crate::vms::actions::lost_runs::ensure_run_intact;
+use crate::vms::actions::lost_instances::ensure_instance_intact;
 use crate::vms::context::AgentContext;
 use crate::vms::requests::join_bounded;
 
@@ -40,7 +40,7 @@ pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdo
     if let Some(vm) = vms.iter().find(|vm| state.vm(**vm).is_failed_over()) {
         check_home_is_lost(node, &from, *vm, request.name.is_some()).await?;
     }
-    join_bounded(vms.iter().map(|vm| ensure_run_intact(context, &state, *vm)).collect())
+    join_bounded(vms.iter().map(|vm| ensure_instance_intact(context, &state, *vm)).collect())
         .await
         .into_iter()
         .collect::<Result<(), _>>()?;

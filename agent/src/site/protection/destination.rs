@@ -16,7 +16,7 @@ use crate::decide::vms::claims::check_new_destination;
 use crate::decide::vms::verb::history_command;
 use crate::node::network::rpc;
 use crate::site::ask_peer;
-use crate::vms::actions::lost_runs::ensure_run_intact;
+use crate::vms::actions::lost_instances::ensure_instance_intact;
 use crate::vms::actions::old_copy::{ReplicaSiteCheck, retry_until_yielded};
 use crate::vms::actions::{failover::split_brain, initial_placement};
 use crate::vms::census::member_name;
@@ -73,7 +73,7 @@ pub(in crate::site) async fn place_replica(
     let record = state.vm(vm);
     let from_primary = record.primary().map(|entry| (&entry.vm, entry.frequency, entry.recovery_points, entry.sender));
     let from_replica =
-        record.replica().map(|entry| (&entry.vm, entry.frequency, entry.recovery_points, Some(entry.holder)));
+        record.replica().map(|entry| (&entry.vm, entry.frequency, entry.recovery_points, Some(entry.host)));
     let (spec, frequency, points, host) =
         from_primary.or(from_replica).ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))?;
     let images = match host {
@@ -86,9 +86,11 @@ pub(in crate::site) async fn place_replica(
 /// Returns true if `to` has the replica of the primary `vm`, or will get it from its sender. A third site refuses a
 /// placement until it has learned that it is the destination.
 fn has_replica_at(state: &State, vm: VmId, to: &Fqdn) -> bool {
-    let is_in_chain =
-        state.vm(vm).live_chain().is_some_and(|chain| chain.has_replica_site(to) && state.cap() == Some(&chain.home));
-    state.vm(vm).primary().is_some_and(|primary| primary.to == *to || is_in_chain)
+    let is_in_cascade = state
+        .vm(vm)
+        .live_cascade()
+        .is_some_and(|cascade| cascade.has_replica_site(to) && state.cap() == Some(&cascade.home));
+    state.vm(vm).primary().is_some_and(|primary| primary.to == *to || is_in_cascade)
 }
 
 /// Sets an error on those `vms` whose other sites stand in the way of making `to` their destination.
@@ -157,7 +159,7 @@ pub(in crate::site) async fn reroute(
     let (node, state) = (&context.node, context.node.state());
     let step = if is_home { HistoryStep::Rehome(to.clone()) } else { HistoryStep::Redirect(to.clone()) };
     state.check_history(vm, &step)?;
-    ensure_run_intact(context, &state, vm).await?;
+    ensure_instance_intact(context, &state, vm).await?;
     prepare_destination(context, vm, to, is_home).await?;
     node.proposer.commit(history_command(vm, step)).await.map(drop)
 }

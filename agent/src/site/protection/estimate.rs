@@ -10,8 +10,8 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, UnixMillis, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::message::control::LocalVm;
-use landfall_proto::message::room::{HostRoom, SiteRoom, VmUsage, Writes};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
+use landfall_proto::message::space::{HostSpace, SiteSpace, VmUsage, Writes};
 use landfall_store::State;
 
 use super::rule;
@@ -113,16 +113,16 @@ pub(super) fn average_limit(state: &State) -> Option<u64> {
     Some(hourly.sum::<Option<u64>>()? / (7 * 24))
 }
 
-async fn fetch_peer_space(node: &Node, site: Option<&Fqdn>) -> Result<Option<SiteRoom>, String> {
+async fn fetch_peer_space(node: &Node, site: Option<&Fqdn>) -> Result<Option<SiteSpace>, String> {
     let Some(site) = site else { return Ok(None) };
-    match ask_peer(node, site, &rpc::site(SiteRequest::Room), REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
-        SiteAnswer::Room(room) => Ok(Some(room)),
+    match ask_peer(node, site, &rpc::site(SiteRequest::Space), REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
+        SiteAnswer::Space(space) => Ok(Some(space)),
         _ => Err("that site sent an unexpected response".to_owned()),
     }
 }
 
 /// Returns the free space on each host for replicas from the site `primary`, capped by that site's quota.
-pub(in crate::site) fn available_space(node: &Node, primary: &Fqdn) -> Result<SiteRoom, Refusal> {
+pub(in crate::site) fn available_space(node: &Node, primary: &Fqdn) -> Result<SiteSpace, Refusal> {
     let state = node.state();
     let storage = state.site().permit(primary)?.storage;
     let quota = state.trust.allowance(primary).quota.0.unwrap_or(u64::MAX);
@@ -130,9 +130,9 @@ pub(in crate::site) fn available_space(node: &Node, primary: &Fqdn) -> Result<Si
     let usable = candidates.into_iter().filter(|candidate| candidate.state == NodeState::Up && !candidate.drained);
     let hosts = usable.filter_map(|candidate| {
         let location = candidate.locations.iter().find(|location| location.name == storage)?;
-        Some(HostRoom { node: candidate.node, free_bytes: location.free_bytes.min(quota) })
+        Some(HostSpace { node: candidate.node, free_bytes: location.free_bytes.min(quota) })
     });
-    Ok(SiteRoom {
+    Ok(SiteSpace {
         copies: state.resolved_settings().copies as u32,
         hosts: hosts.collect(),
         keep_days: Since(Some(state.resolved_settings().keep_days)),

@@ -76,7 +76,8 @@ fn has_forgotten_replicas(state: &State, peer: &Fqdn) -> bool {
 fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
     // A third site needs the same metadata as the destination.
     let has_replica = |primary: &&Primary| {
-        primary.to == *peer || state.vm(primary.vm.id).live_chain().is_some_and(|chain| chain.has_replica_site(peer))
+        primary.to == *peer
+            || state.vm(primary.vm.id).live_cascade().is_some_and(|cascade| cascade.has_replica_site(peer))
     };
     let sent_vms = || state.vms.primaries.values().filter(has_replica).map(|primary| primary.vm.id);
     let plans: Vec<(VmId, VmPlan)> = sent_vms().filter_map(|vm| Some((vm, state.vm(vm).plan()?.clone()))).collect();

@@ -79,10 +79,10 @@ async fn change(
 /// Fails if moving a VM to `to` would leave open what becomes of its third site.
 fn refuse_unstated_third_site(state: &State, to: &Fqdn, except: &[VmId]) -> Result<(), Refusal> {
     let moving = state.vms.primaries.values().filter(|primary| primary.to != *to && !except.contains(&primary.vm.id));
-    let mut chains = moving.filter_map(|primary| Some((&primary.vm.name, state.vm(primary.vm.id).live_chain()?)));
-    let Some((name, chain)) = chains.find(|(_, chain)| chain.far != *to) else { return Ok(()) };
-    let message = format!("{name} has the third site {}, and the command does not say what becomes of it", chain.far);
+    let mut cascades = moving.filter_map(|primary| Some((&primary.vm.name, state.vm(primary.vm.id).live_cascade()?)));
+    let Some((name, cascade)) = cascades.find(|(_, cascade)| cascade.far != *to) else { return Ok(()) };
+    let message = format!("{name} has the third site {}, and the command does not say what becomes of it", cascade.far);
     Err(Refusal::new(Class::Usage, codes::ALREADY_EXTENDED, message)
         .field("extend_to")
-        .remedy(format!("add `--extend-to {}` to keep it, or `--extend-to off`", chain.far)))
+        .remedy(format!("add `--extend-to {}` to keep it, or `--extend-to off`", cascade.far)))
 }

@@ -44,7 +44,7 @@ pub(super) async fn check_sites(context: &AgentContext, near: &Fqdn, far: &Fqdn)
         let remedy = format!("name a site other than {near}, which is the replica site");
         return Err(Refusal::invalid("extend_to", far.as_str(), &remedy));
     }
-    state.site().check_chain_levels(near, far)?;
+    state.site().check_cascade_levels(near, far)?;
     state.site().permit(far).map_err(|why| Refusal {
         message: format!("the VMs could not fail back from {far}: {}", why.message),
         ..why
@@ -62,7 +62,7 @@ pub(super) async fn check_sites(context: &AgentContext, near: &Fqdn, far: &Fqdn)
 
 /// Returns true if making `far` the third site of `vm`, whose replica site is `near`, would change anything.
 pub(super) fn would_change(state: &State, vm: VmId, near: &Fqdn, far: Option<&Fqdn>) -> bool {
-    state.vm(vm).live_chain().map(|chain| (&chain.near, &chain.far)) != far.map(|far| (near, far))
+    state.vm(vm).live_cascade().map(|cascade| (&cascade.near, &cascade.far)) != far.map(|far| (near, far))
 }
 
 /// Fails while an earlier third site of `vm` may still have its replica. The sites would no longer ask it for its claims.
@@ -73,7 +73,7 @@ pub(super) async fn refuse_earlier_site(
     far: &Fqdn,
 ) -> Result<(), Refusal> {
     let state = context.node.state();
-    let earlier = state.vm(vm).extension().map(|row| &row.chain.far);
+    let earlier = state.vm(vm).extension().map(|row| &row.cascade.far);
     let Some(earlier) = earlier.filter(|site| ![near, far].contains(site) && state.peers.contains(*site)) else {
         return Ok(());
     };
@@ -97,7 +97,7 @@ pub(super) async fn set(context: &AgentContext, vm: VmId, far: Option<&Fqdn>) ->
     state.check_extension_step(vm, &step, node.outside.clock.wall())?;
     if let Some((far, near)) = far.zip(state.vm(vm).peer()) {
         refuse_earlier_site(context, vm, near, far).await?;
-        if state.vm(vm).live_chain().is_none_or(|chain| !chain.has_replica_site(far)) {
+        if state.vm(vm).live_cascade().is_none_or(|cascade| !cascade.has_replica_site(far)) {
             destination::place_replica(context, &state, vm, far).await?;
         }
     }

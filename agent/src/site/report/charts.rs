@@ -25,8 +25,8 @@ async fn read_statistics(context: &AgentContext, vm: VmId) -> Option<(UnixMillis
     if let Some(sender) = context.senders.peer_sender_status(vm) {
         return Some((sender.acknowledged?.taken_at, sender.traffic.sent_bytes));
     }
-    let holder = context.replicas.stats(vm).await?;
-    Some((holder.points.last()?.taken_at, holder.received.sent_bytes))
+    let figures = context.replicas.stats(vm).await?;
+    Some((figures.points.last()?.taken_at, figures.received.sent_bytes))
 }
 
 /// Starts the sampling worker.
@@ -43,8 +43,7 @@ async fn record_samples(context: &AgentContext, sample_ms: u64, byte_totals: &mu
     let state = node.state();
     let sent_vms =
         state.vms.primaries.values().filter(|primary| primary.sender == Some(node.me)).map(|primary| primary.vm.id);
-    let hosted_vms =
-        state.vms.replicas.values().filter(|replica| replica.holder == node.me).map(|replica| replica.vm.id);
+    let hosted_vms = state.vms.replicas.values().filter(|replica| replica.host == node.me).map(|replica| replica.vm.id);
     let (vms, previous): (Vec<VmId>, BTreeMap<VmId, u64>) =
         (sent_vms.chain(hosted_vms).collect(), std::mem::take(byte_totals));
     context.monitor.lock().history.retain(|vm, _| state.vm(*vm).peer().is_some());

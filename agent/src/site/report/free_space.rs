@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::storage::StorageSpace;
 use landfall_proto::id::MemberId;
-use landfall_proto::message::site::{MemberAnswer, MemberRequest, StorageRoom};
+use landfall_proto::message::site::{FreeSpace, MemberAnswer, MemberRequest};
 use tokio::time::timeout;
 
 use crate::decide::replica_host::reserve;
@@ -31,21 +31,21 @@ pub async fn list(context: &AgentContext) -> Vec<StorageSpace> {
     let state = context.node.state();
     let locations =
         measure(context, |member| state.cluster.members.get(&member).is_some_and(|member| !member.witness)).await;
-    let describe = |(member, location): (MemberId, StorageRoom)| {
+    let describe = |(member, location): (MemberId, FreeSpace)| {
         StorageSpace::new(member_name(&state, member), location.storage, location.free, location.reserve)
     };
     locations.into_iter().map(describe).collect()
 }
 
 /// Asks each live host for which `is_wanted` holds about its storage locations.
-async fn measure(context: &AgentContext, is_wanted: impl Fn(MemberId) -> bool) -> Vec<(MemberId, StorageRoom)> {
+async fn measure(context: &AgentContext, is_wanted: impl Fn(MemberId) -> bool) -> Vec<(MemberId, FreeSpace)> {
     let query_host = async |member: MemberId| match timeout(
         REQUEST_TIMEOUT,
-        ask_node(context, member, MemberRequest::Room, REQUEST_TIMEOUT),
+        ask_node(context, member, MemberRequest::Space, REQUEST_TIMEOUT),
     )
     .await
     {
-        Ok(Ok(MemberAnswer::Room(locations))) => locations.into_iter().map(|location| (member, location)).collect(),
+        Ok(Ok(MemberAnswer::Space(locations))) => locations.into_iter().map(|location| (member, location)).collect(),
         _ => Vec::new(),
     };
     let live =

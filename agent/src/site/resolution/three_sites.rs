@@ -14,10 +14,10 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::run::{ResolvedVm, SiteResolve, SiteResolved};
 use landfall_proto::extension::{ClaimReport, ExtensionRequest, ExtensionStep};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::ChainRole;
+use landfall_store::state::CascadeRole;
 use tokio::time::{Instant, sleep};
 
 use super::old_copy_error;
@@ -42,7 +42,7 @@ struct Choice {
     resolved: ResolvedVm,
     step: ExtensionStep,
     /// At Home: the losing sites and their failovers.
-    losers: Vec<(Fqdn, PromotionId)>,
+    losers: Vec<(Fqdn, FailoverId)>,
 }
 
 /// The choices for all selected VMs that involve a third site.
@@ -108,7 +108,7 @@ pub(super) async fn plan(
     is_named: bool,
 ) -> Result<Plan, Refusal> {
     let (node, before) = (&context.node, context.node.state());
-    let is_site = |vm: VmId| before.vm(vm).extension().is_some_and(|row| row.chain.sites().contains(&keep));
+    let is_site = |vm: VmId| before.vm(vm).extension().is_some_and(|row| row.cascade.sites().contains(&keep));
     let vms: Vec<VmId> =
         before.vm_records().extensions().map(|(vm, _)| vm).filter(|vm| is_selected(*vm) && is_site(*vm)).collect();
     let views = ask_afresh(node, &vms, |_, _| true).await;
@@ -116,8 +116,8 @@ pub(super) async fn plan(
     let (state, mut plan) = (node.state(), Plan::default());
     for vm in vms {
         let subject = Subject { state: &state, views: &views, vm, keep, is_named };
-        let choice = match state.vm(vm).chain_role() {
-            Some(ChainRole::Home) => Box::pin(plan.choose_at_home(context, subject)).await?,
+        let choice = match state.vm(vm).cascade_role() {
+            Some(CascadeRole::Home) => Box::pin(plan.choose_at_home(context, subject)).await?,
             _ => plan.choose_at_replica_site(context, subject).await?,
         };
         let Some(choice) = choice else { continue };
@@ -166,9 +166,9 @@ impl Plan {
         if !is_own && winner.is_none() {
             return Err(subject.no_version_error());
         }
-        let sites: BTreeSet<&Fqdn> = [&primary.to, &row.chain.near, &row.chain.far].into();
+        let sites: BTreeSet<&Fqdn> = [&primary.to, &row.cascade.near, &row.cascade.far].into();
         let bars = sites.iter().filter_map(|site| Some(((*site).clone(), state.vm(vm).bar_at(site)?)));
-        let losers: Vec<(Fqdn, PromotionId)> = bars.filter(|(site, _)| site != keep).collect();
+        let losers: Vec<(Fqdn, FailoverId)> = bars.filter(|(site, _)| site != keep).collect();
         if is_own && !is_named {
             let survey = vm_locations::recent_survey(&context.node, POLL_INTERVAL).await;
             let is_in_use =
@@ -206,8 +206,8 @@ impl Plan {
     ) -> Result<Option<Choice>, Refusal> {
         let Subject { state, vm, keep, is_named, .. } = subject;
         let Some((row, replica)) = state.vm(vm).extension().zip(state.vm(vm).replica()) else { return Ok(None) };
-        let home = &row.chain.home;
-        let other = if state.cap() == Some(&row.chain.near) { &row.chain.far } else { &row.chain.near };
+        let home = &row.cascade.home;
+        let other = if state.cap() == Some(&row.cascade.near) { &row.cascade.far } else { &row.cascade.near };
         let is_claimed = subject.report(other).map(|report| report.claim.is_some());
         let Some(failover) = state.vm(vm).failover() else {
             // While Near still runs that failover, it would mark this site again.

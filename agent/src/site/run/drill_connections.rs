@@ -7,7 +7,7 @@ use landfall_api::shapes::run::{ConnectionRequest, ConnectionStatus, PIECE_MAX};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::site::{ConnectionNews, ConnectionVerb, MemberAnswer, MemberRequest};
-use landfall_proto::model::{Goal, PromotionId};
+use landfall_proto::model::{FailoverId, Goal};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -21,7 +21,7 @@ use crate::vms::context::AgentContext;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the drill that runs a test copy of `vm`, and the host of that copy.
-fn find_test_copy(state: &State, vm: VmId) -> Result<(PromotionId, MemberId), Refusal> {
+fn find_test_copy(state: &State, vm: VmId) -> Result<(FailoverId, MemberId), Refusal> {
     let test_copy = state.vm(vm).test().and_then(|test| {
         let mut drills = state.runs.active().filter(|(_, run)| run.goal == Goal::Drill);
         let (_, run) = drills.find(|(_, run)| run.row(vm).is_some_and(|row| row.progress.failover == Some(test.id)))?;

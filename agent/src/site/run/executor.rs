@@ -283,8 +283,8 @@ impl<'p> RunExecutor<'p> {
                 return Box::pin(destination::reroute(self.context, vm, &run.peer, true)).await;
             }
             (RunAction::Reverse(vm), Some(row)) => {
-                let promotion = state.vm(vm).failover();
-                if promotion.is_some_and(|promotion| promotion.order.is_none()) {
+                let failover = state.vm(vm).failover();
+                if failover.is_some_and(|failover| failover.order.is_none()) {
                     // Ignore `NotFound`: a home site that was rebuilt has no old copy.
                     let yield_result = split_brain::ask_primary_to_yield(self.context, state, vm).await;
                     yield_result.or_else(|why| if why.class == Class::NotFound { Ok(()) } else { Err(why) })?;
@@ -293,7 +293,7 @@ impl<'p> RunExecutor<'p> {
                         Box::pin(destination::place_replica(self.context, state, vm, &run.peer)).await?;
                     }
                 }
-                (row, (row.progress.clone(), promotion.map(|promotion| FailoverStep::Reverse { id: promotion.id })))
+                (row, (row.progress.clone(), failover.map(|failover| FailoverStep::Reverse { id: failover.id })))
             }
         };
         let (vm, from, progress, step) = (row.vm, row.progress.step, Box::new(progress), step.map(Box::new));
@@ -327,12 +327,12 @@ impl<'p> RunExecutor<'p> {
         if run.goal == Goal::Failover && run.options.before.is_none() {
             start_from_newer_images(&node.state(), vm, &mut step);
         }
-        let holder = Some(member_name(state, node.state().vm(vm).replica().unwrap_or(&replica).holder));
+        let host = Some(member_name(state, node.state().vm(vm).replica().unwrap_or(&replica).host));
         let (taken_at, starting) = (
             Some(arrival_times::capture_time(state, vm, &point)),
             row.progress.at(RunStep::Starting, node.outside.clock.wall()),
         );
-        let progress = Box::new(Progress { node: holder, taken_at, ..starting });
+        let progress = Box::new(Progress { node: host, taken_at, ..starting });
         Ok(match history_step {
             Some(HistoryStep::Rewind(rewind)) => SiteChange::GoBack { run: self.number, vm, progress, rewind },
             _ => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{PromotionId, RunVm, SiteRun};
+use landfall_proto::model::{FailoverId, RunVm, SiteRun};
 use landfall_vm::site::GuestQuestion;
 
 use crate::node::Node;
@@ -25,12 +25,12 @@ const CHUNK_BYTES: usize = 48 << 10;
 /// Timeout for fetching one chunk of a screenshot.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn screenshot_path(node: &Node, run: PromotionId, vm: VmId) -> PathBuf {
+fn screenshot_path(node: &Node, run: FailoverId, vm: VmId) -> PathBuf {
     node.config.data_dir.join("screens").join(run.to_string()).join(format!("{vm}.png"))
 }
 
 /// Takes a screenshot of `vm`, which runs under the ID `running_id`. Saves nothing if the VM has no video device.
-pub(in crate::site) async fn capture(node: &Node, run: PromotionId, vm: VmId, running_id: VmId) {
+pub(in crate::site) async fn capture(node: &Node, run: FailoverId, vm: VmId, running_id: VmId) {
     let file = screenshot_path(node, run, vm);
     let folder = file.parent().map(Path::to_owned).unwrap_or_default();
     let has_dir = blocking(move || Ok(prepare_run_dir(&folder).is_ok())).await;
@@ -69,7 +69,7 @@ fn prune_old_runs(new_dir: &Path) -> std::io::Result<()> {
 /// Reads a chunk of a local screenshot. Returns no bytes past the end, or if there is no screenshot.
 pub(in crate::site) async fn read_chunk(
     node: &Node,
-    run: PromotionId,
+    run: FailoverId,
     vm: VmId,
     offset: u64,
 ) -> Result<Vec<u8>, Refusal> {

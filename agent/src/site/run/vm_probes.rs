@@ -7,7 +7,7 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::message::reading::Note;
 use landfall_proto::message::site::{GuestSigns, Signs};
-use landfall_proto::model::{Goal, PromotionId, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{FailoverId, Goal, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -145,7 +145,7 @@ pub(in crate::site) async fn probe_test_vm(context: &AgentContext, vm: VmId) -> 
 }
 
 /// Returns the failover ID and VM ID of each VM that is booting on this host as part of a run.
-fn booting_vms(state: &State, context: &AgentContext) -> Vec<(PromotionId, VmId)> {
+fn booting_vms(state: &State, context: &AgentContext) -> Vec<(FailoverId, VmId)> {
     let rows = state
         .runs
         .active()
@@ -160,7 +160,7 @@ fn booting_vms(state: &State, context: &AgentContext) -> Vec<(PromotionId, VmId)
 /// Spawns a probing task for each VM that boots on this host as part of a run.
 pub(in crate::site) async fn watch_booting_vms(context: &AgentContext) {
     let mut states = context.node.consensus.watch_state();
-    let is_new = |(id, _): &(PromotionId, VmId)| !context.monitor.lock().guests.contains_key(id);
+    let is_new = |(id, _): &(FailoverId, VmId)| !context.monitor.lock().guests.contains_key(id);
     loop {
         for (id, vm) in booting_vms(&states.latest_and_update(), context).into_iter().filter(is_new) {
             context.monitor.lock().guests.insert(id, BootingGuest::default());
@@ -182,7 +182,7 @@ fn find_unplugged_adapter(notes: &[Note]) -> Option<String> {
     Some(format!("{}; run `landfall doctor` for the fix", note.message))
 }
 
-async fn monitor_boot(context: &AgentContext, id: PromotionId, vm: VmId) {
+async fn monitor_boot(context: &AgentContext, id: FailoverId, vm: VmId) {
     let node = &context.node;
 
     let mut screenshot_at = None::<Instant>;

@@ -11,7 +11,7 @@ use landfall_api::shapes::failover::{
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{PromotionId, RecoveryStep};
+use landfall_proto::model::{FailoverId, RecoveryStep};
 use landfall_proto::{Class, Refusal};
 
 use super::exports::{self, NO_DEADLINE};
@@ -28,7 +28,7 @@ const BRANCH_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A branch and the node that stores it.
 pub(super) struct StoredBranch {
-    id: PromotionId,
+    id: FailoverId,
     member: MemberId,
     status: BranchStatus,
 }
@@ -36,10 +36,10 @@ pub(super) struct StoredBranch {
 async fn find_branch(context: &AgentContext, vm: VmId, branch: &str) -> Result<StoredBranch, Refusal> {
     let id = parse_branch_id(Some(branch))?;
     let state = context.node.state();
-    let holder = state.vm(vm).replica().and_then(|replica| Some(&state.cluster.members.get(&replica.holder)?.node));
+    let host = state.vm(vm).replica().and_then(|replica| Some(&state.cluster.members.get(&replica.host)?.node));
     let copies = history::list_branches(context, vm).await.into_iter().filter(|stored| stored.branch == id.to_string());
     // Prefer a copy with files (an incomplete upload has none), then the copy on the replica host.
-    let status = copies.max_by_key(|stored| (!stored.files.is_empty(), Some(&stored.node) == holder));
+    let status = copies.max_by_key(|stored| (!stored.files.is_empty(), Some(&stored.node) == host));
     let status = status.ok_or_else(|| branch_not_found_error(id))?;
     let member = context.node.state().cluster.member_named(&status.node).ok_or_else(|| branch_not_found_error(id))?.id;
     Ok(StoredBranch { id, member, status })
@@ -112,9 +112,14 @@ impl StoredBranch {
     }
 
     /// Tells the branch's node to use this branch for the test or failover with the ID `run`.
-    pub(super) async fn use_for_run(&self, context: &AgentContext, vm: VmId, run: PromotionId) -> Result<(), Refusal> {
+    pub(super) async fn use_for_instance(
+        &self,
+        context: &AgentContext,
+        vm: VmId,
+        run: FailoverId,
+    ) -> Result<(), Refusal> {
         if self.member == context.node.me {
-            return context.replicas.begin_run_from_branch(vm, self.id, run).await;
+            return context.replicas.begin_from_branch(vm, self.id, run).await;
         }
         let query = rpc::member(MemberRequest::BeginFrom { vm, branch: self.id, failover: run });
         query.ask_member(&context.node, self.member, BRANCH_CHECK_TIMEOUT, codes::NODE_UNREACHABLE).await.map(drop)
@@ -159,13 +164,13 @@ pub(crate) async fn discard(context: &AgentContext, vm: VmId, branch: Option<&st
     was_removed.then_some(()).ok_or_else(|| branch_not_found_error(id))
 }
 
-fn parse_branch_id(branch: Option<&str>) -> Result<PromotionId, Refusal> {
+fn parse_branch_id(branch: Option<&str>) -> Result<FailoverId, Refusal> {
     let remedy = "specify a branch ID (32 hex digits) from `landfall failover status VM`";
     let text = branch.ok_or_else(|| Refusal::invalid("branch", "", remedy))?;
     text.parse().map_err(|_| Refusal::invalid("branch", text, remedy))
 }
 
-fn branch_not_found_error(id: PromotionId) -> Refusal {
+fn branch_not_found_error(id: FailoverId) -> Refusal {
     Refusal::new(
         Class::NotFound,
         codes::NO_BRANCH,
@@ -179,7 +184,7 @@ fn branch_not_found_error(id: PromotionId) -> Refusal {
 }
 
 /// Returns the hosts that store the branch `id`, or fails if there are none. An old copy's branch can be on two hosts.
-async fn hosts_with_branch(context: &AgentContext, vm: VmId, id: PromotionId) -> Result<Vec<MemberId>, Refusal> {
+async fn hosts_with_branch(context: &AgentContext, vm: VmId, id: FailoverId) -> Result<Vec<MemberId>, Refusal> {
     let state = context.node.state();
     let probe_host =
         async |host: MemberId| drop_branch_on(context, host, vm, id, true).await.unwrap_or(false).then_some(host);
@@ -194,7 +199,7 @@ async fn drop_branch_on(
     context: &AgentContext,
     member: MemberId,
     vm: VmId,
-    id: PromotionId,
+    id: FailoverId,
     dry_run: bool,
 ) -> Result<bool, Refusal> {
     if member == context.node.me {

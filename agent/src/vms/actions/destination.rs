@@ -6,8 +6,8 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
-use landfall_proto::message::room::{RoomNeed, VmLoad};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
+use landfall_proto::message::space::{SpaceNeed, VmLoad};
 use landfall_proto::model::{Goal, Primary, SiteRun};
 use landfall_replica::image::indirect::{network_name, stored_in};
 use landfall_store::State;
@@ -65,7 +65,7 @@ pub(crate) async fn check_destination(context: &AgentContext, state: &State, to:
             .extend(check.blocker.map(|why| Refusal { message: format!("{name}: {}", why.message), ..why }));
     }
     let is_forwarded = |vm: &VmId| {
-        state.vm(*vm).live_chain().is_some_and(|chain| chain.near == *to && state.cap() == Some(&chain.home))
+        state.vm(*vm).live_cascade().is_some_and(|cascade| cascade.near == *to && state.cap() == Some(&cascade.home))
     };
     if matches!(moving, Move::Site(run) if run.goal == Goal::Move) && vms.iter().any(is_forwarded) {
         findings.skips_replicas = true;
@@ -114,7 +114,7 @@ async fn check_space(
         let host = local.get(&vm).and_then(|(name, _)| Some(state.cluster.member_named(name)?.id));
         // A VM that has just failed over may not be reported as running yet, so use the host in its failover record.
         let is_running = local.get(&vm).is_some_and(|(_, local_vm)| local_vm.running);
-        let host = state.vm(vm).failover().filter(|_| !is_running).map(|promotion| promotion.holder).or(host)?;
+        let host = state.vm(vm).failover().filter(|_| !is_running).map(|failover| failover.host).or(host)?;
         measure_departure(context, host, vm, to, MEASURE_TIMEOUT).await
     };
     let (mut loads, mut needs) = (Vec::new(), Vec::new());
@@ -172,7 +172,7 @@ pub(crate) async fn measure_departure(
     vm: VmId,
     to: &Fqdn,
     deadline: Duration,
-) -> Option<(VmLoad, Vec<RoomNeed>)> {
+) -> Option<(VmLoad, Vec<SpaceNeed>)> {
     if host == context.node.me {
         return context.failover.disks.space_for_departure(vm, to.clone()).await.ok();
     }
@@ -203,7 +203,7 @@ async fn fetch_peer_needs(
     context: &AgentContext,
     peer: &Fqdn,
     mut loads: Vec<VmLoad>,
-) -> Result<Vec<RoomNeed>, String> {
+) -> Result<Vec<SpaceNeed>, String> {
     let mut needs = Vec::new();
     while !loads.is_empty() {
         let count = count_fitting(&loads).max(1);

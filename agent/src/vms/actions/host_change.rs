@@ -7,7 +7,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::failover::{Restart, RestartedVm};
 use landfall_api::shapes::values::{Step, WaitSeconds, timed_out};
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::model::{HistoryStep, PromotionId, Replica, StayStep};
+use landfall_proto::model::{FailoverId, HistoryStep, Replica, StayStep};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{sleep, timeout};
@@ -19,7 +19,7 @@ use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::verb::stay_command;
 use crate::failover::admission::Start;
 use crate::node::{members::member_view, vm_service::vm_locations};
-use crate::vms::actions::lost_runs::ensure_run_intact;
+use crate::vms::actions::lost_instances::ensure_instance_intact;
 use crate::vms::census::{member_name, resolve};
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release::failover_progress;
@@ -59,7 +59,7 @@ async fn selected_replicas<'a>(
         }
         (None, Some(from)) => {
             let from = find_member(state, from, "from")?;
-            Ok(failed_over().filter(|replica| replica.holder == from).collect())
+            Ok(failed_over().filter(|replica| replica.host == from).collect())
         }
         _ => Err(Refusal::invalid("vm", "", "specify either vm or from")),
     }
@@ -74,8 +74,8 @@ async fn plan_move(
     let (vm, vm_name) = (replica.vm.id, &replica.vm.name);
     let live: BTreeSet<MemberId> =
         member_view::liveness(&context.node).into_iter().filter(|(_, is_live)| *is_live).map(|(id, _)| id).collect();
-    if !live.contains(&replica.holder) {
-        let host = member_name(state, replica.holder);
+    if !live.contains(&replica.host) {
+        let host = member_name(state, replica.host);
         return Err(Refusal::new(
             Class::Refused,
             codes::NODE_SILENT,
@@ -84,7 +84,7 @@ async fn plan_move(
         .remedy(lost_host_remedy(state, vm)));
     }
     state.vm(vm).sending().as_ref().and_then(paused_error).map_or(Ok(()), Err)?;
-    ensure_run_intact(context, state, vm).await?;
+    ensure_instance_intact(context, state, vm).await?;
     let hosts = restart_candidates(state, replica, &live);
     let came_from = state.vm(vm).running().and_then(|run| run.handed_over_by).filter(|_| !state.vm(vm).has_forked());
     let Some(&to) = hosts.iter().find(|host| to.or(came_from).is_none_or(|to| to == **host)) else {
@@ -113,7 +113,7 @@ async fn plan_move(
         .field("to")
         .remedy(format!("run `landfall node restore {host}` to return the host to service")));
     }
-    let step = StayStep::PlanRestart { id: PromotionId(context.node.outside.random.u128()), to };
+    let step = StayStep::PlanRestart { id: FailoverId(context.node.outside.random.u128()), to };
     state.check_history(vm, &HistoryStep::Stay(step.clone()))?;
     Ok(VmRestart { vm, to, step })
 }
@@ -128,7 +128,7 @@ async fn check_target_hosts(
 ) -> Result<(), Refusal> {
     let survey = vm_locations::recent_survey(&context.node, Duration::ZERO).await;
     let is_off = |vm: VmId| {
-        let host = state.vm(vm).failover().map(|promotion| promotion.holder);
+        let host = state.vm(vm).failover().map(|failover| failover.host);
         state.vm(vm).has_forked()
             && !state.vm(vm).pending_start().is_some()
             && survey.locate(vm).is_running(host) == Some(false)
@@ -163,10 +163,10 @@ pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<Res
     let to = request.to.as_ref().map(|to| find_member(&state, to, "to")).transpose()?;
     let replicas = selected_replicas(context, &state, &request).await?;
     let mut moves = Vec::new();
-    for replica in replicas.iter().filter(|replica| Some(replica.holder) != to) {
+    for replica in replicas.iter().filter(|replica| Some(replica.host) != to) {
         moves.push(plan_move(context, &state, replica, to).await?);
     }
-    for replica in replicas.iter().filter(|replica| Some(replica.holder) == to) {
+    for replica in replicas.iter().filter(|replica| Some(replica.host) == to) {
         cancel_move(context, &state, replica).await?;
     }
     check_target_hosts(context, &state, &moves, request.overcommit).await?;
@@ -177,8 +177,7 @@ pub async fn restart(context: &AgentContext, request: Restart) -> Result<Vec<Res
         wait_for_moves(context, &moves, wait).await?;
     }
     let to_result = |replica: &Replica| {
-        let host =
-            moves.iter().find(|vm_move| vm_move.vm == replica.vm.id).map_or(replica.holder, |vm_move| vm_move.to);
+        let host = moves.iter().find(|vm_move| vm_move.vm == replica.vm.id).map_or(replica.host, |vm_move| vm_move.to);
         RestartedVm { uuid: replica.vm.id, name: replica.vm.name.to_string(), node: member_name(&state, host) }
     };
     Ok(replicas.into_iter().map(to_result).collect())
@@ -222,7 +221,7 @@ async fn wait_reason(context: &AgentContext, &VmRestart { vm, to, .. }: &VmResta
     if state.vm(vm).planned_restart().is_some() {
         return Ok(Some(format!("{vm_name} is still shutting down, or its last writes are being sent")));
     }
-    if state.vm(vm).failover().is_none_or(|promotion| promotion.holder != to) {
+    if state.vm(vm).failover().is_none_or(|failover| failover.host != to) {
         if let Some(why) = state.vm(vm).given_back() {
             return Err(Refusal { message: format!("{vm_name}: {}", why.message), ..why.clone() });
         }

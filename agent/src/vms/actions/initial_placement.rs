@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_api::shapes::values::WaitSeconds;
 use landfall_api::shapes::vm::{PassedOver, RecoveryPoints, VmEnable};
 use landfall_proto::client::{BrokerClient, ReplicaRequest};
-use landfall_proto::extension::Chain;
+use landfall_proto::extension::Cascade;
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, VmId};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalImage;
@@ -143,8 +143,8 @@ async fn request_placement(
     let recovery_points = recovery_points.unwrap_or_default().get();
     let state = context.node.state();
     // The replica at the other replica site of a failed-over or adopted VM still belongs to the VM's former home.
-    let is_in_chain = |chain: &Chain| chain.has_replica_site(to) && state.cap() != Some(&chain.home);
-    if *take_over || state.vm(vm.id).extension().is_some_and(|row| is_in_chain(&row.chain)) {
+    let is_in_cascade = |cascade: &Cascade| cascade.has_replica_site(to) && state.cap() != Some(&cascade.home);
+    if *take_over || state.vm(vm.id).extension().is_some_and(|row| is_in_cascade(&row.cascade)) {
         return context.senders.take_over(to, vm, *frequency, recovery_points).await;
     }
     let peer = state.peers.get(to);

@@ -6,7 +6,7 @@ pub(crate) mod exports;
 pub(crate) mod failover;
 pub mod host_change;
 pub(crate) mod initial_placement;
-pub(crate) mod lost_runs;
+pub(crate) mod lost_instances;
 pub(crate) mod network;
 pub(crate) mod old_copy;
 pub(crate) mod points;

@@ -8,7 +8,7 @@ use landfall_api::shapes::point::{
 };
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, HolderFigures, Point, PointState};
+use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, Point, PointState, ReplicaFigures};
 use landfall_proto::{Class, Refusal};
 
 use super::exports::{self, NO_DEADLINE};
@@ -95,7 +95,7 @@ async fn list_former_points(context: &AgentContext, vm: VmId) -> Result<Vec<Poin
             let index = existing.unwrap_or(merged.len());
             merged.extend(existing.is_none().then_some(status));
             let nodes = if is_damaged { &mut merged[index].damaged_at } else { &mut merged[index].copies };
-            nodes.push(member_name(&state, replica.holder));
+            nodes.push(member_name(&state, replica.host));
         }
     }
     merged.sort_by_key(|point| point.point);
@@ -108,14 +108,14 @@ async fn fetch_points(
     context: &AgentContext,
     vm: &VmSelector,
     requested: Option<u64>,
-) -> Result<(VmId, MemberId, HolderFigures), Refusal> {
+) -> Result<(VmId, MemberId, ReplicaFigures), Refusal> {
     let (id, state) = (resolve_including_former(context, vm).await?, context.node.state());
-    Box::pin(super::rewind_points::materialize_tick(context, id, requested)).await?;
+    Box::pin(super::rewind_points::materialize_requested(context, id, requested)).await?;
     let Some(replica) = state.vm(id).replica() else {
         let (former, points) = history::former_replica_with(context, id, requested).await?;
         let (received, branches) = (Default::default(), Vec::new());
-        let report = HolderFigures { epoch: former.epoch, points, received, fault: None, damage: None, branches };
-        return Ok((id, former.holder, report));
+        let report = ReplicaFigures { epoch: former.epoch, points, received, fault: None, damage: None, branches };
+        return Ok((id, former.host, report));
     };
     let member = replica.receiver();
     Ok((id, member, release::replica_report_from(context, &state, member, id).await?))
@@ -197,7 +197,7 @@ async fn export_on_member(
 /// Returns the byte ranges that differ between two points. The replica host does the comparison.
 pub async fn diff(context: &AgentContext, vm: &VmSelector, request: PointDiff) -> Result<PointDifference, Refusal> {
     let node = &context.node;
-    Box::pin(super::rewind_points::materialize_tick(
+    Box::pin(super::rewind_points::materialize_requested(
         context,
         resolve_including_former(context, vm).await?,
         Some(request.to),

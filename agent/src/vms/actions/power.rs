@@ -64,7 +64,7 @@ pub(crate) async fn set_power(
                 Box::pin(refuse_second_instance(context, vm, local)).await?;
             }
             let result = set_power_on_member(node, member, local, on).await?;
-            if state.vm(id).failover().is_some_and(|promotion| promotion.holder == member.id) {
+            if state.vm(id).failover().is_some_and(|failover| failover.host == member.id) {
                 record_desired_state(node, &result).await;
             }
             Ok(vec![result])

@@ -364,7 +364,7 @@ pub async fn move_replica(context: &AgentContext, vm: &VmSelector, request: VmMo
             );
             let event = Happening::info("replica_moved", message).vm(id).node(&target.node);
             node.events.record(event.with("bytes", &0).with("epoch", &epoch));
-            node.tasks.spawn(peers::announce_holder(node.clone(), id, epoch));
+            node.tasks.spawn(peers::announce_host(node.clone(), id, epoch));
         }
         if let Some(wait) = request.wait_seconds {
             wait_for_handover(node, id, target.id, wait).await?;

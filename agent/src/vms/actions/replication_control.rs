@@ -45,9 +45,9 @@ pub async fn resync(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail,
     let (id, state) = (resolve_replicated(context, vm).await?, context.node.state());
     if let Some(far) = state.vm(id).forwarding_target().filter(|_| state.vm(id).sending().is_none())
         && let Some(replica) = state.vm(id).replica()
-        && (replica.holder == context.node.me || state.cluster.level >= feature::DESCENT)
+        && (replica.host == context.node.me || state.cluster.level >= feature::DESCENT)
     {
-        send_to_member(context, replica.holder, id, RewindRequest::ForwardOlder(Form)).await?;
+        send_to_member(context, replica.host, id, RewindRequest::ForwardOlder(Form)).await?;
         record_event(context, id, "resync_asked", &format!("will be forwarded, although {far} may have newer data"));
         return show(context, &id.into()).await;
     }

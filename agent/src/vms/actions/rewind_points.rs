@@ -1,18 +1,18 @@
-//! Access to a VM's history from either site: lists its trail (rewind journal), builds a recovery point from a tick
+//! Access to a VM's history from either site: lists its rewind journal, builds a recovery point from a rewind point
 //! (journal entry), and creates labelled points.
 
 use std::time::Duration;
 
-use landfall_api::shapes::point::{PointChoice, PointCreate, PointHolds, PointStatus, TrailQuery, TrailStatus};
+use landfall_api::shapes::point::{JournalQuery, JournalStatus, PointChoice, PointCreate, PointHolds, PointStatus};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::message::control::Point;
-use landfall_proto::message::rewind::{RestoreRequest, RewindAnswer, RewindRequest, TrailListing, Which, Window};
+use landfall_proto::message::rewind::{JournalListing, RestoreRequest, RewindAnswer, RewindRequest, Which, Window};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
 use landfall_proto::model::{HoldReason, Label, Primary, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::check_room_for_label;
+use landfall_store::state::check_label_limit;
 use landfall_vm::launching::is_disk_of_guest;
 
 use super::points::{POINT_DEADLINE, resolve_including_former};
@@ -38,11 +38,11 @@ pub(crate) async fn handle_member_request(
 ) -> Result<RewindAnswer, Refusal> {
     Ok(match request {
         RewindRequest::List(window) => {
-            RewindAnswer::Listing(Box::new(context.replicas.points.list_trail(vm, window).await?))
+            RewindAnswer::Listing(Box::new(context.replicas.points.list_journal(vm, window).await?))
         }
         RewindRequest::Make(which) => context.replicas.points.materialize_point(vm, which).await?,
         RewindRequest::Find(time) => {
-            RewindAnswer::Point(context.replicas.points.tick_before(vm, time).await?, Vec::new())
+            RewindAnswer::Point(context.replicas.points.rewind_point_before(vm, time).await?, Vec::new())
         }
         RewindRequest::Label(label) => label_newest_point(context, vm, label).await.map(|()| RewindAnswer::Done)?,
         RewindRequest::SameDisks(root) => context.replicas.points.same_disks(vm, root).await?,
@@ -110,14 +110,14 @@ pub(crate) async fn handle_primary_request(
     request: RewindRequest,
 ) -> Result<RewindAnswer, Refusal> {
     let state = context.node.state();
-    let holder = match request {
+    let host = match request {
         // A restore that a failover has ended must still be able to give up its pin.
-        RewindRequest::Restore(RestoreRequest::Postpone(_)) => assignment::replica_sent_by(&state, from, vm)?.holder,
-        _ => assignment::replica_readable_by(&state, from, vm)?.holder,
+        RewindRequest::Restore(RestoreRequest::Postpone(_)) => assignment::replica_sent_by(&state, from, vm)?.host,
+        _ => assignment::replica_readable_by(&state, from, vm)?.host,
     };
     match request {
         RewindRequest::Make(Which::Before(time)) => {
-            let answer = send_to_member(context, holder, vm, request).await?;
+            let answer = send_to_member(context, host, vm, request).await?;
             if let RewindAnswer::Point(point, _) = &answer {
                 arrival_times::check_not_failed_over_at(&state, vm, time, point)?;
             }
@@ -146,8 +146,8 @@ pub(crate) async fn handle_primary_request(
             | RestoreRequest::Finished(..)
             | RestoreRequest::Release(_)
             | RestoreRequest::Postpone(_),
-        ) => send_to_member(context, holder, vm, request).await,
-        RewindRequest::Holds => send_to_member(context, holder, vm, request).await.map(with_released_reasons),
+        ) => send_to_member(context, host, vm, request).await,
+        RewindRequest::Holds => send_to_member(context, host, vm, request).await.map(with_released_reasons),
         _ => Err(Refusal::new(Class::Refused, codes::NOT_ALLOWED, "only members of the site may send this request")
             .remedy(Refusal::UPGRADE)),
     }
@@ -205,7 +205,7 @@ pub(crate) fn require_primary<'a>(state: &'a State, vm: VmId, command: &str) -> 
     })
 }
 
-fn into_listing(answer: RewindAnswer) -> Result<TrailListing, Refusal> {
+fn into_listing(answer: RewindAnswer) -> Result<JournalListing, Refusal> {
     if let RewindAnswer::Listing(listing) = answer {
         Ok(*listing)
     } else {
@@ -223,28 +223,28 @@ pub(crate) async fn check_label_capacity(
     let empty_window = Window { from: UnixMillis(0), to: UnixMillis(0), rows: 0 };
     let remote =
         into_listing(rewind::ask_replica_site(&context.node, primary, RewindRequest::List(empty_window)).await?)?;
-    check_room_for_label(primary.vm.id, &remote.labels, undoes)
+    check_label_limit(primary.vm.id, &remote.labels, undoes)
 }
 
 /// Returns the node of this site that stores the recovery points of `vm`, and those points.
 async fn find_points_host(context: &AgentContext, vm: VmId) -> Result<(MemberId, Vec<Point>), Refusal> {
     let state = context.node.state();
     if let Some(replica) = state.vm(vm).replica() {
-        return Ok((replica.holder, release::holder_report(context, &state, replica).await?.points));
+        return Ok((replica.host, release::replica_report(context, &state, replica).await?.points));
     }
     let former = history::former_replicas(context, vm).await.into_iter().next();
-    former.map(|(former, points)| (former.holder, points)).ok_or_else(|| no_replica_error(vm))
+    former.map(|(former, points)| (former.host, points)).ok_or_else(|| no_replica_error(vm))
 }
 
-/// Returns a VM's trail (rewind journal). The primary site fetches it from the replica site.
-pub async fn trail(context: &AgentContext, vm: &VmSelector, query: TrailQuery) -> Result<TrailStatus, Refusal> {
+/// Returns a VM's rewind journal. The primary site fetches it from the replica site.
+pub async fn journal(context: &AgentContext, vm: &VmSelector, query: JournalQuery) -> Result<JournalStatus, Refusal> {
     let (vm, state, request) =
         (resolve_including_former(context, vm).await?, context.node.state(), RewindRequest::List(query.window()?));
     let (site, answer) = match state.vm(vm).primary() {
         Some(primary) => (Some(primary.to.clone()), rewind::ask_replica_site(&context.node, primary, request).await?),
         None => (None, send_to_member(context, find_points_host(context, vm).await?.0, vm, request).await?),
     };
-    Ok(TrailStatus::of(vm, site, into_listing(answer)?))
+    Ok(JournalStatus::of(vm, site, into_listing(answer)?))
 }
 
 /// Builds the chosen recovery point at this site. The point is retained for a few minutes.
@@ -323,8 +323,12 @@ pub async fn list_holds(context: &AgentContext, vm: &VmSelector) -> Result<Vec<P
     Ok(rows)
 }
 
-/// Builds a recovery point if `requested` names a tick (rewind journal entry). The caller reports an unknown number.
-pub(crate) async fn materialize_tick(context: &AgentContext, vm: VmId, requested: Option<u64>) -> Result<(), Refusal> {
+/// Builds a recovery point if `requested` names a rewind point. The caller reports an unknown number.
+pub(crate) async fn materialize_requested(
+    context: &AgentContext,
+    vm: VmId,
+    requested: Option<u64>,
+) -> Result<(), Refusal> {
     let Some(number) = requested.filter(|_| context.node.state().vm(vm).may_have_journal()) else { return Ok(()) };
     let is_unlisted = |(_, points): &(MemberId, Vec<Point>)| points.iter().all(|point| point.sequence != number);
     let Some((member, _)) = find_points_host(context, vm).await.ok().filter(is_unlisted) else { return Ok(()) };
@@ -347,7 +351,7 @@ pub async fn create_point(
         return Err(Refusal::invalid("keep", "0s", "specify a duration such as 2h or 30d"));
     }
     let sender = match state.vm(vm).failover().filter(|_| state.vm(vm).makes_own_points()) {
-        Some(promotion) => promotion.holder,
+        Some(failover) => failover.host,
         None => {
             let primary = require_primary(&state, vm, "point create")?;
             check_label_capacity(context, primary, false).await?;

@@ -57,7 +57,7 @@ pub(crate) fn last_images_note(state: &State, vm: VmId) -> Option<String> {
     let later_writes = if resumed_by.is_some() { ", with any writes of the cancelled failover" } else { "" };
     let images =
         format!("its images from {} (saved as branch {branch} on {}{later_writes})", Utc(at), member_name(state, host));
-    Some(match state.vm(vm).replica()?.holder == host {
+    Some(match state.vm(vm).replica()?.host == host {
         true => {
             format!("the VM will start from {images}, unless you choose a recovery point or a newer one has arrived")
         }

@@ -1,17 +1,17 @@
 //! Answers the other two sites of a VM that has a third site. Each request is accepted only from the site whose role in
-//! the VM's chain allows it.
+//! the VM's cascade allows it.
 
 use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::extension::{
-    Chain, ChainState, ClaimReport, ExtensionAnswer, ExtensionRequest, ExtensionStep, FailoverReport,
+    Cascade, CascadeState, ClaimReport, ExtensionAnswer, ExtensionRequest, ExtensionStep, FailoverReport,
 };
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::control::SenderFigures;
 use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{Promotion, PromotionId, Replica, SeenDisk, SiteChange};
+use landfall_proto::model::{Failover, FailoverId, Replica, SeenDisk, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::timeout;
@@ -23,7 +23,7 @@ use crate::node::network::{peers, rpc};
 use crate::node::quorum::confirm;
 use crate::node::vm_service::vm_locations;
 use crate::vms::context::AgentContext;
-use crate::vms::peer::release::holder_report;
+use crate::vms::peer::release::replica_report;
 use crate::vms::requests::join_bounded;
 
 /// How long a replica host may take to add its figures to a report. The claims must not wait for it.
@@ -42,23 +42,23 @@ pub(crate) async fn handle_request(
     request: ExtensionRequest,
 ) -> Result<ExtensionAnswer, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    let chain_of = |vm: VmId, site: fn(&Chain) -> &Fqdn| {
-        let chain = state.vm(vm).extension().map(|row| &row.chain).filter(|chain| site(chain) == from);
-        chain.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
+    let chain_of = |vm: VmId, site: fn(&Cascade) -> &Fqdn| {
+        let cascade = state.vm(vm).extension().map(|row| &row.cascade).filter(|cascade| site(cascade) == from);
+        cascade.ok_or_else(|| Refusal::not_found("vm", &vm.to_string()))
     };
     match request {
         ExtensionRequest::Claims(vms) => return answer_claims(context, from, vms).await.map(ExtensionAnswer::Claims),
         ExtensionRequest::CheckPairing(other) => return check_pairing(&state, from, &other),
         ExtensionRequest::ReachesHome(vm) => {
-            let home = &chain_of(vm, |chain| &chain.far)?.home;
+            let home = &chain_of(vm, |cascade| &cascade.far)?.home;
             return Ok(ExtensionAnswer::ReachesHome(reaches(node, home).await));
         }
         ExtensionRequest::Fence { vm, failover: id, position: order } => {
-            chain_of(vm, |chain| &chain.home)?;
+            chain_of(vm, |cascade| &cascade.home)?;
             node.proposer.commit_change(ExtensionStep::Fence(id, order).change(vm)).await?;
         }
         ExtensionRequest::End { vm, failover: id, position: order } => {
-            chain_of(vm, |chain| &chain.home)?;
+            chain_of(vm, |cascade| &cascade.home)?;
             node.proposer.commit_change(ExtensionStep::End(id, order).change(vm)).await?;
             let message = format!("an operator at {from} chose another version of VM {vm}, so its failover here ends");
             node.events.record(Happening::warning("failover", message).vm(vm).node(&node.name));
@@ -139,7 +139,7 @@ async fn prepare_for_point(
 async fn answer_claims(
     context: &AgentContext,
     from: &Fqdn,
-    vms: Vec<(VmId, Option<Chain>)>,
+    vms: Vec<(VmId, Option<Cascade>)>,
 ) -> Result<Vec<ClaimReport>, Refusal> {
     if vms.len() > BATCH_VMS {
         return Err(Refusal::invalid("vms", &vms.len().to_string(), &format!("name at most {BATCH_VMS} VMs")));
@@ -147,10 +147,10 @@ async fn answer_claims(
     let node = &context.node;
     // A site without quorum still reports its claims, but Home changes no bar for them.
     let is_current = timeout(FIGURES_TIMEOUT, confirm::is_current(node)).await == Ok(true);
-    let following = vms.iter().map(|(vm, chain)| follow(node, from, *vm, chain.as_ref().filter(|_| is_current)));
+    let following = vms.iter().map(|(vm, cascade)| follow(node, from, *vm, cascade.as_ref().filter(|_| is_current)));
     let refusals = join_bounded(following.collect()).await;
     let state = node.state();
-    let is_involved = |vm: &VmId| state.vm(*vm).extension().is_some_and(|row| row.chain.sites().contains(&from));
+    let is_involved = |vm: &VmId| state.vm(*vm).extension().is_some_and(|row| row.cascade.sites().contains(&from));
     let involved: Vec<VmId> = vms.iter().map(|(vm, _)| *vm).filter(is_involved).collect();
     let mut reports = own_reports(context, &involved).await;
     let uninvolved = vms.iter().map(|(vm, _)| *vm).filter(|vm| !is_involved(vm));
@@ -185,23 +185,25 @@ async fn unextended_report(node: &Node, state: &State, from: &Fqdn, vm: VmId) ->
     let running = state.vm(vm).committed_claim().filter(|_| is_running);
     ClaimReport {
         claim: failover.filter(|failover| !failover.state.is_over()).map(|failover| failover.id).or(running),
-        failover: failover.map(|&Promotion { id, parent, point, .. }| FailoverReport { id, parent, point }),
+        failover: failover.map(|&Failover { id, parent, point, .. }| FailoverReport { id, parent, point }),
         is_ending: failover.is_some_and(|failover| failover.state.is_over()),
         has_replica,
         ..ClaimReport::empty(vm)
     }
 }
 
-/// Commits the `chain` that the site `from` has sent, if it is that site's to send and it is news.
-async fn follow(node: &Node, from: &Fqdn, vm: VmId, chain: Option<&Chain>) -> Result<(), Refusal> {
+/// Commits the `cascade` that the site `from` has sent, if it is that site's to send and it is news.
+async fn follow(node: &Node, from: &Fqdn, vm: VmId, cascade: Option<&Cascade>) -> Result<(), Refusal> {
     let state = node.state();
-    let known = state.vm(vm).extension().map(|row| &row.chain);
-    let Some(chain) = chain.filter(|chain| chain.home == *from && known != Some(chain)) else { return Ok(()) };
-    if known.is_none() && chain.state == ChainState::Off && !state.vm(vm).replica().is_some() {
+    let known = state.vm(vm).extension().map(|row| &row.cascade);
+    let Some(cascade) = cascade.filter(|cascade| cascade.home == *from && known != Some(cascade)) else {
+        return Ok(());
+    };
+    if known.is_none() && cascade.state == CascadeState::Off && !state.vm(vm).replica().is_some() {
         return Ok(());
     }
-    let step = ExtensionStep::Follow(chain.clone());
-    // The chain is repeated often, and a refused one must not add to the log each time.
+    let step = ExtensionStep::Follow(cascade.clone());
+    // The cascade is repeated often, and a refused one must not add to the log each time.
     state.check_extension_step(vm, &step, node.outside.clock.wall())?;
     node.proposer.commit_change(step.change(vm)).await
 }
@@ -236,7 +238,7 @@ pub(crate) async fn own_reports(context: &AgentContext, vms: &[VmId]) -> Vec<Cla
 }
 
 /// At Near: returns the failovers of `vm` with which Far may be marked, once this site is a mere replica site again.
-fn ended_marks(state: &State, vm: VmId) -> Vec<PromotionId> {
+fn ended_marks(state: &State, vm: VmId) -> Vec<FailoverId> {
     let has_ended =
         state.vm(vm).replica().is_some() && !state.vm(vm).has_vm_itself() && state.vm(vm).reported_failover().is_none();
     if has_ended { state.vm(vm).marked_failovers().to_vec() } else { Vec::new() }
@@ -254,18 +256,18 @@ pub(crate) async fn newest_point(
     state: &State,
     replica: &Replica,
 ) -> Result<Option<Point>, Refusal> {
-    let points = holder_report(context, state, replica).await?.points;
+    let points = replica_report(context, state, replica).await?.points;
     Ok(points.into_iter().rfind(|point| point.state != PointState::Unreachable))
 }
 
 /// Returns the status of the forwarder of `vm`, if this site has one and its host answers.
 pub(crate) async fn forwarder_status(context: &AgentContext, state: &State, vm: VmId) -> Option<SenderFigures> {
-    let holder = state.vm(vm).forwarding_target().and(state.vm(vm).replica())?.holder;
-    if holder == context.node.me {
+    let host = state.vm(vm).forwarding_target().and(state.vm(vm).replica())?.host;
+    if host == context.node.me {
         return context.senders.forwarder_status(vm);
     }
     let question = rpc::member(MemberRequest::Forwarder(vm));
-    match question.try_ask_member(&context.node, holder, FIGURES_TIMEOUT).await? {
+    match question.try_ask_member(&context.node, host, FIGURES_TIMEOUT).await? {
         MemberAnswer::Forwarder(status) => status.map(|status| *status),
         _ => None,
     }

@@ -1,6 +1,6 @@
-//! Asks each VM's other two sites for their claims. At Home, the leader also repeats the VM's chain in the same request,
-//! and bars the VM for the failovers that the answers report. The same request asks all paired sites about the VMs of
-//! which this site has no record.
+//! Asks each VM's other two sites for their claims. At Home, the leader also repeats the VM's cascade in the same
+//! request, and bars the VM for the failovers that the answers report. The same request asks all paired sites about the
+//! VMs of which this site has no record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::doctor::Finding;
 use landfall_proto::Refusal;
-use landfall_proto::extension::{Chain, ClaimReport, ExtensionAnswer, ExtensionRequest};
+use landfall_proto::extension::{Cascade, ClaimReport, ExtensionAnswer, ExtensionRequest};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::model::{PromotionId, VmSpec};
+use landfall_proto::model::{FailoverId, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::state::{ChainRole, Phase};
+use landfall_store::state::{CascadeRole, Phase};
 use tokio::time::Instant;
 
 use super::ask_site;
@@ -36,9 +36,9 @@ use crate::vms::requests::join_bounded;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a command waits for a site, so that a dead one does not delay a failover.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the worker waits for a site, which may have to commit chains.
+/// How long the worker waits for a site, which may have to commit cascades.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The VMs per request. Their chains and their reports each fit a frame.
+/// The VMs per request. Their cascades and their reports each fit a frame.
 pub(super) const BATCH_VMS: usize = 24;
 
 /// Returns the time between two rounds of questions: 20 s, so that a split brain is reported within a minute.
@@ -47,16 +47,17 @@ fn round_interval(node: &Node) -> Duration {
 }
 
 /// Returns the claims of this site on `vms`. Home claims a VM only while it runs there, as seen at most `max_age` ago.
-pub(super) async fn own_claims(node: &Node, vms: &[VmId], max_age: Duration) -> BTreeMap<VmId, PromotionId> {
+pub(super) async fn own_claims(node: &Node, vms: &[VmId], max_age: Duration) -> BTreeMap<VmId, FailoverId> {
     let state = node.state();
-    let must_run = |vm: VmId| state.vm(vm).chain_role() == Some(ChainRole::Home) && state.vm(vm).primary().is_some();
+    let must_run =
+        |vm: VmId| state.vm(vm).cascade_role() == Some(CascadeRole::Home) && state.vm(vm).primary().is_some();
     let survey = match vms.iter().any(|vm| must_run(*vm)) {
         true => Some(vm_locations::recent_survey(node, max_age).await),
         false => None,
     };
     let claim = |vm: VmId| match survey.as_ref().filter(|_| must_run(vm)) {
         Some(survey) => {
-            (!survey.locate(vm).runs_on.is_empty()).then(|| state.vm(vm).lineage().unwrap_or(PromotionId(0)))
+            (!survey.locate(vm).runs_on.is_empty()).then(|| state.vm(vm).lineage().unwrap_or(FailoverId(0)))
         }
         None => state.vm(vm).committed_claim(),
     };
@@ -66,7 +67,7 @@ pub(super) async fn own_claims(node: &Node, vms: &[VmId], max_age: Duration) -> 
 async fn ask_batch(
     node: &Node,
     site: &Fqdn,
-    batch: &[(VmId, Option<Chain>)],
+    batch: &[(VmId, Option<Cascade>)],
     deadline: Duration,
 ) -> Vec<((VmId, Fqdn), SiteView)> {
     let answer = ask_site(node, site, ExtensionRequest::Claims(batch.to_vec()), deadline).await;
@@ -83,21 +84,26 @@ async fn ask_batch(
 }
 
 /// Asks those of the other two sites of `vms` that `is_asked` selects.
-async fn ask_sites(node: &Node, vms: &[VmId], is_asked: impl Fn(VmId, &Fqdn) -> bool, sends_chains: bool) -> SiteViews {
+async fn ask_sites(
+    node: &Node,
+    vms: &[VmId],
+    is_asked: impl Fn(VmId, &Fqdn) -> bool,
+    sends_cascades: bool,
+) -> SiteViews {
     let state = node.state();
-    let mut questions: BTreeMap<&Fqdn, Vec<(VmId, Option<Chain>)>> = BTreeMap::new();
-    for (vm, chain) in vms.iter().filter_map(|vm| Some((*vm, &state.vm(*vm).extension()?.chain))) {
-        let sent = (sends_chains && state.cap() == Some(&chain.home)).then(|| chain.clone());
-        for site in chain.sites().into_iter().filter(|site| state.cap() != Some(site) && is_asked(vm, site)) {
+    let mut questions: BTreeMap<&Fqdn, Vec<(VmId, Option<Cascade>)>> = BTreeMap::new();
+    for (vm, cascade) in vms.iter().filter_map(|vm| Some((*vm, &state.vm(*vm).extension()?.cascade))) {
+        let sent = (sends_cascades && state.cap() == Some(&cascade.home)).then(|| cascade.clone());
+        for site in cascade.sites().into_iter().filter(|site| state.cap() != Some(site) && is_asked(vm, site)) {
             questions.entry(site).or_default().push((vm, sent.clone()));
         }
     }
-    ask_each(node, questions, if sends_chains { WORKER_TIMEOUT } else { COMMAND_TIMEOUT }).await
+    ask_each(node, questions, if sends_cascades { WORKER_TIMEOUT } else { COMMAND_TIMEOUT }).await
 }
 
 async fn ask_each(
     node: &Node,
-    questions: BTreeMap<&Fqdn, Vec<(VmId, Option<Chain>)>>,
+    questions: BTreeMap<&Fqdn, Vec<(VmId, Option<Cascade>)>>,
     deadline: Duration,
 ) -> SiteViews {
     let mut sites = Vec::new();
@@ -147,11 +153,11 @@ pub(crate) async fn unrecorded_findings(context: &AgentContext) -> Vec<Finding> 
 }
 
 /// Asks about all VMs, compares the claims with this site's, and saves the result for [`recent_views`].
-async fn ask_all(context: &AgentContext, sends_chains: bool) -> Arc<SiteViews> {
+async fn ask_all(context: &AgentContext, sends_cascades: bool) -> Arc<SiteViews> {
     let (node, asked_at) = (&context.node, Instant::now());
     let vms: Vec<VmId> = node.state().vm_records().extensions().map(|(vm, _)| vm).collect();
     let before = own_claims(node, &vms, CHECK_INTERVAL).await;
-    let mut views = ask_sites(node, &vms, |_, _| true, sends_chains).await;
+    let mut views = ask_sites(node, &vms, |_, _| true, sends_cascades).await;
     let is_claimed = |view: &SiteView| view.report.as_ref().is_ok_and(|report| report.claim.is_some());
     let contested = views.iter().filter(|((vm, _), view)| is_claimed(view) && before.contains_key(vm));
     let contested: Vec<VmId> = contested.map(|((vm, _), _)| *vm).collect();
@@ -220,8 +226,8 @@ struct LastRound {
     subject: Vec<Subject>,
 }
 
-/// A VM's chain, this site's committed claim, and the failovers for which it is barred.
-type Subject = (VmId, Chain, Option<PromotionId>, [Option<PromotionId>; 2]);
+/// A VM's cascade, this site's committed claim, and the failovers for which it is barred.
+type Subject = (VmId, Cascade, Option<FailoverId>, [Option<FailoverId>; 2]);
 
 /// Starts the worker that asks at each interval and after each change, while this host is the leader.
 pub(crate) fn start(context: &AgentContext) {
@@ -234,15 +240,15 @@ pub(crate) fn start(context: &AgentContext) {
 
 async fn run_round(context: &AgentContext, last: &mut LastRound) {
     let (node, state) = (&context.node, context.node.state());
-    let describe = |(vm, chain): (VmId, &Chain)| {
+    let describe = |(vm, cascade): (VmId, &Cascade)| {
         (
             vm,
-            chain.clone(),
+            cascade.clone(),
             state.vm(vm).committed_claim(),
-            [&chain.near, &chain.far].map(|site| state.vm(vm).bar_at(site)),
+            [&cascade.near, &cascade.far].map(|site| state.vm(vm).bar_at(site)),
         )
     };
-    let subject: Vec<Subject> = state.vm_records().extensions().map(|(vm, row)| describe((vm, &row.chain))).collect();
+    let subject: Vec<Subject> = state.vm_records().extensions().map(|(vm, row)| describe((vm, &row.cascade))).collect();
     // Only an answer lifts the bar of a site that is not the destination, and the VM may be waiting for that.
     let has_bars = subject.iter().any(|(vm, ..)| !state.vm(*vm).other_bars().is_empty());
     let interval = round_interval(node) / if has_bars { 5 } else { 1 };

@@ -1,6 +1,6 @@
 //! The exchange between the three sites of a VM that has a third site. `store/src/state/vms/third_site` has the rules.
 //!
-//! - `claims`: asks the other two sites, and repeats Home's chain to them.
+//! - `claims`: asks the other two sites, and repeats Home's cascade to them.
 //! - `answers`: answers those sites.
 //! - `plan_checks`: asks afresh before a failover, move or failback.
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_store::state::ChainRole;
+use landfall_store::state::CascadeRole;
 
 use super::claims::ask_afresh;
 use super::{answers, ask_site};
@@ -23,14 +23,15 @@ pub(crate) async fn check_failovers(
     force: bool,
 ) -> BTreeMap<VmId, PlanCheck> {
     let state = node.state();
-    let home_of = |vm: VmId| state.vm(vm).extension().map(|row| &row.chain.home);
-    let is_replica_site = |vm: &VmId| state.vm(*vm).chain_role().is_some_and(|role| role != ChainRole::Home);
+    let home_of = |vm: VmId| state.vm(vm).extension().map(|row| &row.cascade.home);
+    let is_replica_site = |vm: &VmId| state.vm(*vm).cascade_role().is_some_and(|role| role != CascadeRole::Home);
     let ids: Vec<VmId> = vms.keys().copied().filter(is_replica_site).collect();
     let mut views = ask_afresh(node, &ids, |vm, site| home_of(vm) != Some(site)).await;
-    views.retain(|(vm, _), view| view.report.is_ok() || state.vm(*vm).live_chain().is_some());
+    views.retain(|(vm, _), view| view.report.is_ok() || state.vm(*vm).live_cascade().is_some());
     // All VMs of a plan have the same Home, so one answer serves.
-    let at_far =
-        views.iter().find(|((vm, _), view)| view.report.is_ok() && state.vm(*vm).chain_role() == Some(ChainRole::Far));
+    let at_far = views
+        .iter()
+        .find(|((vm, _), view)| view.report.is_ok() && state.vm(*vm).cascade_role() == Some(CascadeRole::Far));
     let is_home_heard = match at_far.and_then(|((vm, near), _)| Some((*vm, near, home_of(*vm)?))) {
         Some((vm, near, home)) => {
             let question = ask_site(node, near, ExtensionRequest::ReachesHome(vm), PROBE_TIMEOUT);
@@ -53,8 +54,8 @@ pub(crate) async fn check_transfers(node: &Node, vms: &[VmId], peer: &Fqdn) -> V
     let state = node.state();
     let views = ask_afresh(node, vms, |_, site| site != peer && state.peers.contains(site)).await;
     let check = |((vm, third), view): ((VmId, Fqdn), claims::SiteView)| {
-        let is_relevant = view.report.is_ok() || state.vm(vm).live_chain().is_some();
-        is_relevant.then_some((vm, claims::check_transfer(&state.vm(vm).extension()?.chain.home, &third, &view)))
+        let is_relevant = view.report.is_ok() || state.vm(vm).live_cascade().is_some();
+        is_relevant.then_some((vm, claims::check_transfer(&state.vm(vm).extension()?.cascade.home, &third, &view)))
     };
     views.into_iter().filter_map(check).collect()
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::values::Step;
 use landfall_proto::id::{Fqdn, MemberId, Position, VmId};
-use landfall_proto::message::control::{ControlAnswer, HandOffRequest, HolderFigures, PointState, RunFigures};
-use landfall_proto::model::{Command, FailoverStep, HandOff, Outcome, PointName, Primary, PromotionId, Replica};
+use landfall_proto::message::control::{ControlAnswer, HandOffRequest, InstanceFigures, PointState, ReplicaFigures};
+use landfall_proto::model::{Command, FailoverId, FailoverStep, HandOff, Outcome, PointName, Primary, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -32,7 +32,7 @@ pub struct RightRequest {
     /// The released VM.
     pub vm: VmId,
     /// The ID of the planned failover.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// The failover's position in the primary site's log, which orders it among the VM's other failovers.
     pub order: Position,
     /// The recovery point that holds the VM's final state at the primary site.
@@ -72,7 +72,7 @@ async fn try_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest
         // A decision is final, so do not compare content again: a VM that was taken over soon has newer points.
         HandOffRequest::Take if status != HandOff::Open => return Ok(ControlAnswer::HandOff(status)),
         HandOffRequest::Take if obstacle.is_none() => {
-            let point = match_released_point(&holder_report(context, &state, replica).await?, point)?;
+            let point = match_released_point(&replica_report(context, &state, replica).await?, point)?;
             FailoverStep::Take { epoch: replica.epoch, id, order, from: from.clone(), point }
         }
         HandOffRequest::Take | HandOffRequest::Decline => FailoverStep::Decline { id, order, from: from.clone() },
@@ -100,8 +100,8 @@ async fn try_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest
 /// Returns the replica's newest point, or fails if its content differs from the released `point`.
 ///
 /// Its number may be higher, because the sender may have run one more cycle on the stopped VM.
-fn match_released_point(holder: &HolderFigures, point: PointName) -> Result<PointName, Refusal> {
-    let newest = holder.points.iter().rev().find(|listed| listed.state != PointState::Unreachable);
+fn match_released_point(figures: &ReplicaFigures, point: PointName) -> Result<PointName, Refusal> {
+    let newest = figures.points.iter().rev().find(|listed| listed.state != PointState::Unreachable);
     if let Some(newest) = newest
         && newest.sequence >= point.sequence
         && newest.root == point.root
@@ -120,8 +120,12 @@ fn match_released_point(holder: &HolderFigures, point: PointName) -> Result<Poin
 }
 
 /// Returns the replica host's report on `replica`, including its recovery points.
-pub async fn holder_report(context: &AgentContext, state: &State, replica: &Replica) -> Result<HolderFigures, Refusal> {
-    replica_report_from(context, state, replica.holder, replica.vm.id).await
+pub async fn replica_report(
+    context: &AgentContext,
+    state: &State,
+    replica: &Replica,
+) -> Result<ReplicaFigures, Refusal> {
+    replica_report_from(context, state, replica.host, replica.vm.id).await
 }
 
 /// Returns the report of `member` on its recovery points of `vm`. Fails if the member does not respond.
@@ -130,7 +134,7 @@ pub async fn replica_report_from(
     state: &State,
     member: MemberId,
     vm: VmId,
-) -> Result<HolderFigures, Refusal> {
+) -> Result<ReplicaFigures, Refusal> {
     fetch_replica_report(context, member, vm).await.ok_or_else(|| {
         let message = format!("the replica host {} does not answer", member_name(state, member));
         Refusal::new(Class::Unreachable, codes::HOLDER_UNREACHABLE, message)
@@ -144,7 +148,7 @@ pub async fn failover_progress(
     state: &State,
     member: MemberId,
     vm: VmId,
-) -> Result<Option<RunFigures>, Refusal> {
+) -> Result<Option<InstanceFigures>, Refusal> {
     if member == context.node.me {
         return Ok(context.failover.admissions.fresh_run_status(vm).await);
     }
@@ -160,7 +164,8 @@ pub async fn failover_progress(
 /// resource that is missing on that host counts.
 pub async fn start_obstacle(context: &AgentContext, state: &State, replica: &Replica) -> Option<Refusal> {
     let vm = replica.vm.id;
-    let RunFigures { step, fault: error, .. } = failover_progress(context, state, replica.holder, vm).await.ok()??;
+    let InstanceFigures { step, fault: error, .. } =
+        failover_progress(context, state, replica.host, vm).await.ok()??;
     let has_started = state.vm(vm).test().is_some() && Step::of(&step).is_some_and(|step| !step.is_starting());
     error.filter(|error| !has_started || error.code == MISSING_AT_REPLICA)
 }
@@ -168,14 +173,14 @@ pub async fn start_obstacle(context: &AgentContext, state: &State, replica: &Rep
 /// Answers whether the VM is running from `replica`, or returns the error that prevents or would prevent that.
 async fn answer_replica_running(context: &AgentContext, state: &State, replica: &Replica) -> ControlAnswer {
     let vm = replica.vm.id;
-    let Some(promotion) = state.vm(vm).failover() else {
+    let Some(failover) = state.vm(vm).failover() else {
         let blocker = start_obstacle(context, state, replica).await.or_else(|| rejections::paused_error(replica));
         return blocker.map_or(ControlAnswer::Runs(Some(false)), ControlAnswer::Refused);
     };
-    let Ok(Some(progress)) = failover_progress(context, state, promotion.holder, vm).await else {
+    let Ok(Some(progress)) = failover_progress(context, state, failover.host, vm).await else {
         return ControlAnswer::Runs(None);
     };
-    match not_running_error(replica, promotion, &progress) {
+    match not_running_error(replica, failover, &progress) {
         Some(refusal) => ControlAnswer::Refused(refusal),
         None => ControlAnswer::Runs(Some(Step::of(&progress.step) == Some(Step::Running))),
     }
@@ -238,8 +243,8 @@ mod tests {
         let released = PointName { sequence: 5, root: Root([5; 32]) };
         let taken = |points: Vec<Point>| {
             let (epoch, received) = (Epoch::from_number(1), Default::default());
-            let holder = HolderFigures { epoch, points, received, fault: None, damage: None, branches: vec![] };
-            match_released_point(&holder, released)
+            let figures = ReplicaFigures { epoch, points, received, fault: None, damage: None, branches: vec![] };
+            match_released_point(&figures, released)
                 .map(|point| point.sequence)
                 .map_err(|refusal| refusal.code.to_string())
         };

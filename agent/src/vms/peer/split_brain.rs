@@ -6,7 +6,7 @@ use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::control::ControlAnswer;
 use landfall_proto::model::{
-    Command, FailoverStep, HandOff, HistoryStep, PointName, PromotionId, PromotionState, Return, Rival, Side,
+    Command, FailoverId, FailoverState, FailoverStep, HandOff, HistoryStep, PointName, Return, Rival, Side,
 };
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -37,7 +37,7 @@ pub struct ReversalRequest {
     /// The failover that created the version to be replicated.
     pub back: Return,
     /// The earlier failover from which that version descends.
-    pub parent: Option<PromotionId>,
+    pub parent: Option<FailoverId>,
     /// If true, only reports the blockers and does not reverse replication.
     pub dry_run: bool,
 }
@@ -139,10 +139,10 @@ async fn reverse_into_empty_replica(
         allow_quarantined: false,
     };
     let seed = member_view::random_seed(&state, vm, "landfall first copy after a failover");
-    let (holder, passed_over) = placement::choose_node(&member_view::placement_candidates(node, vm), &request, seed);
-    let holder = holder.ok_or_else(|| placement::no_node_error(&passed_over))?;
+    let (host, passed_over) = placement::choose_node(&member_view::placement_candidates(node, vm), &request, seed);
+    let host = host.ok_or_else(|| placement::no_node_error(&passed_over))?;
     node.proposer
-        .commit(history_command(vm, HistoryStep::ReturnEmpty { back, parent, from: from.clone(), holder }))
+        .commit(history_command(vm, HistoryStep::ReturnEmpty { back, parent, from: from.clone(), host }))
         .await?;
     let message = format!(
         "{from} runs VM {vm}, and no host here has its old copy, so its disks will be replicated to this site in \
@@ -194,8 +194,8 @@ pub async fn handle_branch_notice(
     context: &AgentContext,
     from: &Fqdn,
     vm: VmId,
-    id: PromotionId,
-    parent: Option<PromotionId>,
+    id: FailoverId,
+    parent: Option<FailoverId>,
     point: PointName,
 ) -> ControlAnswer {
     let state = context.node.state();
@@ -227,7 +227,7 @@ pub fn handle_branch_query(context: &AgentContext, from: &Fqdn, vm: VmId) -> Con
     let state = context.node.state();
     let record = state.vm(vm);
     let is_here = (state.vm(vm).has_vm_itself() || state.vm(vm).is_detached())
-        && record.failover().is_none_or(|promotion| !promotion.state.is_over());
+        && record.failover().is_none_or(|failover| !failover.state.is_over());
     let is_replicated_back = record.primary().is_some_and(|primary| primary.to == *from);
     // The VM may have moved on to a site that `from` does not know of.
     let has_moved_on = !is_here && record.peer() != Some(from);
@@ -253,7 +253,7 @@ pub async fn handle_abandon(
     context: &AgentContext,
     from: &Fqdn,
     vm: VmId,
-    id: PromotionId,
+    id: FailoverId,
     query_only: bool,
 ) -> ControlAnswer {
     match branch_status(&context.node.state(), from, vm, id, query_only) {
@@ -273,7 +273,7 @@ pub async fn handle_abandon(
 
 /// Returns the status of the branch `id`: `Declined` if it has ended, `Open` if it is active, and `Taken` if it is
 /// being abandoned or its VM is no longer replicated from the site `from`.
-fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, query_only: bool) -> HandOff {
+fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: FailoverId, query_only: bool) -> HandOff {
     if state.vm(vm).replica().is_none_or(|replica| replica.primary != *from) {
         if query_only && !has_trace(state, vm) {
             // This site was reinstalled, and the branch may be on storage that is not mounted yet (R23).
@@ -290,19 +290,19 @@ fn branch_status(state: &State, from: &Fqdn, vm: VmId, id: PromotionId, query_on
         // With a third site, Home stays barred for a failover that lost there, or that a late notice has displaced.
         None if state.vm(vm).reported_failover().is_some() => HandOff::Open,
         None => HandOff::Declined,
-        Some(promotion) if promotion.state == PromotionState::Abandoning => HandOff::Taken,
+        Some(failover) if failover.state == FailoverState::Abandoning => HandOff::Taken,
         Some(_) => HandOff::Open,
     }
 }
 
 /// Returns true if the active failover of `vm` was created by a run that moved the VM into its own disk images.
 fn has_moved_in(state: &State, vm: VmId) -> bool {
-    let promotion = state.vm(vm).failover().filter(|failover| failover.is_active_branch());
-    promotion.is_some_and(|failover| state.runs.values().any(|run| departure_in(run, vm) == failover.id))
+    let failover = state.vm(vm).failover().filter(|failover| failover.is_active_branch());
+    failover.is_some_and(|failover| state.runs.values().any(|run| departure_in(run, vm) == failover.id))
 }
 
 /// Gives up this site's version of `vm` in favor of the branch `id` that `from` runs.
-pub async fn handle_give_up(context: &AgentContext, from: &Fqdn, vm: VmId, id: PromotionId) -> ControlAnswer {
+pub async fn handle_give_up(context: &AgentContext, from: &Fqdn, vm: VmId, id: FailoverId) -> ControlAnswer {
     let state = context.node.state();
     let is_known_rival = state.vm(vm).rival().is_some_and(|rival| rival.id == id && rival.from == *from);
     if !is_known_rival {

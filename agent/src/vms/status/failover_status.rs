@@ -7,9 +7,9 @@ use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::Refusal;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::message::control::{Point, RunFigures};
+use landfall_proto::message::control::{InstanceFigures, Point};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{FailoverKind, PromotionId, Replica, Rival};
+use landfall_proto::model::{FailoverId, FailoverKind, Replica, Rival};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
@@ -60,7 +60,7 @@ pub(crate) async fn basic_status(context: &AgentContext, vm: VmId) -> FailoverSt
         kind: None,
         step: view::step_name(&record, None).to_owned(),
         right_to_run: record.may_run(),
-        promotion: None,
+        id: None,
         point: None,
         point_verified_at: None,
         verified_percent: None,
@@ -79,7 +79,7 @@ pub(crate) async fn basic_status(context: &AgentContext, vm: VmId) -> FailoverSt
         next: None,
     };
     let responsible_host = fill_from_state(&state, &record, &mut status);
-    let copy_at = async |member| census::fetch_vm_stats(context, member, vm).await.and_then(|report| report.holder);
+    let copy_at = async |member| census::fetch_vm_stats(context, member, vm).await.and_then(|report| report.replica);
     let receiver = record.replica().map(Replica::receiver);
     let mut copy = match receiver {
         Some(receiver) => copy_at(receiver).await,
@@ -109,23 +109,23 @@ pub(crate) async fn basic_status(context: &AgentContext, vm: VmId) -> FailoverSt
 /// Fills `status` from the committed state, and returns the node that is responsible for the failover.
 fn fill_from_state(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus) -> Option<MemberId> {
     let sender = vm.primary().and_then(|primary| primary.sender);
-    if let Some(promotion) = vm.failover() {
-        status.kind = Some(match promotion.kind {
+    if let Some(failover) = vm.failover() {
+        status.kind = Some(match failover.kind {
             FailoverKind::Planned => FailoverWord::Planned,
             FailoverKind::Unplanned => FailoverWord::Unplanned,
         });
-        status.promotion = Some(promotion.id.to_string());
-        status.parent = promotion.parent.map(|id| id.to_string());
-        status.point = Some(promotion.point.sequence);
-        status.started_at = Some(promotion.started_at.into());
-        status.loss_seconds = promotion.loss.known_millis().map(|millis| millis.div_ceil(1000));
+        status.id = Some(failover.id.to_string());
+        status.parent = failover.parent.map(|id| id.to_string());
+        status.point = Some(failover.point.sequence);
+        status.started_at = Some(failover.started_at.into());
+        status.loss_seconds = failover.loss.known_millis().map(|millis| millis.div_ceil(1000));
         status.loss_if_died = state.vm(vm.id).loss_if_died().map(|loss| (*loss).into());
-        status.loss_bytes = Some(promotion.loss.bytes);
+        status.loss_bytes = Some(failover.loss.bytes);
         status.run_vm = Some(vm.id);
-        Some(promotion.holder)
+        Some(failover.host)
     } else if let Some(departure) = vm.departure() {
         status.kind = Some(FailoverWord::Planned);
-        status.promotion = Some(departure.id.to_string());
+        status.id = Some(departure.id.to_string());
         status.point = departure.state.released().map(|point| point.sequence);
         status.started_at = Some(departure.started_at.into());
         (status.loss_seconds, status.loss_bytes) = (Some(0), Some(0));
@@ -134,12 +134,12 @@ fn fill_from_state(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus
         status.kind = Some(FailoverWord::Unplanned);
         sender
     } else if let Some(back) = vm.returning() {
-        status.promotion = Some(back.id.to_string());
-        vm.replica().map(|replica| replica.holder)
+        status.id = Some(back.id.to_string());
+        vm.replica().map(|replica| replica.host)
     } else {
         let test = vm.test()?;
         status.kind = Some(FailoverWord::Test);
-        status.promotion = Some(test.id.to_string());
+        status.id = Some(test.id.to_string());
         status.point = Some(test.point.sequence);
         status.started_at = Some(test.started_at.into());
         (status.loss_seconds, status.loss_bytes) = (Some(0), Some(0));
@@ -150,7 +150,7 @@ fn fill_from_state(state: &State, vm: &VmRecord<'_>, status: &mut FailoverStatus
 
 fn describe_branch(rival: &Rival) -> FailoverBranch {
     FailoverBranch {
-        promotion: rival.id.to_string(),
+        id: rival.id.to_string(),
         at: rival.from.clone(),
         point: rival.point.sequence,
         since: rival.since.into(),
@@ -164,7 +164,7 @@ async fn fetch_progress(
     state: &State,
     member: MemberId,
     vm: VmId,
-) -> Result<Option<RunFigures>, Refusal> {
+) -> Result<Option<InstanceFigures>, Refusal> {
     release::failover_progress(context, state, member, vm).await.map_err(|unreachable| {
         let node = member_name(state, member);
         let remedy = match state.vm(vm).is_failed_over() {
@@ -178,12 +178,7 @@ async fn fetch_progress(
 
 /// Describes what remains on `host` of the stopped test failover `id`. Returns `None` if nothing remains or the host is
 /// unreachable.
-pub(crate) async fn test_leftovers(
-    context: &AgentContext,
-    host: MemberId,
-    vm: VmId,
-    id: PromotionId,
-) -> Option<String> {
+pub(crate) async fn test_leftovers(context: &AgentContext, host: MemberId, vm: VmId, id: FailoverId) -> Option<String> {
     let node = &context.node;
     let state = node.state();
     let (listed, has_files) = if host == node.me {

@@ -45,7 +45,7 @@ pub(crate) async fn former_replicas(context: &AgentContext, vm: VmId) -> Vec<(Re
     let queries: Vec<_> = state.cluster.members.values().filter(|member| !member.witness).map(query_member).collect();
     let mut replicas: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
     let sender = state.vm(vm).primary().and_then(|primary| primary.sender);
-    replicas.sort_by_key(|(replica, _)| Some(replica.holder) != sender);
+    replicas.sort_by_key(|(replica, _)| Some(replica.host) != sender);
     replicas
 }
 

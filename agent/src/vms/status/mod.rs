@@ -15,7 +15,7 @@ use landfall_api::shapes::values::Activity;
 use landfall_api::shapes::vm::{DiskStatus, PointMark, SenderTotals, VmDetail, VmRole, VmSelector, VmState, VmStatus};
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
-use landfall_proto::message::control::{Consistency, HolderFigures, LocalVm, Point, PointState, SenderFigures};
+use landfall_proto::message::control::{Consistency, LocalVm, Point, PointState, ReplicaFigures, SenderFigures};
 use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
 use landfall_vm::naming;
@@ -183,24 +183,24 @@ async fn replica_status(
     state: &State,
     replica: &Replica,
     is_down: bool,
-) -> (VmStatus, Option<HolderFigures>) {
+) -> (VmStatus, Option<ReplicaFigures>) {
     let vm = state.vm(replica.vm.id);
     let query = fetch_vm_stats(context, replica.receiver(), vm.id);
-    let (holder, copies, mut reports) =
+    let (figures, copies, mut reports) =
         tokio::join!(query, copy_stats(context, replica), reports::collect(context, state, &vm));
-    let all_stats = holder.iter().chain(copies.iter().map(|(_, stats)| stats));
+    let all_stats = figures.iter().chain(copies.iter().map(|(_, stats)| stats));
     let read_back_at = all_stats.filter_map(|stats| stats.read_back_at.0).min();
-    let progress = holder.as_ref().and_then(|stats| stats.sender.as_ref()?.reading.0.copy);
+    let progress = figures.as_ref().and_then(|stats| stats.sender.as_ref()?.reading.0.copy);
     reports.seen.sent_percent = progress.map(|copy| (copy.done_bytes / (copy.total_bytes / 100).max(1)).min(99) as u8);
-    let holder = holder.and_then(|stats| stats.holder);
+    let figures = figures.and_then(|stats| stats.replica);
     let now = context.node.outside.clock.wall();
     let copies =
-        copies.into_iter().filter_map(|(member, stats)| Some((member_name(state, member), stats.holder?))).collect();
+        copies.into_iter().filter_map(|(member, stats)| Some((member_name(state, member), stats.replica?))).collect();
     let forwarder = state.vm(vm.id).forwarding_site().cloned();
-    let nodes = ReplicaReports { holder, copies, possible: possible_copies(state), forwarder };
+    let nodes = ReplicaReports { replica: figures, copies, possible: possible_copies(state), forwarder };
     // A stop or pause applies to replication from the primary site, so ignore it for a failed-over VM.
     let unpaused = vm.failover().map(|_| Replica { stopped: None, paused: None, ..replica.clone() });
-    let (verdict, holder) = (health::replica_health(unpaused.as_ref().unwrap_or(replica), &nodes, now), nodes.holder);
+    let (verdict, figures) = (health::replica_health(unpaused.as_ref().unwrap_or(replica), &nodes, now), nodes.replica);
     if !vm.is_pinned() && !state.vm(vm.id).ended_at().is_some() {
         reports.seen.refusal = reports::primary_refusal(context, replica, &verdict).await;
     }
@@ -210,7 +210,7 @@ async fn replica_status(
         Some(at) => with_verification_warning(vm.id, at, now, settings.scrub_interval, verdict),
         None => verdict,
     };
-    let points = holder.as_ref().map_or(&[][..], |holder| &holder.points);
+    let points = figures.as_ref().map_or(&[][..], |figures| &figures.points);
     let verdict = doubts::with_behind_report(state, replica, points, verdict);
     let (rpo, has_usable_point) = (recoverable_rpo(points, now), newest_recoverable(points).is_some());
     let loss_if_died = newest_recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
@@ -241,19 +241,19 @@ async fn replica_status(
         age_unknown: has_usable_point && rpo.is_none(),
         loss_if_died,
         read_back_at: read_back_at.map(Into::into),
-        sent_bytes: holder.as_ref().map_or(0, |holder| holder.received.sent_bytes),
-        wire_bytes: holder.as_ref().map_or(0, |holder| holder.received.wire_bytes),
+        sent_bytes: figures.as_ref().map_or(0, |figures| figures.received.sent_bytes),
+        wire_bytes: figures.as_ref().map_or(0, |figures| figures.received.wire_bytes),
         interval_seconds: Some(replica.frequency.into()),
         last_tested_at: replica.tested_at.map(Into::into),
-        last_verified_at: holder
+        last_verified_at: figures
             .iter()
-            .flat_map(|holder| &holder.points)
+            .flat_map(|figures| &figures.points)
             .filter_map(|point| point.verified_at)
             .max()
             .map(Into::into),
         ..base_status(state, &replica.vm, VmRole::Replica, build_view(state, &vm, &reports, verdict))
     };
-    (status, holder)
+    (status, figures)
 }
 
 /// Returns the details of a VM, including its notes and file locations.
@@ -296,7 +296,7 @@ async fn collect_detail(context: &AgentContext, vm: &VmSelector) -> Result<VmDet
         });
     }
     if let Some(replica) = state.vm(id).replica() {
-        let (status, holder) = replica_status(context, &state, replica, false).await;
+        let (status, figures) = replica_status(context, &state, replica, false).await;
         let running = state.vm(id).is_failed_over()
             && collect_inventory(node).await.vms.get(&id).is_some_and(|(_, vm)| vm.running);
         let vm_detail = match state.vm(id).sending() {
@@ -314,8 +314,8 @@ async fn collect_detail(context: &AgentContext, vm: &VmSelector) -> Result<VmDet
             trust_group: Some(replica.trust_group.clone()),
             tested_at: replica.tested_at.map(Into::into),
 
-            durable_point: holder.as_ref().and_then(|holder| newest_reachable(&holder.points)).map(Into::into),
-            verified_point: holder.as_ref().and_then(|holder| newest_recoverable(&holder.points)).map(Into::into),
+            durable_point: figures.as_ref().and_then(|figures| newest_reachable(&figures.points)).map(Into::into),
+            verified_point: figures.as_ref().and_then(|figures| newest_recoverable(&figures.points)).map(Into::into),
             moving_to: replica.handover.as_ref().map(|handover| member_name(&state, handover.to)),
             copies_wanted: Some(state.resolved_settings().copies),
             copying_to: replica.joiner.map(|joiner| member_name(&state, joiner.member)),

@@ -47,7 +47,7 @@ pub(crate) async fn describe_for_vm(node: &Node, vm: VmId) -> Vec<String> {
 pub(crate) async fn snapshot_loss_warning(node: &Node, vm: VmId) -> Option<String> {
     let state = node.state();
     let record = state.vm(vm);
-    let host = record.failover().map(|promotion| promotion.holder).or_else(|| record.primary()?.sender)?;
+    let host = record.failover().map(|failover| failover.host).or_else(|| record.primary()?.sender)?;
     let notes = notes::fetch_from_member(node, host, Some(vm), PLAN_DEADLINE).await;
     notes.into_iter().find(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).map(|note| note.message)
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::id::{MemberId, SenderEpoch, VmId};
 use landfall_proto::message::control::ControlAnswer;
-use landfall_proto::model::{Promotion, Replica};
+use landfall_proto::model::{Failover, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
@@ -37,19 +37,19 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
     let peer = vm.peer().filter(|peer| !peer_contact::was_just_silent(&context.node, peer));
     let run = async {
         let departing = || vm.departure().and(vm.primary())?.sender;
-        let member = vm.failover().map(|promotion| promotion.holder).or_else(departing)?;
+        let member = vm.failover().map(|failover| failover.host).or_else(departing)?;
         failover_progress(context, state, member, vm.id).await.ok()?
     };
     let reversal = async {
-        let promotion = peer.and(vm.failover())?;
+        let failover = peer.and(vm.failover())?;
         // A site still counts as unreachable for a few seconds after it returns, so ask anyway with a short timeout.
         let may_answer = silent_since.is_none() || ReversalStatus::is_relevant(vm);
         let deadline = if silent_since.is_some() { FAILBACK_CHECK_TIMEOUT / 3 } else { FAILBACK_CHECK_TIMEOUT };
-        let request = may_answer.then(|| request_reverse_replica(&context.node, state, vm.id, promotion, true));
-        timeout(deadline, request.filter(|_| !promotion.state.is_over())?).await.ok()
+        let request = may_answer.then(|| request_reverse_replica(&context.node, state, vm.id, failover, true));
+        timeout(deadline, request.filter(|_| !failover.state.is_over())?).await.ok()
     };
     let runs_at_home = async {
-        let home = peer.filter(|_| silent_since.is_none() && vm.failover().is_some_and(Promotion::is_active_branch))?;
+        let home = peer.filter(|_| silent_since.is_none() && vm.failover().is_some_and(Failover::is_active_branch))?;
         timeout(FAILBACK_CHECK_TIMEOUT / 3, peers::query_vm_state(&context.node, home, vm.id)).await.ok()
     };
     let old_copy_runs = async {
@@ -60,7 +60,7 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
     let (run, reversal, runs_at_home, verified_percent, runs_here, namesake) =
         tokio::join!(run, reversal, runs_at_home, background_percent(context, vm), old_copy_runs, namesake);
     let is_accepted = vm.peer().is_some_and(|peer| context.monitor.refusal_of(peer).is_none());
-    let dispute = reversal.as_ref().filter(|_| is_accepted && vm.failover().is_some_and(Promotion::is_active_branch));
+    let dispute = reversal.as_ref().filter(|_| is_accepted && vm.failover().is_some_and(Failover::is_active_branch));
     let needs_choice = needs_choice(state, vm.id, reversal.as_ref());
     let dispute = dispute.and_then(find_dispute).filter(|_| !needs_choice);
     let reversal = match reversal.filter(|_| ReversalStatus::is_relevant(vm)) {

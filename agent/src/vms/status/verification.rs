@@ -39,9 +39,9 @@ pub(crate) async fn request_progress(
 
 /// Returns the percentage verified of the point that a failed-over VM runs from, while verification is in progress.
 pub(crate) async fn background_percent(context: &AgentContext, vm: &VmRecord<'_>) -> Option<u8> {
-    let promotion = vm.failover()?;
+    let failover = vm.failover()?;
     let query =
-        request_progress(context, vm.id, promotion.holder, context.node.state().vm(vm.id).runs_from()?.sequence, false);
+        request_progress(context, vm.id, failover.host, context.node.state().vm(vm.id).runs_from()?.sequence, false);
     let progress = timeout(LIST_PROGRESS_TIMEOUT, query).await.ok()?.ok().filter(|progress| !is_finished(progress))?;
     u8::try_from(progress.read_bytes.saturating_mul(100) / progress.bytes.max(1)).ok().map(|percent| percent.min(99))
 }

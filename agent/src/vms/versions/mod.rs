@@ -15,7 +15,7 @@ use landfall_proto::id::{Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::level::Form;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
 use landfall_proto::model::{
-    Divergence, FailoverTime, Promotion, PromotionId, Rival, SecondVersion, Side, SiteChange, VersionActivity,
+    Divergence, Failover, FailoverId, FailoverTime, Rival, SecondVersion, Side, SiteChange, VersionActivity,
 };
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
@@ -61,12 +61,12 @@ pub(crate) fn start(context: &AgentContext) {
     context.node.start_worker("second-versions", wake, context, |context, due_at| Box::pin(check_due(context, due_at)));
 }
 
-fn diverging_vms(state: &State) -> impl Iterator<Item = (VmId, PromotionId)> {
+fn diverging_vms(state: &State) -> impl Iterator<Item = (VmId, FailoverId)> {
     let vms = state.failovers();
     vms.filter_map(|vm| Some((vm.id, state.vm(vm.id).diverging_failover()?)))
 }
 
-async fn check_due(context: &AgentContext, due_at: &mut BTreeMap<(VmId, PromotionId), Instant>) {
+async fn check_due(context: &AgentContext, due_at: &mut BTreeMap<(VmId, FailoverId), Instant>) {
     let state = context.node.state();
     due_at.retain(|(vm, id), at| *at > Instant::now() && state.vm(*vm).diverging_failover() == Some(*id));
     let due: Vec<_> = diverging_vms(&state).filter(|key| !due_at.contains_key(key)).collect();
@@ -75,7 +75,7 @@ async fn check_due(context: &AgentContext, due_at: &mut BTreeMap<(VmId, Promotio
 }
 
 /// Updates the verdict on one VM, and returns when it is due again.
-async fn check(context: &AgentContext, state: &State, key: (VmId, PromotionId)) -> ((VmId, PromotionId), Instant) {
+async fn check(context: &AgentContext, state: &State, key: (VmId, FailoverId)) -> ((VmId, FailoverId), Instant) {
     let (node, record) = (&context.node, state.vm(key.0));
     let mut pause = CHECK_INTERVAL;
     if let Some(rival) = record.rival() {
@@ -86,9 +86,9 @@ async fn check(context: &AgentContext, state: &State, key: (VmId, PromotionId)) 
         // After the first seconds, only the time that the versions run can change the verdict.
         let known_for = node.outside.clock.wall().0.saturating_sub(rival.since.0);
         pause = pause.max(Duration::from_millis((known_for / 2).min(node.config.testing.minute_ms())));
-    } else if let Some((promotion, home)) = record.failover().zip(record.peer())
+    } else if let Some((failover, home)) = record.failover().zip(record.peer())
         && !context.monitor.is_cut_off(home)
-        && let Err(refusal) = report_failover(node, record.id, promotion, home).await
+        && let Err(refusal) = report_failover(node, record.id, failover, home).await
     {
         tracing::debug!(vm = %record.id, %refusal, "could not learn yet whether the home site has a second version");
     }
@@ -170,22 +170,22 @@ async fn ask_site(node: &Node, site: &Fqdn, request: SiteRequest) -> Result<Site
     peers::ask_peer_within(node, peer, &rpc::site(request), PEER_TIMEOUT).await?
 }
 
-/// Tells `home` when the failover `promotion` began, and commits that site's verdict.
-async fn report_failover(node: &Node, vm: VmId, promotion: &Promotion, home: &Fqdn) -> Result<(), Refusal> {
+/// Tells `home` when `failover` began, and commits that site's verdict.
+async fn report_failover(node: &Node, vm: VmId, failover: &Failover, home: &Fqdn) -> Result<(), Refusal> {
     // Send the age, because the clocks of the two sites may differ.
-    let age = node.outside.clock.wall().0.saturating_sub(promotion.started_at.0);
-    match ask_site(node, home, SiteRequest::FailedOver { vm, failover: promotion.id, age_ms: age }).await? {
-        SiteAnswer::SecondVersion(second) => copy_verdict(node, vm, promotion.id, second).await,
+    let age = node.outside.clock.wall().0.saturating_sub(failover.started_at.0);
+    match ask_site(node, home, SiteRequest::FailedOver { vm, failover: failover.id, age_ms: age }).await? {
+        SiteAnswer::SecondVersion(second) => copy_verdict(node, vm, failover.id, second).await,
         _ => Err(unexpected_response_error(home.as_str())),
     }
 }
 
 /// Records that the site which `vm` left in the failover `id` has given up its version.
-pub(crate) async fn record_given_up(node: &Node, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+pub(crate) async fn record_given_up(node: &Node, vm: VmId, id: FailoverId) -> Result<(), Refusal> {
     copy_verdict(node, vm, id, None).await
 }
 
-async fn copy_verdict(node: &Node, vm: VmId, id: PromotionId, second: Option<SecondVersion>) -> Result<(), Refusal> {
+async fn copy_verdict(node: &Node, vm: VmId, id: FailoverId, second: Option<SecondVersion>) -> Result<(), Refusal> {
     if node.state().vm(vm).second_version() == second {
         return Ok(());
     }
@@ -197,7 +197,7 @@ pub(crate) async fn handle_failed_over(
     context: &AgentContext,
     from: &Fqdn,
     vm: VmId,
-    id: PromotionId,
+    id: FailoverId,
     age: u64,
 ) -> Result<SiteAnswer, Refusal> {
     let (node, state) = (&context.node, context.node.state());
@@ -228,10 +228,10 @@ async fn query_other_version(node: &Node, state: &State, vm: VmId, other: &Fqdn)
     if let Some((old, peer)) = state.vm(vm).old_copy_at(other).zip(state.peers.get(other)) {
         peers::ask_peer(node, peer, &rpc::branch(vm, old.back.id, old.parent, old.back.point)).await??;
     }
-    if let Some(promotion) = state.vm(vm).failover().filter(|promotion| promotion.is_active_branch())
+    if let Some(failover) = state.vm(vm).failover().filter(|failover| failover.is_active_branch())
         && state.vm(vm).peer() == Some(other)
     {
-        report_failover(node, vm, promotion, other).await?;
+        report_failover(node, vm, failover, other).await?;
     }
     ask_site(node, other, SiteRequest::Activity(vm)).await
 }
@@ -259,8 +259,8 @@ pub(crate) async fn compare(context: &AgentContext, vm: VmId, other: &Fqdn) -> C
             comparison.activities.push((other.clone(), activity));
             comparison.second = if has_left { comparison.second } else { second };
             comparison.is_reported |= !has_left;
-            if let Some(promotion) = record.failover().filter(|_| record.peer() == Some(other)) {
-                comparison.error = copy_verdict(node, vm, promotion.id, second).await.err();
+            if let Some(failover) = record.failover().filter(|_| record.peer() == Some(other)) {
+                comparison.error = copy_verdict(node, vm, failover.id, second).await.err();
             }
         }
         Err(why) if why.is_retryable() || why.code == codes::OLDER_VERSION => {

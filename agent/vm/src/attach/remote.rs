@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use hyper::Method;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{GuestNetwork, PromotionId, StepOutcome};
+use landfall_proto::model::{FailoverId, GuestNetwork, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -162,7 +162,7 @@ impl VmService for Remote {
         self.call(Method::POST, &vm_route(wire::ADOPT, vm), NO_BODY, CHANGE_TIMEOUT).await
     }
 
-    async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+    async fn retire(&self, vm: VmId, id: FailoverId) -> Result<(), Refusal> {
         self.call(Method::PUT, &vm_route(wire::RETIRE, vm), Some(&id.to_string()), CHANGE_TIMEOUT).await
     }
 

@@ -108,7 +108,7 @@ macro_rules! on_vm {
 }
 
 fn router() -> Router<Arc<dyn VmService>> {
-    let retire = on_vm!(|service, vm, promotion: String| service.retire(vm, promotion.parse()?));
+    let retire = on_vm!(|service, vm, failover: String| service.retire(vm, failover.parse()?));
     let freeze = on_vm!(|service, vm, body: FreezeBody| service.freeze(vm, Duration::from_millis(body.hold_ms)));
     let instant =
         on_vm!(|service, vm, body: InstantBody| service.instant(vm, Duration::from_millis(body.hold_ms), &body.asked));

@@ -42,7 +42,7 @@ pub const MARKS: &str = "/v1/vms/{vm}/marks";
 pub const SHUTDOWN: &str = "/v1/vms/{vm}/shutdown";
 /// Service route: POST makes a failed-over VM a primary on this host.
 pub const ADOPT: &str = "/v1/vms/{vm}/adopt";
-/// Service route: PUT takes a [`PromotionId`](landfall_proto::model::PromotionId) and retires the VM's old copy.
+/// Service route: PUT takes a [`FailoverId`](landfall_proto::model::FailoverId) and retires the VM's old copy.
 pub const RETIRE: &str = "/v1/vms/{vm}/retire";
 /// Service route: POST takes a [`FreezeBody`] and returns [`Frozen`](crate::service::Frozen).
 pub const FREEZE: &str = "/v1/vms/{vm}/freeze";

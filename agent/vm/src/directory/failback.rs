@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{FileUse, User, Uses};
@@ -112,7 +112,7 @@ impl Inner {
             for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 let failover_id = name.strip_prefix(VM_FILE).and_then(|rest| rest.strip_prefix('.'));
-                let is_retired = is_free && failover_id.is_some_and(|id| id.parse::<PromotionId>().is_ok());
+                let is_retired = is_free && failover_id.is_some_and(|id| id.parse::<FailoverId>().is_ok());
                 if name != VM_FILE && !is_retired {
                     continue;
                 }

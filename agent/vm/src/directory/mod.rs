@@ -40,7 +40,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{NodeName, StorageName, VmId};
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
@@ -69,7 +69,7 @@ use crate::shared_scan::SharedScan;
 use crate::site::{Bars, FileUse, Reservation, Resources, VmResources};
 use crate::vm_path::folder_visibility::{RootFolder, check_no_hidden_service};
 use crate::vm_path::location::{self, Location};
-use crate::vm_path::owner::{self, Claim};
+use crate::vm_path::owner::{self, PathLock};
 use crate::vm_path::privacy::Readers;
 pub use crate::vm_path::settings::{applied_settings, settings_file};
 pub use crate::vm_path::{SCAN_EVERY, service_socket};
@@ -118,7 +118,7 @@ struct Inner {
     last_scan: Mutex<(Time, Option<Refusal>)>,
     vm_location: Arc<Location>,
     locations: Vec<Arc<Location>>,
-    _claim: Claim,
+    _path_lock: PathLock,
 }
 
 impl Directory {
@@ -185,7 +185,7 @@ impl Inner {
         for folder in [&options.path, &private_folder] {
             durable::create_folder(folder).map_err(|error| access_error(&folder.display().to_string(), &error))?;
         }
-        let claim = Claim::acquire(&options.path, &options.node)?;
+        let path_lock = PathLock::acquire(&options.path, &options.node)?;
         let root = RootFolder::from_path(&options.path)
             .map_err(|error| access_error(&options.path.display().to_string(), &error))?;
         let boot =
@@ -209,7 +209,7 @@ impl Inner {
             last_scan,
             vm_location,
             locations,
-            _claim: claim,
+            _path_lock: path_lock,
         })
     }
 
@@ -346,7 +346,7 @@ impl VmService for Directory {
         self.inner.scan().await
     }
 
-    async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+    async fn retire(&self, vm: VmId, id: FailoverId) -> Result<(), Refusal> {
         let inner = self.inner.clone();
         blocking(move || inner.retire_vm_file(vm, id)).await?;
         self.inner.scan().await
@@ -443,7 +443,7 @@ impl VmService for Directory {
     }
 
     async fn notes(&self) -> Result<Vec<Note>, Refusal> {
-        Ok(self.inner.locations.iter().filter_map(|location| location.exposure()).collect())
+        Ok(self.inner.locations.iter().filter_map(|location| location.access_warning()).collect())
     }
 
     async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::{Class, Refusal};
 
 use super::vm::Vm;
@@ -79,7 +79,7 @@ impl Inner {
     }
 
     /// Renames the `vm.toml` of a stopped VM, so that its directory remains but no longer defines a VM.
-    pub(super) fn retire_vm_file(&self, id: VmId, promotion: PromotionId) -> Result<(), Refusal> {
+    pub(super) fn retire_vm_file(&self, id: VmId, failover: FailoverId) -> Result<(), Refusal> {
         self.root.check_unchanged()?;
         let is_primary = |vm: &Arc<Vm>| vm.id == id && vm.report().role == VmRole::Primary;
         let Some(vm) = self.vms().into_iter().find(is_primary) else { return Ok(()) };
@@ -91,7 +91,7 @@ impl Inner {
         }
         let folder_error = |error: std::io::Error| access_error(&core.folder.display().to_string(), &error);
         let file = core.folder.join(vm_file::VM_FILE);
-        let retired_file = core.folder.join(format!("{}.{promotion}", vm_file::VM_FILE));
+        let retired_file = core.folder.join(format!("{}.{failover}", vm_file::VM_FILE));
         match std::fs::rename(&file, &retired_file) {
             // An earlier call has renamed the file, which the next scan will detect.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && retired_file.exists() => {}

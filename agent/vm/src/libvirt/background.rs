@@ -77,7 +77,7 @@ impl Inner {
     /// Returns the problems of this host that the background checks have found.
     pub(super) fn host_notes(&self) -> Vec<Note> {
         let hook_problem = self.hook_problem.lock().clone();
-        self.locations.iter().filter_map(|location| location.exposure()).chain(hook_problem).collect()
+        self.locations.iter().filter_map(|location| location.access_warning()).chain(hook_problem).collect()
     }
 
     pub(super) async fn probe_locations(&self) {

@@ -194,7 +194,7 @@ impl Host {
         let version = *self.version.lock();
         let graphs = domain.run.filter(|_| checks_depth).map(|_| domain.graphs.clone()).unwrap_or_default();
         let check = move |disk: &DiskImage| {
-            graphs.get(disk.image.target.as_str()).map_or(Ok(()), |graph| graph.check_room_for_job(disk, version))
+            graphs.get(disk.image.target.as_str()).map_or(Ok(()), |graph| graph.check_depth_for_job(disk, version))
         };
         let mut disks = Vec::new();
         for disk in &domain.disks {

@@ -24,6 +24,7 @@ mod image_reservation;
 pub mod machine_disk;
 pub(super) mod origin;
 mod preflight;
+pub(super) mod preflight_domain;
 pub(super) mod qemu_access;
 mod replica_xml;
 pub mod role;
@@ -32,7 +33,6 @@ pub(super) mod run_files;
 mod snapshots;
 #[cfg(test)]
 mod test_node;
-pub(super) mod trial;
 pub(super) mod uefi_variables;
 
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::remove;
@@ -89,8 +89,8 @@ pub struct Replicas {
     cached_host: OnceCell<Host>,
 
     preflights: parking_lot::Mutex<BTreeMap<VmId, CachedPreflight>>,
-    trials: trial::Trials,
-    huge_pages: huge_pages::Claims,
+    preflight_starts: preflight_domain::PreflightStarts,
+    huge_pages: huge_pages::Reservations,
     /// The host's default huge page size in KiB.
     default_page_kib: u64,
     /// How long a failed-over VM may take to shut down.
@@ -108,7 +108,7 @@ impl Replicas {
     /// daemon must see `folder` and the replicas at the same paths as this process.
     pub fn rooted(virsh: Virsh, folder: PathBuf, networks: BTreeMap<String, String>, root: PathBuf) -> Self {
         Self {
-            trials: trial::Trials::new(virsh.clone(), folder.join("trial")),
+            preflight_starts: preflight_domain::PreflightStarts::new(virsh.clone(), folder.join("trial")),
             domains: Domains { virsh, folder: folder.join("descriptions") },
             hook: Hook::new(&root, folder.join(LOCKS_DIR)),
             default_page_kib: host::default_huge_page_kib(&root),
@@ -119,7 +119,7 @@ impl Replicas {
             cached_host: OnceCell::new(),
             preflights: parking_lot::Mutex::default(),
             shutdown_timeout: SHUTDOWN_TIMEOUT,
-            huge_pages: huge_pages::Claims::default(),
+            huge_pages: huge_pages::Reservations::default(),
         }
     }
 
@@ -139,7 +139,7 @@ impl Replicas {
         }
         match &registration.run {
             None => self.register_replica(registration, domain).await,
-            Some(run) => self.register_run(registration, run, terms, domain).await,
+            Some(run) => self.register_instance(registration, run, terms, domain).await,
         }
     }
 
@@ -276,9 +276,9 @@ impl Replicas {
     }
 
     /// Undefines a stopped primary VM that runs elsewhere since the failover `id`. Its images, UEFI variables and TPM
-    /// state remain. Its definition is saved for `virsh define` as `retired/VM.PROMOTION.xml` in the service's
+    /// state remain. Its definition is saved for `virsh define` as `retired/VM.FAILOVER.xml` in the service's
     /// directory, and its snapshot metadata is saved for a failback.
-    pub async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+    pub async fn retire(&self, vm: VmId, id: FailoverId) -> Result<(), Refusal> {
         let domain = self.domains.find(vm).await?.filter(|domain| domain.role.is_none());
         let Some(domain) = domain else { return Ok(()) };
         self.domains.check_stopped(vm).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{GuestNetwork, PromotionId};
+use landfall_proto::model::{FailoverId, GuestNetwork};
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
@@ -42,7 +42,7 @@ use crate::site::{Addressed, Bars, FileUse, Guest, GuestQuestion, Opening, Reser
 use crate::vm_path::counter::DurableCounter;
 use crate::vm_path::folder_visibility::{RootFolder, check_no_hidden_service};
 use crate::vm_path::location::Location;
-use crate::vm_path::owner::{Claim, PRIVATE_FOLDER};
+use crate::vm_path::owner::{PRIVATE_FOLDER, PathLock};
 use crate::vm_path::{access_error, durable, settings};
 use crate::{codes, retired};
 
@@ -74,7 +74,7 @@ pub(super) struct Inner {
     pub hook_problem: Mutex<Option<Note>>,
     home: RootFolder,
     pub locations: Vec<Arc<Location>>,
-    _claim: Claim,
+    _path_lock: PathLock,
 }
 
 impl Libvirt {
@@ -125,7 +125,7 @@ impl Inner {
         for folder in [&path, &private] {
             durable::create_folder(folder).map_err(|error| access_error(&folder.display().to_string(), &error))?;
         }
-        let claim = Claim::acquire(&path, &node)?;
+        let path_lock = PathLock::acquire(&path, &node)?;
         let home = RootFolder::from_path(&path).map_err(|error| access_error(&path.display().to_string(), &error))?;
         let numbers = DurableCounter::open(&path, clock.wall())?;
         let (scratch, guard) = (Scratch::open(&path)?, Guard::new(guard, &uri));
@@ -168,7 +168,7 @@ impl Inner {
             hook_problem: Mutex::default(),
             home,
             locations,
-            _claim: claim,
+            _path_lock: path_lock,
         })
     }
 
@@ -441,7 +441,7 @@ impl VmService for Libvirt {
         adopted
     }
 
-    async fn retire(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+    async fn retire(&self, vm: VmId, id: FailoverId) -> Result<(), Refusal> {
         self.inner.open_images.close(Some(vm)).await;
         let _guard = self.inner.pacemaker.retire(vm).await?;
         let retired = self.inner.replicas.retire(vm, id).await;

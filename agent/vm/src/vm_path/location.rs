@@ -42,7 +42,7 @@ pub(crate) struct Location {
     config: StorageConfig,
     state: Mutex<ProbeState>,
     is_protecting: AtomicBool,
-    exposure: Mutex<Option<Note>>,
+    access_warning: Mutex<Option<Note>>,
 }
 
 #[derive(Debug, Default)]
@@ -79,7 +79,7 @@ impl Location {
             config,
             state: Mutex::default(),
             is_protecting: AtomicBool::new(false),
-            exposure: Mutex::default(),
+            access_warning: Mutex::default(),
         })
     }
 
@@ -89,15 +89,15 @@ impl Location {
             return;
         }
         drop(spawn_blocking(move || {
-            let exposure = protect_all(&self.config.path, &readers);
-            *self.exposure.lock() = exposure;
+            let access_warning = protect_all(&self.config.path, &readers);
+            *self.access_warning.lock() = access_warning;
             self.is_protecting.store(false, Ordering::SeqCst);
         }));
     }
 
     /// Returns a note if the last pass could not protect a VM's directory.
-    pub(crate) fn exposure(&self) -> Option<Note> {
-        self.exposure.lock().clone()
+    pub(crate) fn access_warning(&self) -> Option<Note> {
+        self.access_warning.lock().clone()
     }
 
     /// Returns the result of the last probe, or an error report if the current probe is stuck.

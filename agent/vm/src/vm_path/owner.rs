@@ -35,7 +35,7 @@ struct Owner {
 
 /// An exclusive lock on `vm_service.path`, released on drop.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub(crate) struct PathLock {
     _file: File,
 }
 
@@ -44,7 +44,7 @@ fn lock_file(path: &Path) -> PathBuf {
     path.join(PRIVATE_FOLDER).join("lock")
 }
 
-impl Claim {
+impl PathLock {
     /// Claims `path` for `node`. Fails if another service holds the lock, or if the path belongs to another host.
     pub(crate) fn acquire(path: &Path, node: &NodeName) -> Result<Self, Refusal> {
         let name = lock_file(path);
@@ -106,15 +106,15 @@ pub(crate) fn find_hidden_service(path: &Path) -> Option<i32> {
     let visible_lock = fs::metadata(lock_file(path)).ok().as_ref().map(FileId::from);
     let lockers = foreign_writers::find_lockers(&Processes::read().ok()?);
     let mut pids = lockers.into_values().flatten().filter_map(|holder| holder.pid);
-    pids.find(|pid| holds_hidden_claim(*pid, path, visible_lock))
+    pids.find(|pid| holds_hidden_lock(*pid, path, visible_lock))
 }
 
 /// Returns true if process `pid` has claimed `path` with a lock file other than `visible_lock`.
-fn holds_hidden_claim(pid: i32, path: &Path, visible_lock: Option<FileId>) -> bool {
+fn holds_hidden_lock(pid: i32, path: &Path, visible_lock: Option<FileId>) -> bool {
     // In another mount namespace, such as a container's, the same path is a different directory.
     let mount_namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
     let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
-    let is_hidden_claim = |descriptor: fs::DirEntry| {
+    let is_hidden_lock = |descriptor: fs::DirEntry| {
         // Match only the suffix: after an unmount, the link may lack the path of the mount point.
         let is_lock_file = fs::read_link(descriptor.path()).is_ok_and(|name| name.ends_with(lock_file(Path::new(""))));
         is_lock_file
@@ -124,7 +124,7 @@ fn holds_hidden_claim(pid: i32, path: &Path, visible_lock: Option<FileId>) -> bo
                 owner.is_some_and(|owner| i32::try_from(owner.pid) == Ok(pid) && owner.path.as_deref() == Some(path))
             })
     };
-    mount_namespace("self") == mount_namespace(&pid.to_string()) && descriptors.flatten().any(is_hidden_claim)
+    mount_namespace("self") == mount_namespace(&pid.to_string()) && descriptors.flatten().any(is_hidden_lock)
 }
 
 #[cfg(test)]
@@ -136,15 +136,15 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         fs::create_dir(path.path().join(PRIVATE_FOLDER)).unwrap();
         let (p1, p2): (NodeName, NodeName) = ("p1".parse().unwrap(), "p2".parse().unwrap());
-        let held = Claim::acquire(path.path(), &p1).unwrap();
+        let held = PathLock::acquire(path.path(), &p1).unwrap();
         for node in [&p1, &p2] {
-            let refusal = Claim::acquire(path.path(), node).unwrap_err();
+            let refusal = PathLock::acquire(path.path(), node).unwrap_err();
             assert_eq!(refusal.code, "vm_path_taken");
             assert!(refusal.message.contains("host 'p1'") && refusal.message.contains("process"), "{refusal}");
         }
         drop(held);
-        let refusal = Claim::acquire(path.path(), &p2).unwrap_err();
+        let refusal = PathLock::acquire(path.path(), &p2).unwrap_err();
         assert!(refusal.message.contains("'p1'") && refusal.remedy.unwrap().contains("lock"));
-        Claim::acquire(path.path(), &p1).unwrap();
+        PathLock::acquire(path.path(), &p1).unwrap();
     }
 }

@@ -15,7 +15,7 @@ use std::path::Path;
 
 use landfall_proto::display::shell_word;
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use rustix::fs::{Mode, OFlags, XattrFlags, fgetxattr, fsetxattr};
 use rustix::io::Errno;
 
@@ -46,7 +46,7 @@ pub(crate) fn is_vm_folder(name: &str) -> bool {
     name.split_at_checked(UUID_CHARS).is_some_and(|(vm, rest)| {
         let is_suffix = ["", ".import", ".removed"].contains(&rest)
             || rest.starts_with(".branches-")
-            || rest.strip_prefix('-').is_some_and(|id| id.parse::<PromotionId>().is_ok());
+            || rest.strip_prefix('-').is_some_and(|id| id.parse::<FailoverId>().is_ok());
         is_suffix && vm.parse::<VmId>().is_ok()
     })
 }
@@ -230,7 +230,7 @@ mod tests {
     fn only_vm_directories_are_made_private_and_symlinks_are_reported() {
         let root = tempfile::tempdir().unwrap();
         let storage = open_folder(root.path().join("storage"));
-        let home = format!("home-{VM}-{}", PromotionId(1));
+        let home = format!("home-{VM}-{}", FailoverId(1));
         let own = [VM.to_owned(), format!(".{VM}.import"), format!(".{VM}.removed"), format!("{VM}.branches-2"), home];
         let own = own.map(|name| open_folder(storage.join(name)));
         let foreign = ["iso".to_owned(), format!("{VM}.old")].map(|name| open_folder(storage.join(name)));

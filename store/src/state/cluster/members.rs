@@ -202,7 +202,7 @@ impl Cluster {
     }
 
     pub(crate) fn refuse_removing_leader(&self, id: MemberId) -> Result<(), Refusal> {
-        if self.claim.is_none_or(|claim| claim.member != id) {
+        if self.leadership.is_none_or(|leader| leader.member != id) {
             return Ok(());
         }
         let message = format!("{} is the site's current leader", self.node_name(id));

@@ -26,7 +26,7 @@ part! {
         /// The parameters recorded by `cluster init`.
         pub found: Option<Found>,
         /// The current leader's committed claim to leadership.
-        pub claim: Option<Claim>,
+        pub leadership: Option<Leadership>,
         /// The format level in use, which every member has confirmed that it supports.
         pub level: Level = 26,
         /// The members.
@@ -104,7 +104,7 @@ pub(crate) fn check_not_cap_address(
 
 /// A leader's claim to the CAP (the site's client access point).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Claim {
+pub struct Leadership {
     /// The leader.
     pub member: MemberId,
     /// The log position of the claim.
@@ -173,7 +173,7 @@ impl Cluster {
     }
 
     /// Makes `member` the site's leader. The log entry's position becomes the term, which fences older proposals.
-    pub(crate) fn claim_cap(&mut self, entry: Entry, member: MemberId) -> Answer {
+    pub(crate) fn take_leadership(&mut self, entry: Entry, member: MemberId) -> Answer {
         let claimer = self.require_member(member)?;
         if claimer.witness && !planted::is(Bug::WitnessClaims) {
             let message = format!("{} is a witness (it only votes) and cannot be the site's leader", claimer.node);
@@ -182,16 +182,16 @@ impl Cluster {
                 .remedy("choose a host that is not a witness from `landfall node list`"));
         }
         let term = Term(entry.position);
-        let vacant = self.claim.is_none() || planted::is(Bug::AlwaysVacant);
-        self.claim = Some(Claim { member, term, since: entry.wall });
-        Ok(Outcome::Claimed { term, vacant })
+        let vacant = self.leadership.is_none() || planted::is(Bug::AlwaysVacant);
+        self.leadership = Some(Leadership { member, term, since: entry.wall });
+        Ok(Outcome::Leads { term, vacant })
     }
 
     /// Ends the leader's claim. No term is current afterwards, so any late proposal from the old term is rejected.
     pub(crate) fn release_cap(&mut self, member: MemberId) -> Answer {
-        match self.claim {
-            Some(claim) if claim.member == member => {
-                self.claim = None;
+        match self.leadership {
+            Some(leader) if leader.member == member => {
+                self.leadership = None;
                 Ok(Outcome::Done)
             }
             _ => {
@@ -215,7 +215,7 @@ impl Cluster {
 
     /// The current term.
     pub fn term(&self) -> Option<Term> {
-        self.claim.map(|claim| claim.term)
+        self.leadership.map(|leader| leader.term)
     }
 
     /// The member called `node`.
@@ -247,7 +247,7 @@ impl Cluster {
     pub(crate) fn recover(&mut self, now: Position, survivor: MemberId) {
         self.members.remove_where(|id, _| *id != survivor);
         self.members_changed = now;
-        self.claim = None;
+        self.leadership = None;
         // A lost commit may have revoked any of the tickets.
         self.tickets = Table::default();
         self.drained = Table::default();

@@ -5,7 +5,7 @@ mod networks;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use landfall_proto::authority::{CHAIN_MAX, SUCCESSION_CERTIFICATE, Unfit};
+use landfall_proto::authority::{SUCCESSION_CERTIFICATE, SUCCESSIONS_MAX, Unfit};
 use landfall_proto::id::{Fqdn, Position, VmName};
 use landfall_proto::model::{
     Answer, CaLine, CapAddress, MemberList, Outcome, Peer, Protection, RuleServers, SiteRun, Subnet,
@@ -74,7 +74,7 @@ pub(crate) fn rejected_ca_error(cap: &Fqdn, unfit: &Unfit) -> Refusal {
     Refusal::new(Class::Refused, codes::CA_NOT_FOLLOWED, format!("the CA that {cap} presents is not accepted: {unfit}"))
         .field("ca")
         .remedy(format!(
-            "if {cap} was reinitialized, or rotated its CA more than {CHAIN_MAX} times since the last contact, \
+            "if {cap} was reinitialized, or rotated its CA more than {SUCCESSIONS_MAX} times since the last contact, \
              run `landfall peer remove {cap}` and `landfall peer invite` here, then `landfall peer accept CODE` \
              at that site"
         ))
@@ -83,7 +83,7 @@ pub(crate) fn rejected_ca_error(cap: &Fqdn, unfit: &Unfit) -> Refusal {
 pub(crate) fn check_sizes(line: &CaLine) -> Result<(), Refusal> {
     let largest = line.all().chain(line.after.iter().map(|step| step.warrant.as_slice())).map(<[u8]>::len).max();
     match largest {
-        Some(1..=SUCCESSION_CERTIFICATE) if line.after.len() <= CHAIN_MAX => Ok(()),
+        Some(1..=SUCCESSION_CERTIFICATE) if line.after.len() <= SUCCESSIONS_MAX => Ok(()),
         largest => {
             let value = format!("{} certificates, of {} bytes at most", 1 + line.after.len(), largest.unwrap_or(0));
             Err(Refusal::invalid("ca", &value, "a CA chain has 1 to 5 CAs, each a certificate in DER of at most 1 KiB"))
@@ -160,7 +160,7 @@ impl Peers {
 
     /// Returns the CA chain to store when pairing with `peer`. A known peer's chain must still descend from its pinned
     /// CA: a pairing code authorizes the pairing, not a change of CA.
-    fn ca_chain_for_pairing(&self, entry: Entry, own_ca: &CaLine, peer: &Peer) -> Result<CaLine, Refusal> {
+    fn ca_line_for_pairing(&self, entry: Entry, own_ca: &CaLine, peer: &Peer) -> Result<CaLine, Refusal> {
         let (cap, line) = (&peer.list.cap, &peer.line);
         check_sizes(line)?;
         self.check_ca_unused(own_ca, cap, line)?;
@@ -230,7 +230,7 @@ impl Peers {
             )));
         }
         let mut stored =
-            Peer { confirmed_at: entry.wall, line: self.ca_chain_for_pairing(entry, own_ca, peer)?, ..peer.clone() };
+            Peer { confirmed_at: entry.wall, line: self.ca_line_for_pairing(entry, own_ca, peer)?, ..peer.clone() };
         match self.get(cap) {
             Some(existing) if existing.list.position >= peer.list.position => stored.list = existing.list.clone(),
             Some(_) => {}

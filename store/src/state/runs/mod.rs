@@ -7,7 +7,7 @@ mod hooks;
 use std::ops::Deref;
 
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::model::{Goal, Moment, Progress, PromotionId, RunChoices, RunStep, RunVm, SiteRun, StepOutcome};
+use landfall_proto::model::{FailoverId, Goal, Moment, Progress, RunChoices, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
@@ -25,7 +25,7 @@ part! {
         /// The options of the runs that are under way, by their numbers.
         pub(crate) choices: Table<u64, RunChoices> = 145,
         /// The failbacks that may overwrite a VM's disks directly (`--in-place`), by their run tokens.
-        pub in_place: Table<PromotionId, ()> = 140,
+        pub in_place: Table<FailoverId, ()> = 140,
         /// The results of hook scripts, by run number and event.
         steps: Table<(u64, Moment), Vec<StepOutcome>> = 123,
         /// When each VM of a run was asked to shut down, by the number of the run.
@@ -58,8 +58,8 @@ pub fn with_force(run: &SiteRun, mut choices: RunChoices) -> RunChoices {
 }
 
 /// Returns the ID of the planned failover of `vm` in `run`. Both sites derive the same ID.
-pub fn departure_in(run: &SiteRun, vm: VmId) -> PromotionId {
-    PromotionId(run.token.0 ^ vm.0.as_u128())
+pub fn departure_in(run: &SiteRun, vm: VmId) -> FailoverId {
+    FailoverId(run.token.0 ^ vm.0.as_u128())
 }
 
 pub(crate) fn run_error(code: &str, message: String, remedy: &str) -> Refusal {
@@ -161,7 +161,7 @@ impl Runs {
     }
 
     /// Returns this site's half of the run with `peer` that both sites know by the ID `token`.
-    pub fn half(&self, peer: &Fqdn, token: PromotionId) -> Option<(u64, &SiteRun)> {
+    pub fn half(&self, peer: &Fqdn, token: FailoverId) -> Option<(u64, &SiteRun)> {
         self.runs_with(peer).find(|(_, run)| run.token == token)
     }
 

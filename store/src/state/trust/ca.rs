@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use landfall_proto::authority::{CHAIN_MAX, Unfit, ca_fingerprint};
+use landfall_proto::authority::{SUCCESSIONS_MAX, Unfit, ca_fingerprint};
 use landfall_proto::certificate::LEAF_LIFE;
 use landfall_proto::id::{Fingerprint, Fqdn, MemberId, Position};
 use landfall_proto::model::{Answer, Outcome, Succession};
@@ -43,7 +43,7 @@ impl Trust {
         }
         let mut line = line.clone();
         line.after.push(step.clone());
-        if line.after.len() > CHAIN_MAX {
+        if line.after.len() > SUCCESSIONS_MAX {
             line.first = line.after.remove(0).ca;
         }
         (line.rotating, line.changed) = (true, entry.position);

@@ -1,6 +1,6 @@
 //! Rotating a site's CA, and following the rotation of a peer's CA.
 
-use landfall_proto::authority::{Authority, CHAIN_MAX, ca_fingerprint};
+use landfall_proto::authority::{Authority, SUCCESSIONS_MAX, ca_fingerprint};
 use landfall_proto::certificate::LEAF_LIFE;
 use landfall_proto::id::{Fingerprint, MemberId, Position, UnixMillis};
 use landfall_proto::machine::SeededRandom;
@@ -204,14 +204,14 @@ fn peer_accepts_successor_ca_signed_by_pinned_ca() {
 fn peer_catches_up_on_missed_ca_rotations_only_within_chain_limit() {
     let (mut q, cas) = q();
     let mut p = paired(&cas[0]);
-    for pair in cas.windows(2).take(CHAIN_MAX) {
+    for pair in cas.windows(2).take(SUCCESSIONS_MAX) {
         complete_rotation(&mut q, &pair[0], &pair[1]);
     }
     let mut late = p.clone();
     p.ok(follow(&q));
-    assert_eq!(pins(&p), [cas[CHAIN_MAX].fingerprint()]);
-    complete_rotation(&mut q, &cas[CHAIN_MAX], &cas[CHAIN_MAX + 1]);
-    assert_eq!(q.state.trust.ca.line.after.len(), CHAIN_MAX, "older ones are forgotten");
+    assert_eq!(pins(&p), [cas[SUCCESSIONS_MAX].fingerprint()]);
+    complete_rotation(&mut q, &cas[SUCCESSIONS_MAX], &cas[SUCCESSIONS_MAX + 1]);
+    assert_eq!(q.state.trust.ca.line.after.len(), SUCCESSIONS_MAX, "older ones are forgotten");
     let Err(refusal) = late.run(follow(&q)) else { panic!("it follows what it cannot know") };
     assert!(refusal.code == "ca_not_followed" && refusal.remedy.unwrap().contains("peer invite"));
     assert_eq!(pins(&late), [cas[0].fingerprint()]);
@@ -222,18 +222,18 @@ fn peer_catches_up_on_missed_ca_rotations_only_within_chain_limit() {
 fn forged_or_conflicting_successor_ca_of_peer_is_rejected() {
     let (mut q, cas) = q();
     let mut p = paired(&cas[0]);
-    let follow_chain = |first: &Authority, after: Vec<Succession>, rotating, index| {
+    let follow_cascade = |first: &Authority, after: Vec<Succession>, rotating, index| {
         let line = CaLine { first: first.certificate().to_vec(), after, rotating, changed: Position::new(0, index) };
         Command::Follow { cap: cap('q'), line: Box::new(line) }
     };
     let at = Position::new(0, 50);
     let forged = Succession { warrant: step(&cas[2], &cas[1], at).warrant, ca: cas[1].certificate().to_vec() };
-    assert_eq!(p.refused(follow_chain(&cas[0], vec![forged.clone()], true, 60)), "ca_not_followed");
-    assert_eq!(p.refused(follow_chain(&cas[0], vec![forged], false, 60)), "ca_not_followed");
-    assert_eq!(p.refused(follow_chain(&cas[3], vec![], false, 60)), "ca_not_followed", "a CA out of nowhere");
+    assert_eq!(p.refused(follow_cascade(&cas[0], vec![forged.clone()], true, 60)), "ca_not_followed");
+    assert_eq!(p.refused(follow_cascade(&cas[0], vec![forged], false, 60)), "ca_not_followed");
+    assert_eq!(p.refused(follow_cascade(&cas[3], vec![], false, 60)), "ca_not_followed", "a CA out of nowhere");
     let of_r = ca('r', 77);
     assert_eq!(
-        p.refused(follow_chain(&cas[0], vec![step(&cas[0], &of_r, at)], true, 60)),
+        p.refused(follow_cascade(&cas[0], vec![step(&cas[0], &of_r, at)], true, 60)),
         "ca_not_followed",
         "for another CAP"
     );
@@ -241,8 +241,8 @@ fn forged_or_conflicting_successor_ca_of_peer_is_rejected() {
     q.ok(rotate(&cas[0], &cas[1], q.state.applied));
     p.ok(follow(&q));
     // A stolen old key later signs a different successor.
-    assert_eq!(p.refused(follow_chain(&cas[0], vec![step(&cas[0], &cas[4], at)], true, 90)), "ca_not_followed");
-    assert_eq!(p.refused(follow_chain(&cas[0], vec![], false, 90)), "ca_not_followed", "nor is it taken back");
+    assert_eq!(p.refused(follow_cascade(&cas[0], vec![step(&cas[0], &cas[4], at)], true, 90)), "ca_not_followed");
+    assert_eq!(p.refused(follow_cascade(&cas[0], vec![], false, 90)), "ca_not_followed", "nor is it taken back");
     assert_eq!(pins(&p), [cas[0].fingerprint(), cas[1].fingerprint()]);
 }
 

@@ -1,7 +1,7 @@
 //! A VM's phase, and the conditions that safety checks ask about.
 
 use landfall_proto::id::Fqdn;
-use landfall_proto::model::{DepartureState, PromotionState, Side, VmSpec};
+use landfall_proto::model::{DepartureState, FailoverState, Side, VmSpec};
 
 use crate::state::vms::record::VmRecord;
 
@@ -25,7 +25,7 @@ pub enum Phase {
         /// Whether the primary site has not handed the VM over, as in an unplanned failover.
         branch: bool,
         /// The state of the failover.
-        state: PromotionState,
+        state: FailoverState,
     },
     /// The VM runs at the other cluster, and its old disks here are being converted into a replica.
     Returning,
@@ -82,7 +82,7 @@ impl<'a> VmRecord<'a> {
     pub fn may_run(self) -> bool {
         let is_active_primary =
             self.primary().is_some() && !self.is_released() && self.rival().is_none_or(|rival| !rival.yielded);
-        let was_handed_here = self.failover().is_some_and(|promotion| promotion.order.is_some());
+        let was_handed_here = self.failover().is_some_and(|failover| failover.order.is_some());
         (is_active_primary || was_handed_here) && !self.is_right_unknown()
     }
 

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 
 use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, Position, StorageName, UnixMillis, VmId};
 use landfall_proto::model::{
-    Adapter, Addresses, BehindReport, Consent, Departure, Divergence, Exclusions, GuestNetwork, HomeDefinition,
-    KeptPoint, KnownDisk, Label, LaunchImage, LossIfDied, PointName, Primary, Promotion, PromotionId, Proven, Replica,
-    ReportedRestore, Return, Rival, TestRun, UnknownRight, VmPlan,
+    Adapter, Addresses, BehindReport, Consent, Departure, Divergence, Exclusions, Failover, FailoverId, GuestNetwork,
+    HomeDefinition, KeptPoint, KnownDisk, Label, LaunchImage, LossIfDied, PointName, Primary, Proven, Replica,
+    ReportedRestore, Return, Rival, TestFailover, UnknownRight, VmPlan,
 };
 
 use crate::state::cluster::Entry;
@@ -19,9 +19,9 @@ use crate::state::site::Site;
 use crate::state::table::Table;
 use crate::state::vms::facts::{FromRow, Lifetime, VmTable, facts};
 use crate::state::vms::values::{
-    CancelledPoints, ChangeHistory, Debt, EndedRun, Extension, FailedOver, Farewell, Fork, FormerOptions, Imported,
-    Inbound, LastImages, Origin, Outbound, PendingRewind, PlannedRestart, Rebuild, Running, SavedSendOptions, Stay,
-    StorageMove, TimedPause, VolumeBar,
+    CancelledPoints, ChangeHistory, DisableNotice, EndedInstance, Extension, FailedOver, Fork, FormerOptions, Imported,
+    Inbound, Instance, LastImages, Origin, Outbound, PendingRewind, PendingStart, PlannedRestart, Rebuild,
+    SavedSendOptions, Stay, StorageMove, TimedPause, VolumeBar,
 };
 
 facts! {
@@ -33,9 +33,9 @@ facts! {
         /// The home site and old copies of each VM whose replication record does not imply them.
         Pruned: origins: Table<VmId, Origin> = 113 => origin: Option<&'a Origin>;
         /// The failover from which each VM's primary descends. Absent if the VM was never failed over.
-        Direction: lineages: Table<VmId, PromotionId> = 16 => lineage: Option<PromotionId>;
+        Direction: lineages: Table<VmId, FailoverId> = 16 => lineage: Option<FailoverId>;
         /// Failovers from a possibly compromised site, in addition to those recorded in `runs`.
-        Resolved: recovered: Table<VmId, PromotionId> = 111 => recovered_by: Option<&'a PromotionId>;
+        Resolved: recovered: Table<VmId, FailoverId> = 111 => recovered_by: Option<&'a FailoverId>;
         /// The boot plan of each replicated VM, stored at both sites.
         Replication: plans: Table<VmId, VmPlan> = 102 => plan: Option<&'a VmPlan>;
         /// When each VM last booted in a drill.
@@ -70,7 +70,7 @@ facts! {
         /// VMs exempt from the protection rule because an operator disabled their replication.
         Resolved: exempt: Table<VmId, ()> = 101 => is_exempt: bool;
         /// Pending notices to replica sites that a VM's replication was disabled.
-        OtherSite: disable_notices: Table<(VmId, Fqdn), Farewell> = 24;
+        OtherSite: disable_notices: Table<(VmId, Fqdn), DisableNotice> = 24;
     }
 
     replica {
@@ -94,37 +94,37 @@ facts! {
 
     operation {
         /// Test failovers.
-        Resolved: tests: Table<VmId, TestRun> = 11 => test: Option<&'a TestRun>;
+        Resolved: tests: Table<VmId, TestFailover> = 11 => test: Option<&'a TestFailover>;
         /// Planned failovers away from this cluster.
         Resolved: departures: Table<VmId, Departure> = 12 => departure: Option<&'a Departure>;
         /// The latest planned failover of each VM that was begun with `--overcommit`.
-        Replication: overcommitted: Table<VmId, PromotionId> = 136 => overcommitted: Option<&'a PromotionId>;
+        Replication: overcommitted: Table<VmId, FailoverId> = 136 => overcommitted: Option<&'a FailoverId>;
         /// The position of the last handover accepted or declined here, by VM and primary cluster.
         Pruned: hand_off_floors: Table<(VmId, Fqdn), Position> = 13;
         /// Replicas that are failed over.
-        Failover: failovers: Table<VmId, Promotion> = 10 => failover: Option<&'a Promotion>;
+        Failover: failovers: Table<VmId, Failover> = 10 => failover: Option<&'a Failover>;
         /// For failovers begun while the primary site was unreachable: the data lost if that site had really failed.
         Failover: losses_if_died: Table<VmId, LossIfDied> = 29 => loss_if_died: Option<&'a LossIfDied>;
         /// The current run of each failed-over VM that was restarted.
-        Failover: restarts: Table<VmId, Running> = 132 => restart: Option<&'a Running>;
+        Failover: restarts: Table<VmId, Instance> = 132 => restart: Option<&'a Instance>;
         /// Planned moves of failed-over VMs to another host.
         Failover: planned_restarts: Table<VmId, PlannedRestart> = 133 => last_planned_restart: Option<&'a PlannedRestart>;
         /// The replication records of failed-over VMs.
         Outage: failed_over: Table<VmId, FailedOver> = 134 => failed_over: Option<&'a FailedOver>;
         /// Failed-over VMs whose old copy a failback has overwritten, with the branch that preserves that copy.
-        Outage: overwritten: Table<VmId, PromotionId> = 138 => overwritten_as: Option<&'a PromotionId>;
+        Outage: overwritten: Table<VmId, FailoverId> = 138 => overwritten_as: Option<&'a FailoverId>;
         /// Failed-over VMs that their home site has also started, with the local run's ID and the takeover time.
-        Outage: taken_over: Table<VmId, (PromotionId, UnixMillis)> = 143 => taken_over: Option<&'a (PromotionId, UnixMillis)>;
+        Outage: taken_over: Table<VmId, (FailoverId, UnixMillis)> = 143 => taken_over: Option<&'a (FailoverId, UnixMillis)>;
         /// Instances of failed-over VMs that their hosts still have to stop.
-        Resolved: ended_runs: Table<(VmId, NodeName), EndedRun> = 135;
+        Resolved: ended_instances: Table<(VmId, NodeName), EndedInstance> = 135;
         /// VMs that Landfall has shut down and must start again.
-        Resolved: pending_starts: Table<VmId, Debt> = 127 => pending_start: Option<&'a Debt>;
+        Resolved: pending_starts: Table<VmId, PendingStart> = 127 => pending_start: Option<&'a PendingStart>;
         /// Former primaries whose old disks are being converted into a replica.
         Direction: returns: Table<VmId, Return> = 17 => returning: Option<&'a Return>;
         /// Split brains: versions of this cluster's VMs that another cluster is running.
         Direction: rivals: Table<VmId, Rival> = 18 => rival: Option<&'a Rival>;
         /// For each primary, the rival branches that the other cluster recently dropped, newest last.
-        Direction: dropped: Table<VmId, Vec<PromotionId>> = 19 => dropped_branches: Option<&'a Vec<PromotionId>>;
+        Direction: dropped: Table<VmId, Vec<FailoverId>> = 19 => dropped_branches: Option<&'a Vec<FailoverId>>;
         /// What is known about the versions that unplanned failovers have left behind, here or at the other site.
         Direction: diverged: Table<VmId, Divergence> = 150 => last_divergence: Option<&'a Divergence>;
         /// The VMs that this site, their home, has started during a failback, and when.
@@ -138,7 +138,7 @@ facts! {
         /// The consents that operators have given for each VM's return to this site, its home.
         Replication: consents: Table<VmId, BTreeSet<Consent>> = 144 => consents: Option<&'a BTreeSet<Consent>>;
         /// Failbacks that read a VM's disks directly: the run's token and the replica's newest point number.
-        Replication: served_disks: Table<VmId, (PromotionId, u64)> = 147 => served_disks: Option<&'a (PromotionId, u64)>;
+        Replication: served_disks: Table<VmId, (FailoverId, u64)> = 147 => served_disks: Option<&'a (FailoverId, u64)>;
         /// VMs that are being rewound to an older point, until they are primaries again.
         Replication: rewinds: Table<VmId, PendingRewind> = 112 => pending_rewind: Option<&'a PendingRewind>;
         /// VMs whose images are half written by a restore or failback, even if its run has ended.

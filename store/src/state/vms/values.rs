@@ -1,15 +1,15 @@
 //! The values of the facts that only the committed state defines. Those that hosts exchange are in `landfall_proto`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_proto::Refusal;
-use landfall_proto::extension::{Chain, FailoverReport, OutageMark};
+use landfall_proto::extension::{Cascade, FailoverReport, OutageMark};
 use landfall_proto::id::{
-    ClusterName, DiskTarget, Epoch, Fingerprint, Fqdn, MemberId, Position, StorageName, UnixMillis, VmName,
+    ClusterName, DiskTarget, Epoch, Fingerprint, Fqdn, MemberId, Position, StorageName, UnixMillis, VmId, VmName,
 };
 use landfall_proto::level::Since;
 use landfall_proto::model::{
-    Bandwidth, Boot, Frequency, HomeContent, LaunchImage, OldCopy, PointName, Primary, PromotionId, Rewind, Rival,
+    Bandwidth, Boot, FailoverId, Frequency, HomeContent, LaunchImage, OldCopy, PointName, Primary, Rewind, Rival,
 };
 use landfall_proto::replica_record::{MappingRule, Resumption};
 use landfall_proto::unusual_change::{ChangeHold, DataLoss, UnusualChange};
@@ -21,7 +21,7 @@ pub struct SavedSendOptions {
     pub(crate) limit: Option<Bandwidth>,
     pub(crate) excluded: Vec<DiskTarget>,
     /// The failover that brought the VM home, and the excluded disks that it reattached.
-    pub(crate) regained: Since<5, Option<(PromotionId, Vec<DiskTarget>)>>,
+    pub(crate) regained: Since<5, Option<(FailoverId, Vec<DiskTarget>)>>,
 }
 
 /// Where a VM has come from, and what it has left behind.
@@ -32,13 +32,13 @@ pub struct Origin {
     pub(crate) home_ca: Option<Fingerprint>,
     pub(crate) old_copies: Vec<OldCopy>,
     /// A failover and the site that it will replicate to, overriding the site that the VM came from.
-    pub(crate) destination: Option<(PromotionId, Fqdn)>,
+    pub(crate) destination: Option<(FailoverId, Fqdn)>,
     /// The previous replica site. Its replica remains until the VM leaves or its replication is disabled.
     pub(crate) spare: Option<Fqdn>,
     /// The lineage of a VM whose replication is disabled here.
-    pub(crate) lineage: Since<6, Option<PromotionId>>,
+    pub(crate) lineage: Since<6, Option<FailoverId>>,
     /// The failover by which the VM left this site, its home.
-    pub(crate) left_by: Since<6, Option<PromotionId>>,
+    pub(crate) left_by: Since<6, Option<FailoverId>>,
 }
 
 /// The options of a replication that has ended.
@@ -56,7 +56,7 @@ pub struct FormerOptions {
 
 /// A pending notice that a VM's replication was disabled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Farewell {
+pub struct DisableNotice {
     /// The VM's name, for information only.
     pub name: VmName,
     /// The log position of the disable command, which identifies this notice.
@@ -75,22 +75,22 @@ pub struct TimedPause {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extension {
     /// The three sites.
-    pub chain: Chain,
-    /// When `chain` last changed here.
+    pub cascade: Cascade,
+    /// When `cascade` last changed here.
     pub since: UnixMillis,
     /// At Home: the failovers at those replica sites that are not the destination. They block starts, but replication
     /// continues.
     pub bars: Vec<Rival>,
     /// The failovers that have lost a choice at Home, or whose mark a choice or a failback has cleared at Far.
-    pub(crate) overruled: Vec<PromotionId>,
+    pub(crate) overruled: Vec<FailoverId>,
     /// At Home: the last departures and rivals.
-    pub(crate) known: Vec<PromotionId>,
+    pub(crate) known: Vec<FailoverId>,
     /// At Home: whether an unfinished failback came from a site that is no longer the destination.
     pub(crate) has_foreign_rounds: bool,
     /// At Home: the failback that has found the disks overwritten by one from the other replica site.
-    pub(crate) overwritten_before: Option<PromotionId>,
+    pub(crate) overwritten_before: Option<FailoverId>,
     /// At Near: the failovers with which it may have marked Far.
-    pub(crate) marked: Vec<PromotionId>,
+    pub(crate) marked: Vec<FailoverId>,
     /// At Near: the last points that it began to forward, as long as its newest point descends from them.
     pub(crate) forwarded: Vec<PointName>,
     /// At Near: how often the replica has returned to older data.
@@ -102,7 +102,7 @@ pub struct Extension {
     /// At Near or Far: the failover that has lost to the other replica site, until Home has made a choice too.
     pub yielded: Option<FailoverReport>,
     /// At Near or Far: the failover that Home has chosen, and the position of its log at that time.
-    pub(crate) fence: Option<(PromotionId, Position)>,
+    pub(crate) fence: Option<(FailoverId, Position)>,
 }
 
 /// The latest rebuild of a replica.
@@ -154,9 +154,9 @@ pub struct Imported {
 /// A pending start of a VM that Landfall has shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Debt {
+pub struct PendingStart {
     /// The operation that shut the VM down.
-    pub by: PromotionId,
+    pub by: FailoverId,
     /// The host that requested the shutdown.
     pub host: MemberId,
     /// When the shutdown was requested.
@@ -179,9 +179,9 @@ pub struct FailedOver {
 /// One run of a failed-over VM: its overlay images on one host, based on one recovery point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Running {
+pub struct Instance {
     /// The ID of the run. The first run uses the failover's ID.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// The point that backs the images, or `None` until the host has reported its newest point.
     pub point: Option<PointName>,
     /// The previous host, if it handed the VM over with all of its writes.
@@ -195,7 +195,7 @@ pub struct Running {
 #[non_exhaustive]
 pub struct PlannedRestart {
     /// The ID of the run on the target host.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// The target host.
     pub to: MemberId,
 }
@@ -203,7 +203,7 @@ pub struct PlannedRestart {
 /// Why a run has ended on its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum RunEnd {
+pub enum InstanceEnd {
     /// The host handed the VM over with all of its writes.
     HandedOver,
     /// An operator declared the run lost.
@@ -215,11 +215,11 @@ pub enum RunEnd {
 /// An instance of a failed-over VM that its host must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct EndedRun {
+pub struct EndedInstance {
     /// The ID of the run.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// Why the run ended.
-    pub end: RunEnd,
+    pub end: InstanceEnd,
     pub(crate) since: UnixMillis,
 }
 
@@ -240,9 +240,9 @@ pub enum InboundStage {
 #[non_exhaustive]
 pub struct Inbound {
     /// The ID of the host's local record of the disks. It does not change when the failback is retried.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// The token (the ID that both sites share) of the latest site run that used the disks.
-    pub token: PromotionId,
+    pub token: FailoverId,
     /// The host that writes the disks.
     pub host: MemberId,
     /// The current content of the disks.
@@ -256,9 +256,9 @@ pub struct Inbound {
 #[non_exhaustive]
 pub struct Outbound {
     /// The token (the ID that both sites share) of the site run that performs the failback.
-    pub token: PromotionId,
+    pub token: FailoverId,
     /// The VM instance being failed back. Another instance may have writes that the last point lacks.
-    pub(crate) run: PromotionId,
+    pub(crate) run: FailoverId,
     /// The point that the home site is fetching, which must not be pruned.
     pub point: Option<PointName>,
     /// Whether `point` is final: the VM is off and blocked from starting, and the point has all of its writes.
@@ -269,7 +269,7 @@ pub struct Outbound {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastImages {
     /// The branch that contains the images.
-    pub branch: PromotionId,
+    pub branch: FailoverId,
     /// The host that stores the branch.
     pub host: MemberId,
     /// The recovery point on which the images are based.
@@ -279,7 +279,7 @@ pub struct LastImages {
     /// When the VM left.
     pub at: UnixMillis,
     /// The failover that starts from the images, if any.
-    pub resumed_by: Option<PromotionId>,
+    pub resumed_by: Option<FailoverId>,
 }
 
 /// The state of a rewind in progress.
@@ -289,7 +289,7 @@ pub struct PendingRewind {
     pub(crate) next: Option<Rewind>,
     /// The failover ID (lineage) under which the other site stores the VM's replica. Set if the VM was a primary here,
     /// or was becoming one. This site keeps the right to run the VM, and the other site sees only changed data.
-    pub(crate) under: Option<PromotionId>,
+    pub(crate) under: Option<FailoverId>,
 }
 
 /// A start block on the old volumes of one VM.
@@ -299,7 +299,7 @@ pub struct VolumeBar {
     /// The host that writes the volumes.
     pub by: MemberId,
     /// The failover by which the VM left the volumes, or the token of its restore.
-    pub left_by: PromotionId,
+    pub left_by: FailoverId,
     /// The blocked volumes.
     pub volumes: Vec<LaunchImage>,
     /// The responses of the other hosts: `None` if the host has blocked the volumes, or else its error.
@@ -342,7 +342,7 @@ pub struct Fork {
     /// The new number of the point.
     pub number: u64,
     /// The instance of the failed-over VM whose points follow the fork, or `None` if the primary's points do.
-    pub run: Option<PromotionId>,
+    pub run: Option<FailoverId>,
     /// The point number of the first fork since the primary last sent a change set.
     pub first: u64,
     /// When the fork was committed.
@@ -356,4 +356,15 @@ pub struct CancelledPoints {
     /// The exclusive end of the range.
     pub(crate) end: u64,
     pub(crate) at: UnixMillis,
+}
+
+/// The node from which the cluster is recovered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Survivor {
+    /// The node's member ID.
+    pub member: MemberId,
+    /// The VMs for which the node has a complete recovery point.
+    pub points: BTreeSet<VmId>,
+    /// The node's current time.
+    pub at: UnixMillis,
 }

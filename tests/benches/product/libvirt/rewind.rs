@@ -36,9 +36,10 @@ pub fn of_a_cycle() -> Vec<Row> {
             sample.time(sites.change(machine, || drop(scatter(machine, GIB, turn))).1.took);
         }
     }
-    let [trail, points, bare] = vms.map(|(_, _, sample)| sample.p50());
-    let row =
-        |floor| Row::figure(&format!("1,000 scattered 4 KiB with a trail: p50 (floor: {floor})"), Unit::Micros, trail);
+    let [journal, points, bare] = vms.map(|(_, _, sample)| sample.p50());
+    let row = |floor| {
+        Row::figure(&format!("1,000 scattered 4 KiB with a trail: p50 (floor: {floor})"), Unit::Micros, journal)
+    };
     vec![row("with older points").over(points).aim(Aim::TimesFloor(1.05)), row("without them").over(bare)]
 }
 
@@ -68,24 +69,24 @@ pub fn of_an_hour() -> Vec<Row> {
     [test].into_iter().chain([24, 240].into_iter().flat_map(|hours| listed(r1, hours * HOUR))).collect()
 }
 
-/// Lists a journal of `ticks` rewind points. Real records are repeated, since creating that many would take ten days.
-fn listed(holder: &Node, ticks: u64) -> [Row; 2] {
+/// Lists a journal with this many `points`. Real records are repeated, since creating that many would take ten days.
+fn listed(host: &Node, points: u64) -> [Row; 2] {
     const RECORD_BYTES: usize = 96;
-    let shown = holder.cli(["vm", "show", VM]);
-    let folder = holder.storage_path().join(shown["uuid"].as_str().expect("a UUID"));
+    let shown = host.cli(["vm", "show", VM]);
+    let folder = host.storage_path().join(shown["uuid"].as_str().expect("a UUID"));
     let file = folder.join(format!("{:020}.ticks", 1));
-    let records = fs::read(&file).expect("a leg").into_iter().cycle().take(ticks as usize * RECORD_BYTES);
+    let records = fs::read(&file).expect("a leg").into_iter().cycle().take(points as usize * RECORD_BYTES);
     fs::write(file, Vec::from_iter(records)).expect("a folder of the bench");
     let mut times = Sample::default();
     for _ in 0..TURNS {
         let begun = Instant::now();
-        assert_eq!(holder.cli(["point", "list", VM, "--from", "1d"])["ticks"], ticks);
+        assert_eq!(host.cli(["point", "list", VM, "--from", "1d"])["ticks"], points);
         times.time(begun.elapsed());
     }
-    let memory = mib(holder.agent_id().expect("an agent"), "Rss:");
+    let memory = mib(host.agent_id().expect("an agent"), "Rss:");
     [
-        Row::figure(&format!("{ticks} ticks: `point list --from`, p50"), Unit::Micros, times.p50())
+        Row::figure(&format!("{points} ticks: `point list --from`, p50"), Unit::Micros, times.p50())
             .aim(Aim::Value(1e6)),
-        Row::figure(&format!("{ticks} ticks: RSS of the holder's agent"), Unit::Mib, memory),
+        Row::figure(&format!("{points} ticks: RSS of the holder's agent"), Unit::Mib, memory),
     ]
 }

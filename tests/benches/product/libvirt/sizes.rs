@@ -79,7 +79,7 @@ fn there_and_back(bytes: u64, zeroes: &Path) -> Option<[f64; 6]> {
     });
 
     let enable = sites.first_copy(VM).0.time;
-    let room = allocated_mib(&[r1.storage_path(), p1.data_dir().join(SENDERS)]);
+    let space = allocated_mib(&[r1.storage_path(), p1.data_dir().join(SENDERS)]);
     let test = sites.cost(|| wait_for(r1, &["failover", "test", VM])).time;
     wait_for(r1, &["failover", "test", VM, "--stop"]);
     let failover = fail_over_to_a_new_point(&sites, &machine);
@@ -99,8 +99,8 @@ fn there_and_back(bytes: u64, zeroes: &Path) -> Option<[f64; 6]> {
         as_soon_as(LONG, "the first point at home", || p1.cli(["vm", "show", VM])["phase"] == "receiving");
         reverse = accepted.elapsed();
     });
-    let room_back = allocated_mib(&[p1.storage_path(), r1.data_dir().join(SENDERS)]);
-    Some([micros(enable), room, micros(test), micros(failover), micros(reverse), room_back])
+    let space_back = allocated_mib(&[p1.storage_path(), r1.data_dir().join(SENDERS)]);
+    Some([micros(enable), space, micros(test), micros(failover), micros(reverse), space_back])
 }
 
 /// A real failover meets a point that nothing has read back yet.

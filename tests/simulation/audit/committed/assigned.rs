@@ -38,7 +38,7 @@ impl Assigned {
         if epoch < old.epoch {
             return Some(format!("{vm} went from epoch {} back to {epoch}", old.epoch));
         }
-        (!may_follow(old, new, next)).then(|| format!("member {} holds {vm} without what was acknowledged", new.holder))
+        (!may_follow(old, new, next)).then(|| format!("member {} holds {vm} without what was acknowledged", new.host))
     }
 
     fn sent(&mut self, old: Option<&Primary>, new: &Primary) -> Option<String> {
@@ -57,9 +57,9 @@ impl Assigned {
 /// Whether the host of `new` may take over the replica. If entries were skipped, only the current in-sync set can be
 /// checked.
 fn may_follow(old: &Replica, new: &Replica, next: bool) -> bool {
-    let moved = old.acknowledged && new.acknowledged && old.holder != new.holder;
+    let moved = old.acknowledged && new.acknowledged && old.host != new.host;
     let had = if next { &old.in_sync } else { &new.in_sync };
-    !moved || had.contains(&new.holder) || old.seeding == Some(new.holder)
+    !moved || had.contains(&new.host) || old.seeding == Some(new.host)
 }
 
 #[test]
@@ -68,9 +68,9 @@ fn checker_detects_replica_assigned_to_two_hosts_an_unsynced_host_or_an_older_ge
     let length = u32::from_be_bytes(*golden.first_chunk().unwrap()) as usize;
     let mut old: Replica = landfall_proto::codec::decode(&golden[4..4 + length]).unwrap();
     let [one, two, three] = [1, 2, 3].map(MemberId::from_number);
-    (old.holder, old.in_sync, old.seeding, old.acknowledged) = (one, [one, two].into(), None, true);
+    (old.host, old.in_sync, old.seeding, old.acknowledged) = (one, [one, two].into(), None, true);
     old.epoch = Epoch::from_number(5);
-    let at = |holder, epoch| Replica { holder, epoch: Epoch::from_number(epoch), ..old.clone() };
+    let at = |host, epoch| Replica { host, epoch: Epoch::from_number(epoch), ..old.clone() };
     let mut seen = Assigned::default();
     assert_eq!(seen.received(None, &old, true), None);
     assert_eq!(seen.received(Some(&old), &at(two, 6), true), None);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_proto::model::{DepartureState, PromotionState};
+use landfall_proto::model::{DepartureState, FailoverState};
 use landfall_store::state::Phase;
 use tokio::time::sleep;
 
@@ -49,7 +49,7 @@ impl History {
         let record = state.vm(self.id(DB));
         Some(match record.phase() {
             Phase::FailedOver { branch: false, .. } => "moved",
-            Phase::FailedOver { state: PromotionState::Running, .. } => "failed_over",
+            Phase::FailedOver { state: FailoverState::Running, .. } => "failed_over",
             Phase::FailedOver { .. } => "completed",
             Phase::Sending => "sending",
             Phase::Receiving if record.replica()?.acknowledged => "receiving",

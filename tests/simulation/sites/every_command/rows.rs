@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use landfall_kit::ledger::Disks;
-use landfall_proto::model::PromotionState;
+use landfall_proto::model::FailoverState;
 use landfall_vm::service::VmRole;
 
 use super::DB;
@@ -81,8 +81,8 @@ impl History {
 
     /// Whether `site` sends the database to the other one. A reversal does so before it makes that site the primary.
     fn sends_db(&self, site: usize) -> bool {
-        let promotion = self.world.state(site).and_then(|state| Some(state.vm(self.id(DB)).failover()?.state));
-        self.situation(site) == Some("sending") || promotion == Some(PromotionState::Reversing)
+        let failover = self.world.state(site).and_then(|state| Some(state.vm(self.id(DB)).failover()?.state));
+        self.situation(site) == Some("sending") || failover == Some(FailoverState::Reversing)
     }
 
     /// Returns the database's recovery points at the replica site.

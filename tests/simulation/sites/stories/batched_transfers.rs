@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_replica::image::room::STATE_BYTES;
+use landfall_replica::image::space::STATE_BYTES;
 
 use super::super::invariants::points_in;
 use super::super::world::cap;
@@ -108,8 +108,8 @@ async fn has_moved_in_initial_replication(history: &mut History, after_a_part: b
     }
     let placed = replica(history);
     assert!(!placed.acknowledged);
-    let holder = history.world.state(1).unwrap().cluster.members.get(&placed.holder).unwrap().node.to_string();
-    history.world.sever(0, history.world.nodes.iter().position(|node| node.name == holder).unwrap());
+    let host = history.world.state(1).unwrap().cluster.members.get(&placed.host).unwrap().node.to_string();
+    history.world.sever(0, history.world.nodes.iter().position(|node| node.name == host).unwrap());
     history.pass(4 * A_WHILE).await;
     history.world.rewire();
     history.world.net.widen_all();

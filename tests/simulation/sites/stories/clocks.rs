@@ -139,7 +139,7 @@ fn leader_with_a_wrong_clock_expires_nothing() {
         run_history(sites(seed, UNSHARED), async |history| {
             let mut retained = history.retain_points().await;
             let state = history.world.state(AWAY).unwrap();
-            let leader = &state.cluster.members.get(&state.cluster.claim.unwrap().member).unwrap().node;
+            let leader = &state.cluster.members.get(&state.cluster.leadership.unwrap().member).unwrap().node;
             let is_follower = |host: &usize| history.world.nodes[*host].name != leader.as_str();
             let host = history.world.hosts_of(AWAY).into_iter().rfind(is_follower).unwrap();
             history.reboot_with_clock_error(host, 48 * HOUR_MS).await;

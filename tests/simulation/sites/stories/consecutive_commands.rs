@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_replica::folder::run::tests_in;
+use landfall_replica::folder::instance::tests_in;
 use tokio::time::sleep;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_replica::image::ImageFormat;
 use serde_json::json;
 
@@ -13,7 +13,7 @@ use crate::sites::{History, run_history};
 
 impl History {
     /// Simulates an interrupted failback of the database on Home's host. Returns the half-written image and its record.
-    fn leave_half_written_image(&self, left_by: PromotionId) -> (PathBuf, PathBuf) {
+    fn leave_half_written_image(&self, left_by: FailoverId) -> (PathBuf, PathBuf) {
         let db = self.id(DB);
         let image = self.hypervisors().hosts[0].images.join("old.raw");
         let folder = self.hypervisors().hosts[0].storage().join(db.to_string());
@@ -41,7 +41,7 @@ fn vm_start_from_half_written_image_stays_blocked_while_the_image_in_use_check_f
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             // The VM is back at home on other images, so no failback will complete this one.
             history.hypervisors().hosts[0].fails_file_searches = true;
-            let (image, _) = history.leave_half_written_image(PromotionId(1));
+            let (image, _) = history.leave_half_written_image(FailoverId(1));
             history.pass(A_WHILE / 2).await;
             assert!(history.is_image_blocked(), "a VM could start from the half-written image");
 
@@ -57,7 +57,7 @@ fn vm_start_from_half_written_image_stays_blocked_while_the_image_in_use_check_f
 fn half_written_image_is_renamed_without_overwriting_an_earlier_one() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
-            let (image, _) = history.leave_half_written_image(PromotionId(1));
+            let (image, _) = history.leave_half_written_image(FailoverId(1));
             let earlier = image.with_extension("raw.half-written");
             fs::write(&earlier, "earlier").unwrap();
             assert!(history.wait_until(4 * A_WHILE, |history| !history.is_image_blocked()).await);

@@ -1,7 +1,7 @@
 //! A failed start is rolled back, a move can be cancelled, and a copy on a host that was declared lost never runs
 //! again.
 
-use landfall_replica::image::room::STATE_BYTES;
+use landfall_replica::image::space::STATE_BYTES;
 use landfall_vm::service::VmRole;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
@@ -41,7 +41,7 @@ impl History {
     fn second_copy_of_db(&self) -> String {
         let state = self.world.state(1).unwrap();
         let replica = state.vm(self.id(DB)).replica().unwrap();
-        let second = replica.in_sync.iter().find(|host| **host != replica.holder).unwrap();
+        let second = replica.in_sync.iter().find(|host| **host != replica.host).unwrap();
         state.cluster.members.get(second).unwrap().node.to_string()
     }
 }

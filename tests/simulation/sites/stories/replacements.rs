@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 
 use super::{A_WHILE, DB, ONE_HOST, run_scenario};
 use crate::sites::world::cap;
@@ -49,7 +49,7 @@ fn both_sites_warn_when_vm_is_recreated_with_a_new_uuid() {
 }
 
 /// Creates the branch `id` in `folder`, and returns the path of its image.
-fn plant_branch(folder: &Path, id: PromotionId) -> PathBuf {
+fn plant_branch(folder: &Path, id: FailoverId) -> PathBuf {
     let images = folder.join(format!("branch-{id}/images"));
     fs::create_dir_all(&images).unwrap();
     fs::write(images.join("vda.raw"), [1; 4096]).unwrap();
@@ -69,7 +69,7 @@ fn removing_an_unreplicated_vms_storage_deletes_all_its_images_unless_one_may_be
             }
             let storage = history.hypervisors().hosts[1].storage();
             let [own, replaced] = [db.to_string(), format!("{db}.branches-1")].map(|name| storage.join(name));
-            let [first, second, third] = [1, 2, 3].map(PromotionId);
+            let [first, second, third] = [1, 2, 3].map(FailoverId);
             plant_branch(&own, first);
             let image = plant_branch(&replaced, second);
             let single = plant_branch(&replaced, third);
@@ -119,7 +119,7 @@ fn vm_cannot_start_from_an_image_that_storage_remove_has_found_unused() {
             history.hypervisors().undefine(1, clone).unwrap();
             let folder = history.hypervisors().hosts[1].storage().join(db.to_string());
             let disk = definition.disks["vda"].clone();
-            let image = plant_branch(&folder, PromotionId(1)).with_file_name(disk.file_name().unwrap());
+            let image = plant_branch(&folder, FailoverId(1)).with_file_name(disk.file_name().unwrap());
             fs::copy(&disk, &image).unwrap();
             definition.disks.insert("vda".to_owned(), image);
 

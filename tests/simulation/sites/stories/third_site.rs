@@ -1,6 +1,6 @@
 //! Failovers, choices and failbacks of VMs that Near forwards to Far.
 
-use landfall_proto::extension::ChainState;
+use landfall_proto::extension::CascadeState;
 use landfall_proto::id::Root;
 use landfall_replica::folder::PointEntry;
 use landfall_store::state::Extension;
@@ -34,8 +34,8 @@ impl History {
     /// Returns the database's points at `site`, and the folder that has them.
     pub(super) fn db_points_at(&self, site: usize) -> (std::path::PathBuf, Vec<PointEntry>) {
         let state = self.world.state(site).unwrap();
-        let holder = &state.cluster.members.get(&state.vm(self.id(DB)).replica().unwrap().holder).unwrap().node;
-        let host = self.world.nodes.iter().position(|node| node.name == holder.as_str()).unwrap();
+        let replica_host = &state.cluster.members.get(&state.vm(self.id(DB)).replica().unwrap().host).unwrap().node;
+        let host = self.world.nodes.iter().position(|node| node.name == replica_host.as_str()).unwrap();
         let folder = self.hypervisors().hosts[host].storage().join(self.id(DB).to_string());
         (folder.clone(), points_in(&folder))
     }
@@ -125,7 +125,7 @@ impl History {
         self.expect(HOME, &format!("site protect --to {} --move --extend-to {} --yes", cap(NEAR), cap(FAR)), 0).await;
         self.expect_current_at(NEAR).await;
         self.expect_current_at(FAR).await;
-        assert_eq!(self.row_at(FAR).chain.state, ChainState::Active);
+        assert_eq!(self.row_at(FAR).cascade.state, CascadeState::Active);
         self.check_no_write_lost();
     }
 }
@@ -273,7 +273,7 @@ fn near_takes_over_the_replica_at_far_when_home_is_gone() {
             history.expect(NEAR, &format!("site protect --to {} --yes --wait", cap(FAR)), 0).await;
             history.expect_current_at(FAR).await;
             assert_eq!(history.world.state(FAR).unwrap().vm(history.id(DB)).peer().unwrap().to_string(), cap(NEAR));
-            assert_eq!(history.row_at(FAR).chain.state, ChainState::Off);
+            assert_eq!(history.row_at(FAR).cascade.state, CascadeState::Off);
             assert!(history.db_points_at(FAR).1.iter().any(|point| point.root == oldest), "the replica was replaced");
             history.end().await;
         })

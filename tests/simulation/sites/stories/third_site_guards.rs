@@ -1,6 +1,6 @@
 //! What a third site refuses, what it cannot do to the other two, and how replica sites are lost and replaced.
 
-use landfall_proto::extension::ChainState;
+use landfall_proto::extension::CascadeState;
 
 use super::third_site::{FAR, HOME, NEAR, extended};
 use super::{A_WHILE, DB, ONE_HOST, run_scenario};
@@ -103,7 +103,10 @@ fn marked_far_refuses_home_until_an_operator_gives_the_outage_data_up() {
             assert!(said.contains("has recovery points of a failover"), "{said}");
             history.world.call(0, "vm set db --extend-to off").await;
             history.pass(A_WHILE).await;
-            assert_eq!((history.row_at(FAR).chain.state, history.newest_root_at(FAR)), (ChainState::Active, newest));
+            assert_eq!(
+                (history.row_at(FAR).cascade.state, history.newest_root_at(FAR)),
+                (CascadeState::Active, newest)
+            );
 
             history.resolve_at(FAR, HOME).await;
             history.expect(HOME, &protect, 0).await;
@@ -242,7 +245,7 @@ fn rule_extends_a_new_vm_but_not_one_whose_third_site_was_turned_off() {
             history.pass(8 * A_WHILE).await;
             let (home, far) = (history.world.state(HOME).unwrap(), history.world.state(FAR).unwrap());
             assert!(far.vm(new).is_startable());
-            assert_eq!(home.vm(history.id(DB)).extension().unwrap().chain.state, ChainState::Off);
+            assert_eq!(home.vm(history.id(DB)).extension().unwrap().cascade.state, CascadeState::Off);
             assert!(far.vm(history.id(DB)).ended_at().is_some() || !far.vm(history.id(DB)).replica().is_some());
             let forwarders = history.hypervisors().hosts[NEAR].root.join("data/forwarders");
             assert!(forwarders.join(new.to_string()).exists() && !forwarders.join(history.id(DB).to_string()).exists());

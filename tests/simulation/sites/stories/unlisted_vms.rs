@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use landfall_replica::folder::run::has_failovers;
+use landfall_replica::folder::instance::has_failovers;
 
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::sites::invariants::entries;

@@ -50,8 +50,9 @@ fn cluster_recover_keeps_replica_whose_storage_is_unmounted() {
             history.lose(0).await;
             history.pass(A_WHILE).await;
             let (db, state) = (history.id(DB), history.world.state(1).unwrap());
-            let holder = state.cluster.members.get(&state.vm(db).replica().unwrap().holder).unwrap().node.to_string();
-            let survivor = history.world.nodes.iter().position(|node| node.name == holder).unwrap();
+            let replica_host =
+                state.cluster.members.get(&state.vm(db).replica().unwrap().host).unwrap().node.to_string();
+            let survivor = history.world.nodes.iter().position(|node| node.name == replica_host).unwrap();
             let others: Vec<usize> = history.world.hosts_of(1).into_iter().filter(|host| *host != survivor).collect();
             history.world.power_off(&others).await;
             history.pass(A_WHILE).await;

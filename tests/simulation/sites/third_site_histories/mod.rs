@@ -58,8 +58,8 @@ impl History {
     /// Returns the folder of the replica of `vm` at `site`, and its points.
     fn replica_folder_at(&self, vm: usize, site: usize) -> Option<(PathBuf, Vec<PointEntry>)> {
         let state = self.world.state(site)?;
-        let holder = &state.cluster.members.get(&state.vm(self.id(vm)).replica()?.holder)?.node;
-        let host = self.world.nodes.iter().position(|node| node.name == holder.as_str())?;
+        let replica_host = &state.cluster.members.get(&state.vm(self.id(vm)).replica()?.host)?.node;
+        let host = self.world.nodes.iter().position(|node| node.name == replica_host.as_str())?;
         let folder = self.hypervisors().hosts[host].storage().join(self.id(vm).to_string());
         let points = points_in(&folder);
         Some((folder, points))

@@ -1,8 +1,8 @@
 //! The continuous checks of a third site (R25).
 //!
 //! - Two sites that reach each other and both run a VM report it within a minute.
-//! - While Far's chain is active, each new point there has the root hash and capture time of one at Near. Home lists no
-//!   points, so only the ledger judges what it sends directly.
+//! - While Far's cascade is active, each new point there has the root hash and capture time of one at Near. Home lists
+//!   no points, so only the ledger judges what it sends directly.
 //! - If Far's newest point lacks a write of the previous one, a held point has that write, unless a restore undid it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +45,7 @@ struct Newest {
 struct Seen {
     at_far: BTreeSet<Stamp>,
     newest: Option<Newest>,
-    /// When Far's chain became active, if Near is its sender.
+    /// When Far's cascade became active, if Near is its sender.
     active_since: Option<UnixMillis>,
     /// Each site's number of restores, and whether one was in progress.
     restores: BTreeSet<(usize, usize, bool)>,

@@ -139,7 +139,7 @@ impl History {
         let (id, destination) = (self.id(vm), self.peer(vm, HOME)?);
         let keep_home = format!("site resolve --keep {} VM --yes", cap(HOME));
         let is_overwritten = home.vm(id).inbound().is_some_and(|inbound| inbound.content != HomeContent::Old);
-        let (is_off, has_chain) = (self.runs_at(vm, HOME) == 0, home.vm(id).live_chain().is_some());
+        let (is_off, has_chain) = (self.runs_at(vm, HOME) == 0, home.vm(id).live_cascade().is_some());
         Some(if is_overwritten && is_off {
             (Kind::FailOver, destination, format!("site failover {} --yes", cap(HOME)))
         } else if home.vm(id).is_locked() {

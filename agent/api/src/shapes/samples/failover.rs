@@ -9,7 +9,7 @@ pub fn failover_status() -> FailoverStatus {
         kind: Some(FailoverWord::Unplanned),
         step: "running".to_owned(),
         right_to_run: false,
-        promotion: Some("0f".repeat(16)),
+        id: Some("0f".repeat(16)),
         point: Some(41),
         point_verified_at: Some(at()),
         verified_percent: None,
@@ -21,7 +21,7 @@ pub fn failover_status() -> FailoverStatus {
         run_vm: Some(vm()),
         parent: None,
         branch: Some(FailoverBranch {
-            promotion: "0e".repeat(16),
+            id: "0e".repeat(16),
             at: name("r-broker-cap.contoso.com"),
             point: 40,
             since: at(),

@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root};
 use rustix::process::Signal;
 
-use super::placement::holder;
+use super::placement::replica_host_of;
 use super::points::{check_every_point, export};
 use crate::demo::processes::{is_stopped, pids_working_in, signal};
 use crate::demo::scenario::Scenario;
@@ -39,7 +39,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let before = scenario.show(HOST).await?;
     drop(guest);
     let after = scenario.next_point(HOST, &before, SETTLE_TIMEOUT).await?;
-    scenario.output.result(&format!("the VM continues, and {} receives new points", holder(&after)?));
+    scenario.output.result(&format!("the VM continues, and {} receives new points", replica_host_of(&after)?));
     Ok(())
 }
 

@@ -4,11 +4,11 @@ mod authorization;
 pub mod clusters;
 mod comparison;
 mod failover;
-mod holder_lost;
 mod migration;
 mod owner_lost;
 mod placement;
 mod points;
+mod replica_host_lost;
 mod replica_move;
 mod rewind;
 mod second_copy;
@@ -68,7 +68,7 @@ async fn run_broker_steps(scenario: &Scenario) -> Result<(), Refusal> {
             migration::migrate_to_new_node(scenario),
         )
         .await?;
-    output.step("The host that holds the replica fails", holder_lost::run(scenario)).await?;
+    output.step("The host that holds the replica fails", replica_host_lost::run(scenario)).await?;
     output
         .step("The host that holds the replica fails again, now with a second copy", second_copy::run(scenario))
         .await?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landfall_proto::Refusal;
 
 use super::clusters;
-use super::placement::{holder, reasons};
+use super::placement::{reasons, replica_host_of};
 use crate::demo::scenario::{AWAY_CAP, Scenario};
 use crate::demo::until::check;
 use crate::demo::vms::SECOND_VM;
@@ -35,7 +35,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     check(leader == survivor, || format!("{leader} is the leader instead of {survivor}"))?;
     let second_vm: VmDetail =
         scenario.run("p3", &["vm", "enable", SECOND_VM, "--to", AWAY_CAP, "--timeout", "30s"]).await?;
-    let replica_host = holder(&second_vm)?;
+    let replica_host = replica_host_of(&second_vm)?;
     check(replica_host == survivor, || {
         format!("{SECOND_VM} was placed on {replica_host}, although only {survivor} is up")
     })?;
@@ -48,6 +48,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.nodes.node_named(&old_leader)?.power_on().await?;
     clusters::wait_for_hosts(scenario, survivor, 3, 2).await?;
     let after = scenario.next_point("p4", &before, RESUME_TIMEOUT).await?;
-    scenario.output.result(&format!("replication of the first VM continues; {} receives its points", holder(&after)?));
+    scenario
+        .output
+        .result(&format!("replication of the first VM continues; {} receives its points", replica_host_of(&after)?));
     Ok(())
 }

@@ -15,7 +15,7 @@ pub const ENABLE: &[&str] =
 /// Enables replication of the VM and checks the chosen host.
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     let vm: VmDetail = scenario.run("p1", ENABLE).await?;
-    let host = holder(&vm)?;
+    let host = replica_host_of(&vm)?;
     scenario.output.result(&format!("chosen: {host}; {}", reasons(&vm.passed_over)));
     let others = ["r1", "r2", "rw"].into_iter().filter(|node| *node != host);
     for other in others {
@@ -41,7 +41,7 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
 }
 
 /// Returns the short name of the VM's replica host.
-pub fn holder(vm: &VmDetail) -> Result<String, Refusal> {
+pub fn replica_host_of(vm: &VmDetail) -> Result<String, Refusal> {
     let host = vm.status.replica_host.as_deref().map(|host| short_host_name(host).to_owned());
     host.ok_or_else(|| step_failed(format!("{} has no replica host", vm.status.name)))
 }

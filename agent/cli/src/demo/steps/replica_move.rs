@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
 
-use super::placement::holder;
+use super::placement::replica_host_of;
 use crate::demo::nodes::NON_NOTIFYING_HOST;
 use crate::demo::scenario::{Scenario, describe_activity};
 use crate::demo::until::{check, step_failed, until};
@@ -22,7 +22,7 @@ const RESEND_DIVISOR: u64 = 20;
 pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     for _ in 0..2 {
         let before = scenario.show("p1").await?;
-        let from = holder(&before)?;
+        let from = replica_host_of(&before)?;
         let to = if from == "r1" { "r2" } else { "r1" };
         if from == NON_NOTIFYING_HOST {
             scenario.output.explain(&format!(

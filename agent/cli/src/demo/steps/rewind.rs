@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use landfall_api::shapes::point::{TrailRow, TrailStatus};
+use landfall_api::shapes::point::{JournalRow, JournalStatus};
 use landfall_api::shapes::run::RunStatus;
 use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
@@ -35,8 +35,8 @@ pub async fn run(scenario: &Scenario) -> Result<(), Refusal> {
     scenario.output.explain("Somebody drops the table, and that is replicated like any other write.");
     change_table(scenario, &folder, "drop", 0).await?;
 
-    let trail: TrailStatus = scenario.run("p1", &["point", "list", SHOP, "--from", "10m"]).await?;
-    for row in trail.rows.iter().skip(1).filter(|row| row.bytes > 0) {
+    let journal: JournalStatus = scenario.run("p1", &["point", "list", SHOP, "--from", "10m"]).await?;
+    for row in journal.rows.iter().skip(1).filter(|row| row.bytes > 0) {
         scenario.output.result(&format!("point {} at {} has changed {}", row.point, row.at, format_size(row.bytes)));
     }
     let before = full_table_point.at.to_string();
@@ -55,7 +55,12 @@ fn count_orders(folder: &Path) -> Result<usize, Refusal> {
 }
 
 /// Triggers `action` in the guest and waits for `expected` orders. Returns a rewind point that includes the change.
-async fn change_table(scenario: &Scenario, folder: &Path, action: &str, expected: usize) -> Result<TrailRow, Refusal> {
+async fn change_table(
+    scenario: &Scenario,
+    folder: &Path,
+    action: &str,
+    expected: usize,
+) -> Result<JournalRow, Refusal> {
     fs::write(folder.join(action), "").map_err(|error| io_error(folder, &error))?;
     until(
         "the guest",
@@ -67,8 +72,8 @@ async fn change_table(scenario: &Scenario, folder: &Path, action: &str, expected
     let mut first = None;
     // Wait for two more points, because the next one may have been captured before the guest's write.
     until("two more rewind points", STEP_TIMEOUT, async || {
-        let mut trail: TrailStatus = scenario.run_quietly("r1", &["point", "list", SHOP, "--from", "10m"]).await?;
-        Ok(trail.rows.pop().filter(|row| row.point >= *first.get_or_insert(row.point) + 2).ok_or("fewer")?)
+        let mut journal: JournalStatus = scenario.run_quietly("r1", &["point", "list", SHOP, "--from", "10m"]).await?;
+        Ok(journal.rows.pop().filter(|row| row.point >= *first.get_or_insert(row.point) + 2).ok_or("fewer")?)
     })
     .await
 }

@@ -6,7 +6,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use landfall_proto::Refusal;
 use rustix::process::Signal;
 
-use super::placement::holder;
+use super::placement::replica_host_of;
 use crate::demo::scenario::{AWAY_CAP, Scenario};
 use crate::demo::until::{check, until};
 use crate::demo::vms::{SMALL_VM_COUNT, small_vm_name};
@@ -67,7 +67,7 @@ async fn place_replicas(scenario: &Scenario, started: Instant) -> Result<(), Ref
     let mut reason = String::new();
     for vm in &placed_vms {
         let name = &vm.status.name;
-        check(holder(vm)? != SUSPENDED_HOST, || format!("{name} was placed on {SUSPENDED_HOST}"))?;
+        check(replica_host_of(vm)? != SUSPENDED_HOST, || format!("{name} was placed on {SUSPENDED_HOST}"))?;
         let why =
             vm.passed_over.iter().find(|node| node.node.as_str() == SUSPENDED_HOST).map(|node| node.reason.clone());
         reason = why.unwrap_or_default();

@@ -156,7 +156,7 @@ impl ToText for FailoverStatus {
             .fact("node", or_dash(self.node.as_ref()))
             .fact("runs as", or_dash(self.run_vm))
             .fact("parent", or_dash(self.parent.as_ref()))
-            .each("branch there", self.branch.iter().map(|branch| format!("{} at {}", branch.promotion, branch.at)))
+            .each("branch there", self.branch.iter().map(|branch| format!("{} at {}", branch.id, branch.at)))
             .each("branch kept", &self.branches)
             .each("fault", self.fault.iter().map(|fault| &fault.message))
             .each("remedy", self.fault.iter().flat_map(|fault| &fault.remedy))

@@ -8,7 +8,7 @@ use hyper::Method;
 use landfall_api::client::route;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::point::{
-    HoldStatus, PointChoice, PointCreate, PointHolds, PointStatus, TrailGap, TrailQuery, TrailStatus,
+    HoldStatus, JournalGap, JournalQuery, JournalStatus, PointChoice, PointCreate, PointHolds, PointStatus,
 };
 use landfall_api::shapes::vm::{VmDetail, VmSelector};
 use landfall_proto::display::{format_duration, format_size};
@@ -75,9 +75,9 @@ pub(crate) struct ListArgs {
 
 pub(super) async fn list(ListArgs { vm, from, to }: ListArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     if from.or(to).is_some() {
-        let query = TrailQuery { from, to, rows: None };
+        let query = JournalQuery { from, to, rows: None };
         let answer = session.request(Method::POST, &vm_route(&vm, &["trail"]), Some(&query), None, "listing").await?;
-        return session.print::<TrailStatus>(&answer);
+        return session.print::<JournalStatus>(&answer);
     }
     let path = vm_route(&vm, &["points"]);
     // On a terminal, the reasons for keeping a point are in its row, so the points wait until those are fetched.
@@ -86,19 +86,20 @@ pub(super) async fn list(ListArgs { vm, from, to }: ListArgs, session: &mut Sess
         true => session.fetch::<Vec<PointStatus>>(&path).await.map(Some).map_err(EarlyExit::from),
         false => session.fetch_and_print::<Vec<PointStatus>>(&path).await.map(|()| None),
     };
-    let trail = fetch_rewind_journal(&vm, session).await.filter(|trail| list_result.is_ok() || trail.site.is_some());
-    let unprinted_points = if trail.is_some() { list_result.unwrap_or_default() } else { list_result? };
+    let journal =
+        fetch_rewind_journal(&vm, session).await.filter(|journal| list_result.is_ok() || journal.site.is_some());
+    let unprinted_points = if journal.is_some() { list_result.unwrap_or_default() } else { list_result? };
     let mut point_holds = fetch_holds(&vm, session).await;
-    point_holds.retain(|point| point.site.is_none() || trail.is_some());
+    point_holds.retain(|point| point.site.is_none() || journal.is_some());
     let (in_rows, in_own_table) = if is_terminal { (point_holds, Vec::new()) } else { (Vec::new(), point_holds) };
     let console = session.console();
     let style = &console.style;
     let mut text = unprinted_points.map(|points| format_points(&points, None, &in_rows, style)).unwrap_or_default();
-    if let Some((site, trail)) = trail.as_ref().and_then(|trail| Some((trail.site.as_ref()?, trail))) {
-        text.push_str(&format!("At {site}:\n{}", format_points(&trail.points, Some(site), &in_rows, style)));
+    if let Some((site, journal)) = journal.as_ref().and_then(|journal| Some((journal.site.as_ref()?, journal))) {
+        text.push_str(&format!("At {site}:\n{}", format_points(&journal.points, Some(site), &in_rows, style)));
     }
     text.push_str(&format_holds(&in_own_table, style));
-    text.extend(trail.map(|trail| format!("\n{}", format_rewind_journal(&trail, GAPS_SHOWN_MAX, style))));
+    text.extend(journal.map(|journal| format!("\n{}", format_rewind_journal(&journal, GAPS_SHOWN_MAX, style))));
     Ok(console.write_data(text.as_bytes())?)
 }
 
@@ -166,7 +167,7 @@ fn describe_hold(hold: &HoldStatus) -> String {
         HoldReason::Undo => "undoing a restore",
         HoldReason::Replaced => "a resync or takeover after it",
         HoldReason::Branch => "a branch",
-        HoldReason::Trail => "the rewind journal",
+        HoldReason::Journal => "the rewind journal",
         HoldReason::Former => "a disabled replica",
         HoldReason::BeforeFailover => "an unfinished failover",
         HoldReason::Start => "a failover that started from it",
@@ -178,38 +179,39 @@ fn describe_hold(hold: &HoldStatus) -> String {
 }
 
 /// Fetches the rewind journal's summary. Returns `None` for JSON output, or if the VM has no journal or labels.
-async fn fetch_rewind_journal(vm: &VmSelector, session: &mut Session<'_>) -> Option<TrailStatus> {
+async fn fetch_rewind_journal(vm: &VmSelector, session: &mut Session<'_>) -> Option<JournalStatus> {
     let path = session.prints_tables().then(|| vm_route(vm, &["trail"]))?;
-    let trail: TrailStatus = tokio::time::timeout(JOURNAL_FETCH_TIMEOUT, session.fetch(&path)).await.ok()?.ok()?;
-    (trail.rewind_seconds.is_some() || !trail.labels.is_empty()).then_some(trail)
+    let journal: JournalStatus = tokio::time::timeout(JOURNAL_FETCH_TIMEOUT, session.fetch(&path)).await.ok()?.ok()?;
+    (journal.rewind_seconds.is_some() || !journal.labels.is_empty()).then_some(journal)
 }
 
 /// Runs `vm show` and appends the summary of the rewind journal.
 pub(crate) async fn show_vm(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     session.fetch_and_print::<VmDetail>(&vm_route(vm, &[])).await?;
     crate::noun::hops::print_for_vm(vm, session).await?;
-    let Some(trail) = fetch_rewind_journal(vm, session).await else { return Ok(()) };
+    let Some(journal) = fetch_rewind_journal(vm, session).await else { return Ok(()) };
     let console = session.console();
-    Ok(console.write_data(format!("\n{}", format_rewind_journal(&trail, GAPS_SHOWN_MAX, &console.style)).as_bytes())?)
+    Ok(console
+        .write_data(format!("\n{}", format_rewind_journal(&journal, GAPS_SHOWN_MAX, &console.style)).as_bytes())?)
 }
 
 /// Formats the rewind journal's time span, its labels, and at most `max_gaps` of its latest gaps.
-fn format_rewind_journal(trail: &TrailStatus, max_gaps: usize, style: &Style) -> String {
-    let span = match (trail.first_at.zip(trail.last_at), trail.rewind_seconds) {
+fn format_rewind_journal(journal: &JournalStatus, max_gaps: usize, style: &Style) -> String {
+    let span = match (journal.first_at.zip(journal.last_at), journal.rewind_seconds) {
         (_, None) => "off; to enable it, run `landfall settings set rewind=24h` at the replica site".to_owned(),
         (None, _) => "starts with the next replication cycle".to_owned(),
         (Some((first, last)), Some(rewind)) => format!(
             "{first} to {last} ({} of {}): {} in {}",
             format_duration(last.0.0.saturating_sub(first.0.0) / 1000),
             format_duration(rewind),
-            pluralize(trail.ticks as usize, "point"),
-            format_size(trail.stored_bytes)
+            pluralize(journal.rewind_points as usize, "point"),
+            format_size(journal.stored_bytes)
         ),
     };
-    let gap = |gap: &TrailGap| format!("{} to {}{}", gap.from, gap.to, if gap.is_damage { ": damaged" } else { "" });
-    let (earlier, latest) = trail.gaps.split_at(trail.gaps.len().saturating_sub(max_gaps));
+    let gap = |gap: &JournalGap| format!("{} to {}{}", gap.from, gap.to, if gap.is_damage { ": damaged" } else { "" });
+    let (earlier, latest) = journal.gaps.split_at(journal.gaps.len().saturating_sub(max_gaps));
     let earlier = (!earlier.is_empty()).then(|| format!("{} earlier ones: see `point list --from`", earlier.len()));
-    let labels = trail.labels.iter();
+    let labels = journal.labels.iter();
     Facts::default()
         .fact("trail", span)
         .each("gap", earlier.into_iter().chain(latest.iter().map(gap)))
@@ -217,13 +219,18 @@ fn format_rewind_journal(trail: &TrailStatus, max_gaps: usize, style: &Style) ->
         .text(style)
 }
 
-impl ToText for TrailStatus {
+impl ToText for JournalStatus {
     fn text(&self, style: &Style) -> String {
         let mut table = Table::new(["POINT", "ARRIVED", "CHANGED", "TICKS"]);
         for row in &self.rows {
-            table.row([row.point.to_string(), row.at.to_string(), format_size(row.bytes), row.ticks.to_string()]);
+            table.row([
+                row.point.to_string(),
+                row.at.to_string(),
+                format_size(row.bytes),
+                row.rewind_points.to_string(),
+            ]);
         }
-        let is_grouped = self.rows.iter().any(|row| row.ticks > 1);
+        let is_grouped = self.rows.iter().any(|row| row.rewind_points > 1);
         if !is_grouped {
             table.drop_last_column();
         }

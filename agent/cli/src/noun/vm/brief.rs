@@ -111,7 +111,7 @@ pub(super) fn facts(vm: &VmDetail) -> Facts {
         .fact("state", state_label(status))
         .each("health", has_health(status).then(|| health_label(status)));
     let direction = if status.role == VmRole::Primary { "to" } else { "from" };
-    let is_replicated = status.exposure().is_some();
+    let is_replicated = status.rpo().is_some();
     let disks = vm.disks.iter().filter(|disk| is_disk_of_guest(disk.target.as_str()));
     let disks: Vec<String> = disks.map(|disk| format!("{} {}", disk.target, format_size(disk.bytes))).collect();
     with_problems(facts, vm)

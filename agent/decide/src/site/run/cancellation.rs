@@ -1,6 +1,6 @@
 //! Cancels a run by stopping the VMs that it failed over, in reverse boot order.
 
-use landfall_proto::model::{FailoverStep, Progress, PromotionState, RunStep, RunVm};
+use landfall_proto::model::{FailoverState, FailoverStep, Progress, RunStep, RunVm};
 
 use super::{
     RunAction, RunContext, STEP_TIMEOUT_MINUTES, UNREACHABLE_MINUTES, advance, repeated_commands, run_error,
@@ -10,9 +10,9 @@ use crate::codes;
 
 impl RunContext<'_> {
     pub(super) fn cancel_actions(&self) -> Vec<RunAction> {
-        let promotion = |row: &RunVm| repeated_commands::failover_started_by(self.state, self.run, row);
+        let failover = |row: &RunVm| repeated_commands::failover_started_by(self.state, self.run, row);
         let is_pending = |row: &RunVm| {
-            let is_stopping = promotion(row).is_some_and(|promotion| promotion.state.is_over());
+            let is_stopping = failover(row).is_some_and(|failover| failover.state.is_over());
             row.progress.step != RunStep::Cancelled || (is_stopping && row.progress.fault.is_none())
         };
         if !self.run.taking_part().any(is_pending) {
@@ -21,7 +21,7 @@ impl RunContext<'_> {
         let cancel_vm = |row: &RunVm| {
             let cancelled = Progress { fault: None, ..self.progress_at(row, RunStep::Cancelled) };
             let must_wait = self.run.taking_part().any(|later| later.boot.order > row.boot.order && is_pending(later));
-            match promotion(row) {
+            match failover(row) {
                 _ if row.progress.step == RunStep::Cancelled => {
                     let fault =
                         Some(run_error(codes::STILL_STOPPING, "the VM has not stopped yet", status_remedy(row)));
@@ -38,7 +38,7 @@ impl RunContext<'_> {
                     let is_late = self.has_passed(row.progress.since, UNREACHABLE_MINUTES);
                     advance(row, Progress { fault, ..cancelled }, None).filter(|_| is_late)
                 }
-                Some(failover) if failover.state == PromotionState::Running => {
+                Some(failover) if failover.state == FailoverState::Running => {
                     advance(row, cancelled, Some(FailoverStep::Withdraw { id: failover.id })).filter(|_| !must_wait)
                 }
                 Some(failover) if !failover.state.is_over() => {

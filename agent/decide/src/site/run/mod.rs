@@ -19,7 +19,7 @@ use landfall_api::shapes::values::Step;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::message::site::{GuestSigns, Signs};
-use landfall_proto::model::{FailoverStep, Goal, Moment, Progress, PromotionState, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{FailoverState, FailoverStep, Goal, Moment, Progress, RunStep, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::departure_in;
@@ -119,13 +119,13 @@ pub struct RunContext<'a> {
 pub fn node_to_query(state: &State, run: &SiteRun, row: &RunVm) -> Option<MemberId> {
     let vm = state.vm(row.vm);
     let test_host = vm.test().filter(|_| run.goal == Goal::Drill).map(|test| test.node);
-    let running_host = vm.failover().map(|promotion| promotion.holder).or_else(|| vm.primary()?.sender);
+    let running_host = vm.failover().map(|failover| failover.host).or_else(|| vm.primary()?.sender);
     let planned_host = || Some(state.cluster.member_named(row.progress.node.as_ref()?)?.id);
     if run.goal == Goal::Restore {
         return planned_host();
     }
     let writing_host = state.vm(row.vm).inbound_step().and_then(|_| state.vm(row.vm).inbound_host());
-    test_host.or(writing_host).or(running_host).or(vm.replica().map(|replica| replica.holder)).or_else(planned_host)
+    test_host.or(writing_host).or(running_host).or(vm.replica().map(|replica| replica.host)).or_else(planned_host)
 }
 
 fn advance(row: &RunVm, progress: Progress, step: Option<FailoverStep>) -> Option<RunAction> {
@@ -171,7 +171,7 @@ impl RunContext<'_> {
         match refusal.code.as_str() {
             codes::RUN_MOVED_ON => None,
             // The VM's host is back and has its images, so starting there loses nothing.
-            codes::NODE_ANSWERS => self.start_on_holder(row),
+            codes::NODE_ANSWERS => self.start_on_replica_host(row),
             // The VM's recovery point is still being read.
             codes::TIMED_OUT => self.block_on(row, refusal, NO_TIMEOUT),
             // The VM's old copy is shutting down.
@@ -188,9 +188,9 @@ impl RunContext<'_> {
 
     fn next_action(&self, row: &RunVm) -> Option<RunAction> {
         let (step, is_move) = (row.progress.step, self.run.goal.has_two_halves());
-        let unreversed = self.state.vm(row.vm).failover().filter(|promotion| {
-            matches!(promotion.state, PromotionState::Running | PromotionState::Completed)
-                && Some(promotion.id) == row.progress.failover
+        let unreversed = self.state.vm(row.vm).failover().filter(|failover| {
+            matches!(failover.state, FailoverState::Running | FailoverState::Completed)
+                && Some(failover.id) == row.progress.failover
         });
         match (step, unreversed) {
             _ if self.run.goal == Goal::Restore => self.handle_restore(row),
@@ -200,15 +200,15 @@ impl RunContext<'_> {
             _ if is_move && step < RunStep::Starting => self.handle_arrival(row),
             (RunStep::Starting, _) => self.handle_starting(row),
             // The VM was already failed over to its home, so the run only restores its replication.
-            (_, Some(promotion)) if is_move && promotion.order.is_none() => match promotion.state {
-                PromotionState::Running if !self.state.vm(row.vm).keeps_earlier_points() => {
-                    advance(row, row.progress.clone(), Some(FailoverStep::Complete { id: promotion.id }))
+            (_, Some(failover)) if is_move && failover.order.is_none() => match failover.state {
+                FailoverState::Running if !self.state.vm(row.vm).keeps_earlier_points() => {
+                    advance(row, row.progress.clone(), Some(FailoverStep::Complete { id: failover.id }))
                 }
                 _ => Some(RunAction::Reverse(row.vm)),
             },
             // Reverse replication while the VM boots, because the wait for an unresponsive guest is long.
-            (_, Some(promotion)) if self.needs_reprotection(row) => {
-                advance(row, row.progress.clone(), Some(FailoverStep::Reverse { id: promotion.id }))
+            (_, Some(failover)) if self.needs_reprotection(row) => {
+                advance(row, row.progress.clone(), Some(FailoverStep::Reverse { id: failover.id }))
             }
             (RunStep::Booting, _) => self.handle_booting(row),
             (RunStep::Booted, _) => self.handle_booted(row),
@@ -260,21 +260,21 @@ impl RunContext<'_> {
     }
 
     /// Returns the action that changes the replica host if the plan chose a second copy's node for its free memory.
-    fn switch_holder(&self, row: &RunVm) -> Option<RunAction> {
+    fn switch_host(&self, row: &RunVm) -> Option<RunAction> {
         let (replica, to) =
             (self.state.vm(row.vm).replica()?, self.state.cluster.member_named(row.progress.node.as_ref()?)?.id);
-        let is_due = to != replica.holder && replica.in_sync.contains(&to) && self.live.contains(&to);
+        let is_due = to != replica.host && replica.in_sync.contains(&to) && self.live.contains(&to);
         is_due.then_some(RunAction::HandOver(row.vm, to))
     }
 
     fn handle_waiting(&self, row: &RunVm) -> Option<RunAction> {
-        if let Some(promotion) = self.state.vm(row.vm).failover().filter(|_| self.run.goal == Goal::Failover) {
-            if row.progress.failover == Some(promotion.id) {
-                return self.restart_on_planned_host(row, promotion.holder);
+        if let Some(failover) = self.state.vm(row.vm).failover().filter(|_| self.run.goal == Goal::Failover) {
+            if row.progress.failover == Some(failover.id) {
+                return self.restart_on_planned_host(row, failover.host);
             }
             // The primary site may have handed the VM over since the plan was made.
             let planned = row.progress.point.map(|point| point.sequence);
-            if self.run.options.before.is_some() && planned.is_none_or(|planned| planned < promotion.point.sequence) {
+            if self.run.options.before.is_some() && planned.is_none_or(|planned| planned < failover.point.sequence) {
                 if planned.is_some() && repeated_commands::may_rewind(self.state, self.run, row.vm) {
                     return self.is_boot_turn(row).then_some(RunAction::Start(row.vm));
                 }
@@ -286,27 +286,27 @@ impl RunContext<'_> {
             if self.state.vm(row.vm).awaits_start().is_some() && !self.is_boot_turn(row) {
                 return None;
             }
-            let node = self.state.cluster.members.get(&promotion.holder).map(|member| member.node.clone());
-            let (failover, point) = (Some(promotion.id), Some(promotion.point));
+            let node = self.state.cluster.members.get(&failover.host).map(|member| member.node.clone());
+            let (failover, point) = (Some(failover.id), Some(failover.point));
             return advance(row, Progress { failover, point, node, ..self.progress_at(row, RunStep::Starting) }, None);
         }
-        self.is_boot_turn(row).then(|| self.switch_holder(row).unwrap_or(RunAction::Start(row.vm)))
+        self.is_boot_turn(row).then(|| self.switch_host(row).unwrap_or(RunAction::Start(row.vm)))
     }
 
-    /// Restarts a failed-over VM on the host that the plan chose, unless that is its current host, `holder`.
-    fn restart_on_planned_host(&self, row: &RunVm, holder: MemberId) -> Option<RunAction> {
+    /// Restarts a failed-over VM on the host that the plan chose, unless that is the current `host`.
+    fn restart_on_planned_host(&self, row: &RunVm, host: MemberId) -> Option<RunAction> {
         let to = self.state.cluster.member_named(row.progress.node.as_ref()?)?.id;
-        if to == holder {
-            self.start_on_holder(row)
+        if to == host {
+            self.start_on_replica_host(row)
         } else {
             self.is_boot_turn(row).then_some(RunAction::Restart(row.vm, to))
         }
     }
 
     /// Advances a failed-over VM to `Starting` on its current host.
-    fn start_on_holder(&self, row: &RunVm) -> Option<RunAction> {
-        let holder = self.state.vm(row.vm).failover()?.holder;
-        let node = self.state.cluster.members.get(&holder).map(|member| member.node.clone());
+    fn start_on_replica_host(&self, row: &RunVm) -> Option<RunAction> {
+        let host = self.state.vm(row.vm).failover()?.host;
+        let node = self.state.cluster.members.get(&host).map(|member| member.node.clone());
         advance(row, Progress { node, ..self.progress_at(row, RunStep::Starting) }, None)
     }
 
@@ -324,7 +324,7 @@ impl RunContext<'_> {
             return self.update_obstacle(row, signs.fault.as_ref(), UNREACHABLE_MINUTES);
         }
         let vm = self.state.vm(row.vm);
-        let failover_id = vm.failover().filter(|promotion| !promotion.state.is_over()).map(|promotion| promotion.id);
+        let failover_id = vm.failover().filter(|failover| !failover.state.is_over()).map(|failover| failover.id);
         let failback_id = vm.primary().map(|_| departure_in(self.run, row.vm));
         if ![failover_id, vm.test().map(|test| test.id), vm.lineage(), failback_id].contains(&row.progress.failover) {
             return self.fail(row, failover_ended_error(row));

@@ -4,7 +4,7 @@
 //! No other site takes part. A VM that cannot move in keeps running from its replica's files and is replicated from
 //! there.
 
-use landfall_proto::model::{Progress, PromotionState, RunStep, RunVm};
+use landfall_proto::model::{FailoverState, Progress, RunStep, RunVm};
 
 use super::{
     ERROR_TIMEOUT_MINUTES, NO_TIMEOUT, RunAction, RunContext, UNREACHABLE_MINUTES, advance, failover_ended_error,
@@ -16,10 +16,10 @@ impl RunContext<'_> {
     pub(super) fn handle_move_in(&self, row: &RunVm) -> Option<RunAction> {
         let skip_move_in =
             |note| advance(row, Progress { note, stays_off: false, ..self.progress_at(row, RunStep::Finishing) }, None);
-        let promotion = self.state.vm(row.vm).failover().filter(|failover| Some(failover.id) == row.progress.failover);
-        match promotion.map(|promotion| promotion.state) {
-            Some(PromotionState::Running | PromotionState::Completed) => {}
-            Some(PromotionState::Reversing) => return skip_move_in(None),
+        let failover = self.state.vm(row.vm).failover().filter(|failover| Some(failover.id) == row.progress.failover);
+        match failover.map(|failover| failover.state) {
+            Some(FailoverState::Running | FailoverState::Completed) => {}
+            Some(FailoverState::Reversing) => return skip_move_in(None),
             _ => return self.fail(row, failover_ended_error(row)),
         }
         if let Some(overdue) = self.overdue_error(row) {

@@ -73,7 +73,7 @@ impl World {
         for vm in &vms {
             let stays = |one: &Refusal| one.code != "primary_runs" && Code::of(one) != Some(Code::NotYielded);
             let blocker = match self.state(at).vm(*vm).failover() {
-                Some(promotion) if promotion.state.is_over() => landfall_store::state::not_final(promotion),
+                Some(failover) if failover.state.is_over() => landfall_store::state::not_final(failover),
                 Some(_) => self.about(*vm).blockers(at).into_iter().find(stays),
                 None => self.about(*vm).given(at, Action::Planned).err(),
             };
@@ -90,7 +90,7 @@ impl World {
         self.is_linked().then_some(()).ok_or_else(|| refused("peer_unreachable"))?;
         let mut run = self.half(at, Goal::Failback, vms);
         for row in &mut run.vms {
-            let failover = self.state(at).vm(row.vm).failover().map(|promotion| promotion.id);
+            let failover = self.state(at).vm(row.vm).failover().map(|failover| failover.id);
             let step = if self.state(at).vm(row.vm).may_move_in() { RunStep::Waiting } else { RunStep::Finishing };
             row.progress = Progress { step, failover, ..Progress::default() };
         }

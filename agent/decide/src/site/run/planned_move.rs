@@ -7,7 +7,7 @@ use landfall_api::shapes::values::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::site::Signs;
-use landfall_proto::model::{FailoverStep, Goal, Progress, PromotionState, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{FailoverState, FailoverStep, Goal, Progress, RunStep, RunVm, SiteRun};
 use landfall_store::state::{Phase, departure_in};
 
 use super::obstacles::{is_same, peer_obstacle};
@@ -139,14 +139,14 @@ impl RunContext<'_> {
             if self.state.vm(row.vm).outbound().is_none() {
                 return self.fail(row, failover_ended_error(row));
             }
-        } else if let Some(promotion) = vm.failover() {
-            let is_branch = promotion.state == PromotionState::Running && promotion.order.is_none();
+        } else if let Some(failover) = vm.failover() {
+            let is_branch = failover.state == FailoverState::Running && failover.order.is_none();
             let is_open = is_branch && !self.state.vm(row.vm).keeps_earlier_points();
             if step == RunStep::Waiting || is_open {
-                let complete = is_open.then_some(FailoverStep::Complete { id: promotion.id });
+                let complete = is_open.then_some(FailoverStep::Complete { id: failover.id });
                 return advance(row, self.progress_at(row, RunStep::Protecting), complete);
             }
-            if promotion.state != PromotionState::Reversing {
+            if failover.state != FailoverState::Reversing {
                 return Some(RunAction::Reverse(row.vm));
             }
         } else if vm.primary().is_none()
@@ -265,8 +265,8 @@ impl RunContext<'_> {
         let (vm, step) = (self.state.vm(row.vm), row.progress.step);
         let node = |member| self.state.cluster.members.get(&member).map(|member| member.node.clone());
         match vm.failover().filter(|other| other.order.is_some() || Some(other.id) == row.progress.failover) {
-            Some(promotion) if step < RunStep::Released => {
-                let (failover, point, node) = (Some(promotion.id), Some(promotion.point), node(promotion.holder));
+            Some(failover) if step < RunStep::Released => {
+                let (failover, point, node) = (Some(failover.id), Some(failover.point), node(failover.host));
                 return advance(
                     row,
                     Progress { failover, point, node, ..self.progress_at(row, RunStep::Released) },
@@ -294,10 +294,8 @@ impl RunContext<'_> {
             RunStep::Waiting => advance(row, self.progress_at(row, RunStep::Protecting), None),
             RunStep::Protecting if remote.step >= RunStep::Prepared && vm.phase() == Phase::Receiving => {
                 let replica = vm.replica().filter(|replica| replica.handover.is_none())?;
-                let writing = Progress { node: node(replica.holder), ..self.progress_at(row, RunStep::Writing) };
-                self.switch_holder(row)
-                    .or_else(|| self.switch_to_image_host(row))
-                    .or_else(|| advance(row, writing, None))
+                let writing = Progress { node: node(replica.host), ..self.progress_at(row, RunStep::Writing) };
+                self.switch_host(row).or_else(|| self.switch_to_image_host(row)).or_else(|| advance(row, writing, None))
             }
             RunStep::Writing => self.handle_writing(row),
             // Copy `stays_off` before the other site releases the VM, so that a VM that was off never starts.
@@ -318,7 +316,7 @@ impl RunContext<'_> {
     fn switch_to_image_host(&self, row: &RunVm) -> Option<RunAction> {
         let (host, replica) = (old_images_host(self.state, row.vm, self.live)?, self.state.vm(row.vm).replica()?);
         let is_hopeless = self.has_passed(row.progress.since, UNREACHABLE_MINUTES) && !replica.in_sync.contains(&host);
-        let is_due = host != replica.holder && !is_hopeless;
+        let is_due = host != replica.host && !is_hopeless;
         is_due.then_some(RunAction::HandOver(row.vm, host))
     }
 

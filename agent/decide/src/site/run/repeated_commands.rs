@@ -2,7 +2,7 @@
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::{Goal, Promotion, PromotionState, RunOptions, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{Failover, FailoverState, Goal, RunOptions, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
@@ -103,8 +103,8 @@ pub fn check_same_request(
 }
 
 /// Returns the VM's current failover if `run` started it. A run also tracks failovers that existed before it.
-pub fn failover_started_by<'a>(state: &'a State, run: &SiteRun, row: &RunVm) -> Option<&'a Promotion> {
-    let is_own = |entry: &&Promotion| Some(entry.id) == row.progress.failover && entry.started_at >= run.begun_at;
+pub fn failover_started_by<'a>(state: &'a State, run: &SiteRun, row: &RunVm) -> Option<&'a Failover> {
+    let is_own = |entry: &&Failover| Some(entry.id) == row.progress.failover && entry.started_at >= run.begun_at;
     state.vm(row.vm).failover().filter(is_own)
 }
 
@@ -113,7 +113,7 @@ pub fn failover_started_by<'a>(state: &'a State, run: &SiteRun, row: &RunVm) -> 
 /// A VM that was already recovered requires `--force`, so that repeating a command does not undo the work done since.
 pub fn may_rewind(state: &State, run: &SiteRun, vm: VmId) -> bool {
     let record = state.vm(vm);
-    let is_final = |entry: &&Promotion| matches!(entry.state, PromotionState::Completed | PromotionState::Reversing);
+    let is_final = |entry: &&Failover| matches!(entry.state, FailoverState::Completed | FailoverState::Reversing);
     let since = record
         .failover()
         .filter(is_final)
@@ -154,8 +154,7 @@ pub fn cancel_command(state: &State, vm: VmId) -> String {
 
 /// Returns true if `run` is in progress, or has started a failover that is not final.
 fn has_open_work(state: &State, run: &SiteRun) -> bool {
-    let is_open =
-        |row| failover_started_by(state, run, row).is_some_and(|entry| entry.state == PromotionState::Running);
+    let is_open = |row| failover_started_by(state, run, row).is_some_and(|entry| entry.state == FailoverState::Running);
     run.ended_at.is_none() || (run.goal == Goal::Failover && run.vms.iter().any(is_open))
 }
 

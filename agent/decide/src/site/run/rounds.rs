@@ -165,16 +165,16 @@ impl RunContext<'_> {
             );
             return self.fail(row, Refusal { message, ..fault }.remedy(remedy));
         }
-        let promote = FailoverStep::Promote {
+        let step = FailoverStep::Unplanned {
             epoch: vm
                 .replica()
                 .filter(|_| self.state.vm_records().leaves_in_rounds(self.run, row.vm) && !vm.is_failed_over())?
                 .epoch,
-            id: landfall_proto::model::PromotionId(!departure_in(self.run, row.vm).0),
+            id: landfall_proto::model::FailoverId(!departure_in(self.run, row.vm).0),
             point: row.progress.point?,
             loss: Loss::default(),
             if_died: Since(None),
         };
-        advance(row, Progress { fault: Some(fault), ..self.progress_at(row, RunStep::Failed) }, Some(promote))
+        advance(row, Progress { fault: Some(fault), ..self.progress_at(row, RunStep::Failed) }, Some(step))
     }
 }

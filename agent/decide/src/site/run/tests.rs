@@ -1,4 +1,4 @@
-use landfall_proto::model::{Boot, PromotionId, RunOptions};
+use landfall_proto::model::{Boot, FailoverId, RunOptions};
 
 use landfall_api::shapes::next::Action;
 use landfall_api::shapes::run::RunState;
@@ -21,7 +21,7 @@ fn row(number: u128, order: u8, step: RunStep) -> RunVm {
 }
 
 fn run(goal: Goal, vms: Vec<RunVm>) -> SiteRun {
-    let (token, peer, options) = (PromotionId(1), "home.test".parse().unwrap(), RunOptions::default());
+    let (token, peer, options) = (FailoverId(1), "home.test".parse().unwrap(), RunOptions::default());
     let (by, begun_at) = (String::new(), UnixMillis(0));
     SiteRun {
         token,
@@ -180,7 +180,7 @@ fn failback_from_site_with_full_storage_moves_the_vm_but_fails_because_it_is_unp
     }
 
     // This VM was at home already, so protecting it was all that the run had to do.
-    arriving.vms[0].progress.failover = Some(PromotionId(2));
+    arriving.vms[0].progress.failover = Some(FailoverId(2));
     assert_eq!(advanced(&home, &arriving, &PeerRun::Missing).vms[0].progress.step, RunStep::Failed);
 }
 
@@ -255,7 +255,7 @@ fn cancelled_site_failover_waits_five_minutes_for_a_vm_to_stop_then_reports_it_a
     let cancelled = Sites::new().given(1, Action::Unplanned).unwrap().given(1, Action::Cancel).unwrap();
     let ([_, state], vm) = (cancelled.states, VM);
     let mut run = run(Goal::Failover, vec![RunVm { vm, ..row(1, 5, RunStep::Cancelled) }]);
-    (run.cancelled, run.vms[0].progress.failover) = (true, state.vm(vm).failover().map(|promotion| promotion.id));
+    (run.cancelled, run.vms[0].progress.failover) = (true, state.vm(vm).failover().map(|failover| failover.id));
     let at =
         |state: &State, run: &SiteRun, minutes| orders(state, run, &PeerRun::Missing, &GuestSigns::Unknown, minutes);
     assert_eq!(at(&State::default(), &run, 0), [RunAction::End], "it has stopped");

@@ -5,7 +5,7 @@
 use landfall_proto::level::Level;
 use landfall_proto::message::control::HandOffRequest;
 use landfall_proto::model::{
-    Boot, Command, DepartureState, Found, HandOff, HistoryStep, Loss, PromotionId, Rival, Side, SiteChange,
+    Boot, Command, DepartureState, FailoverId, Found, HandOff, HistoryStep, Loss, Rival, Side, SiteChange,
 };
 use landfall_store::state::{Phase, Start as Starts};
 
@@ -24,7 +24,7 @@ pub struct Guest {
     /// Whether it starts again once nothing bars that.
     pub is_wanted: bool,
     /// The failover that was brought up here, or the departure whose last change set has arrived.
-    done_for: Option<PromotionId>,
+    done_for: Option<FailoverId>,
     /// Whether the other site has a point of it.
     is_sent: bool,
 }
@@ -88,9 +88,9 @@ impl World {
         !self.troubles.is_cut && self.troubles.is_dead == [false; 2]
     }
 
-    pub fn fresh(&mut self) -> PromotionId {
+    pub fn fresh(&mut self) -> FailoverId {
         self.ids += 1 << 32;
-        PromotionId(self.ids)
+        FailoverId(self.ids)
     }
 
     fn commit(&mut self, at: usize, command: Command) -> Result<(), Refusal> {
@@ -173,7 +173,7 @@ impl World {
         let (vm, from, flows) = (here.vm(id), here.cap().unwrap().clone(), self.flows(at, id));
         if let Some(primary) = vm.primary().filter(|primary| primary.sender.is_none()) {
             let claim =
-                Command::ClaimSender { vm: id, member: Found::FOUNDER, epoch: primary.sender_epoch, down: false };
+                Command::AcquireSender { vm: id, member: Found::FOUNDER, epoch: primary.sender_epoch, down: false };
             self.commit(at, claim).unwrap();
             return Vec::new();
         }
@@ -232,7 +232,7 @@ impl World {
         use FailoverStep::*;
         let (here, is_kept) = (self.state(at).clone(), self.state(1 - at).vm(VMS[number]).replica().is_some());
         let (vm, from) = (here.vm(VMS[number]), here.cap().unwrap().clone());
-        let Some(promotion) = vm.failover().filter(|promotion| !promotion.state.is_over()) else {
+        let Some(failover) = vm.failover().filter(|failover| !failover.state.is_over()) else {
             self.guests[at][number] = Guest::default();
             let returned = vm.returning().map(|back| Returned { id: back.id });
             return returned
@@ -241,15 +241,15 @@ impl World {
                 .into_iter()
                 .collect();
         };
-        let (id, branch, start) = (promotion.id, promotion.order.is_none(), here.vm(vm.id).start());
+        let (id, branch, start) = (failover.id, failover.order.is_none(), here.vm(vm.id).start());
         let mut steps = Vec::from_iter(branch.then(|| (1 - at, self.rival(at, vm.id))));
         let (is_linked, is_broken) = (self.is_linked(), self.troubles.is_broken && number == 1);
         let guest = &mut self.guests[at][number];
         if guest.done_for != Some(id) && start != Starts::Later && !is_broken {
             (guest.done_for, guest.is_wanted) = (Some(id), start == Starts::Now);
-        } else if guest.done_for == Some(id) && promotion.state == PromotionState::Reversing {
+        } else if guest.done_for == Some(id) && failover.state == FailoverState::Reversing {
             let back = landfall_proto::model::Return { id, point: POINT, branch };
-            steps.push((1 - at, Return { back, parent: promotion.parent, from }));
+            steps.push((1 - at, Return { back, parent: failover.parent, from }));
             let is_under = self.sites.states[1 - at].vm(vm.id).lineage() == Some(id);
             steps.extend((is_linked && is_kept && is_under).then_some((at, Reversed { id })));
         }
@@ -363,18 +363,18 @@ impl World {
             RunAction::Start(vm) => {
                 let epoch = state.vm(vm).replica().ok_or_else(|| crate::vms::verb::no_replica_error(vm))?.epoch;
                 let (id, if_died) = (self.fresh(), Default::default());
-                let promote = FailoverStep::Promote { epoch, id, point: POINT, loss: Loss::default(), if_died };
-                (row.unwrap().progress.at(RunStep::Starting, UnixMillis(self.now)), Some(promote))
+                let unplanned = FailoverStep::Unplanned { epoch, id, point: POINT, loss: Loss::default(), if_died };
+                (row.unwrap().progress.at(RunStep::Starting, UnixMillis(self.now)), Some(unplanned))
             }
             RunAction::Reverse(vm) => {
-                let promotion = state.vm(vm).failover();
-                if let Some(id) = promotion.filter(|one| one.order.is_none()).map(|one| one.id) {
+                let failover = state.vm(vm).failover();
+                if let Some(id) = failover.filter(|one| one.order.is_none()).map(|one| one.id) {
                     let silent = Refusal::new(Class::Unreachable, "peer_unreachable", "it does not answer");
                     self.is_linked().then_some(()).ok_or(silent)?;
                     self.step(1 - at, vm, self.rival(at, vm))?;
                     self.step(1 - at, vm, FailoverStep::Resolve { id, keep: Side::There })?;
                 }
-                (row.unwrap().progress.clone(), promotion.map(|promotion| FailoverStep::Reverse { id: promotion.id }))
+                (row.unwrap().progress.clone(), failover.map(|failover| FailoverStep::Reverse { id: failover.id }))
             }
             RunAction::HandOver(..)
             | RunAction::Restart(..)

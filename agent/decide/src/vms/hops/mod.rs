@@ -14,11 +14,11 @@ use landfall_api::shapes::doctor::Finding;
 use landfall_api::shapes::third_site::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
 use landfall_proto::Refusal;
 use landfall_proto::display::format_duration;
-use landfall_proto::extension::{Chain, ChainState, ClaimReport};
+use landfall_proto::extension::{Cascade, CascadeState, ClaimReport};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_store::State;
-use landfall_store::state::ChainRole;
+use landfall_store::state::CascadeRole;
 
 pub use self::problems::{awaits_extension, findings, soften_third_site_findings};
 pub use self::site_advice::{amend_remedies, amend_site_steps};
@@ -72,7 +72,7 @@ enum Flow {
 /// Returns the status of a VM that has a third site, or that had one and still has problems with it.
 pub fn assess(facts: HopFacts<'_>) -> Option<Assessment> {
     let HopFacts { state, vm, captured_at, forwarder_error, .. } = facts;
-    let (row, role) = state.vm(vm).extension().zip(state.vm(vm).chain_role())?;
+    let (row, role) = state.vm(vm).extension().zip(state.vm(vm).cascade_role())?;
     let own = ClaimReport {
         claim: state.vm(vm).committed_claim(),
         has_replica: state.vm(vm).replica().is_some() && !state.vm(vm).ended_at().is_some(),
@@ -83,7 +83,7 @@ pub fn assess(facts: HopFacts<'_>) -> Option<Assessment> {
         fault: forwarder_error.cloned(),
         ..ClaimReport::empty(vm)
     };
-    let sites = ThreeSites { facts, chain: &row.chain, role, own };
+    let sites = ThreeSites { facts, cascade: &row.cascade, role, own };
     let mut hops = sites.describe();
     let problems = sites.problems(&hops);
     hops.problems = problems.iter().map(|problem| problems::to_detail(vm, problem)).collect();
@@ -100,8 +100,8 @@ pub(super) fn other_claimant<'a>(state: &State, hops: &'a VmHops) -> Option<&'a 
 /// One VM's sites, and what each says about it.
 struct ThreeSites<'a> {
     facts: HopFacts<'a>,
-    chain: &'a Chain,
-    role: ChainRole,
+    cascade: &'a Cascade,
+    role: CascadeRole,
     own: ClaimReport,
 }
 
@@ -123,11 +123,11 @@ impl ThreeSites<'_> {
 
     /// Returns true if the data of the failover `id` is out of date. A choice at Home outweighs what Far says, and Home
     /// believes only its destination.
-    fn is_superseded(&self, id: PromotionId) -> bool {
-        let Chain { home, near, far, .. } = self.chain;
+    fn is_superseded(&self, id: FailoverId) -> bool {
+        let Cascade { home, near, far, .. } = self.cascade;
         let says_so = |site: &Fqdn| self.report(site).is_some_and(|report| report.superseded.contains(&id));
         let is_chosen = self.report(near).is_some_and(|report| report.claim == Some(id) && report.is_chosen);
-        let believes_far = self.role != ChainRole::Home || self.facts.state.vm(self.facts.vm).peer() == Some(far);
+        let believes_far = self.role != CascadeRole::Home || self.facts.state.vm(self.facts.vm).peer() == Some(far);
         says_so(home) || (says_so(far) && believes_far && !is_chosen)
     }
 
@@ -137,14 +137,14 @@ impl ThreeSites<'_> {
 
     /// Returns true if Near does not answer, and Far's points come from a failover there that may still be in production.
     fn has_lost_failover(&self) -> bool {
-        let Chain { near, far, .. } = self.chain;
+        let Cascade { near, far, .. } = self.cascade;
         let mark = self.report(far).and_then(|report| report.mark).filter(|id| !self.is_superseded(*id));
         mark.is_some() && self.report(near).is_none() && !self.claims(far)
     }
 
     /// Returns true if replication is reversed, so that Home has a replica.
     fn is_reversed(&self) -> bool {
-        self.report(&self.chain.home).is_some_and(|report| report.has_replica)
+        self.report(&self.cascade.home).is_some_and(|report| report.has_replica)
     }
 
     fn captured_at(&self, site: &Fqdn) -> Option<UnixMillis> {
@@ -160,25 +160,25 @@ impl ThreeSites<'_> {
     }
 
     fn flow(&self) -> Flow {
-        let Chain { near, far, state, .. } = self.chain;
+        let Cascade { near, far, state, .. } = self.cascade;
         let destination = self.facts.state.vm(self.facts.vm).primary().map(|primary| &primary.to);
-        let is_home = self.role == ChainRole::Home;
+        let is_home = self.role == CascadeRole::Home;
         match state {
-            ChainState::Off => Flow::Off,
+            CascadeState::Off => Flow::Off,
             _ if is_home != destination.is_some() || self.is_reversed() => Flow::Away,
             _ if is_home && destination == Some(far) => Flow::Direct,
-            ChainState::Active => Flow::Forwarded,
-            ChainState::Inactive if !is_home && self.has_superseded_claim(near) => Flow::Direct,
-            ChainState::Inactive if self.claims(near) => Flow::Away,
-            // The chain does not name Home's destination, but only that site gets new points.
-            ChainState::Inactive if !is_home && self.captured_at(far) > self.captured_at(near) => Flow::Direct,
-            ChainState::Inactive => Flow::Starting,
+            CascadeState::Active => Flow::Forwarded,
+            CascadeState::Inactive if !is_home && self.has_superseded_claim(near) => Flow::Direct,
+            CascadeState::Inactive if self.claims(near) => Flow::Away,
+            // The cascade does not name Home's destination, but only that site gets new points.
+            CascadeState::Inactive if !is_home && self.captured_at(far) > self.captured_at(near) => Flow::Direct,
+            CascadeState::Inactive => Flow::Starting,
         }
     }
 
     /// Returns why Near cannot forward. Far refuses points while it is failed over, which is no error of the hop.
     fn forwarding_error(&self) -> Option<&Refusal> {
-        let Chain { near, far, .. } = self.chain;
+        let Cascade { near, far, .. } = self.cascade;
         let error = self.report(near)?.fault.as_ref().filter(|error| !codes::is_transient(&error.code));
         // A point that is not ready, as after a change of the disks, matters only once Far is behind.
         let error = error.filter(|error| error.code != codes::NOT_SENT);
@@ -188,7 +188,7 @@ impl ThreeSites<'_> {
     /// Returns the age at which the newest point of `site` is late.
     fn age_limit(&self, site: &Fqdn) -> Duration {
         let mut limit = late_after(self.interval());
-        if *site == self.chain.far && self.flow() != Flow::Direct {
+        if *site == self.cascade.far && self.flow() != Flow::Direct {
             limit += late_after(forwarding_interval(self.interval()));
         }
         if self.is_here(site) { limit } else { limit + VIEW_AGE_MAX }
@@ -202,7 +202,7 @@ impl ThreeSites<'_> {
             return status;
         };
         let age = report.captured_at.map(|at| known_age_ms(at, self.facts.now).map(|age| age / 1000));
-        let is_unfed = self.flow() == Flow::Away || (self.flow() == Flow::Direct && *site == self.chain.near);
+        let is_unfed = self.flow() == Flow::Away || (self.flow() == Flow::Direct && *site == self.cascade.near);
         let (verdict, words) = match age {
             _ if self.has_superseded_claim(site) => (ReplicaVerdict::Superseded, "has an outdated failover of the VM"),
             _ if report.claim.is_some() => (ReplicaVerdict::FailedOver, "has the VM after a failover"),
@@ -224,7 +224,7 @@ impl ThreeSites<'_> {
 
     /// Returns the site with the newest point. Near wins a tie, because a failback from there needs no choice.
     fn newest_site(&self, is_marked: bool) -> Option<&Fqdn> {
-        let Chain { near, far, .. } = self.chain;
+        let Cascade { near, far, .. } = self.cascade;
         // Far may have received a point since Near last answered.
         let is_copy = self.flow() == Flow::Forwarded && !is_marked;
         let slack_ms = if is_copy { VIEW_AGE_MAX.as_secs() * 1000 } else { 0 };
@@ -237,7 +237,7 @@ impl ThreeSites<'_> {
 
     /// Returns the site at which to fail over, and a sentence that says so.
     fn failover_advice(&self, is_marked: bool) -> (Option<Fqdn>, String) {
-        let Chain { home, near, far, .. } = self.chain;
+        let Cascade { home, near, far, .. } = self.cascade;
         let failover = format!("`landfall site failover {home}`");
         let mut pairs = [(near, far), (far, near)].into_iter();
         if let Some((old, site)) = pairs.find(|(old, site)| self.has_superseded_claim(old) && !self.claims(site)) {
@@ -278,11 +278,11 @@ impl ThreeSites<'_> {
     }
 
     fn summary(&self) -> String {
-        let Chain { home, near, far, .. } = self.chain;
+        let Cascade { home, near, far, .. } = self.cascade;
         match (self.flow(), self.role) {
-            (Flow::Forwarded, ChainRole::Home) => format!("To {near}, which forwards to {far}"),
-            (Flow::Forwarded, ChainRole::Near) => format!("Forwarding to {far}"),
-            (Flow::Forwarded, ChainRole::Far) => format!("From {home} through {near}"),
+            (Flow::Forwarded, CascadeRole::Home) => format!("To {near}, which forwards to {far}"),
+            (Flow::Forwarded, CascadeRole::Near) => format!("Forwarding to {far}"),
+            (Flow::Forwarded, CascadeRole::Far) => format!("From {home} through {near}"),
             (Flow::Starting, _) => format!("Forwarding to {far} starts once {near} has a new recovery point"),
             (Flow::Direct, _) => format!("From {home} directly to {far}"),
             (Flow::Away, _) => format!("Forwarding to {far} is suspended until the VM is back at {home}"),
@@ -291,11 +291,11 @@ impl ThreeSites<'_> {
     }
 
     fn describe(&self) -> VmHops {
-        let (HopFacts { state, vm, now, .. }, Chain { home, near, far, .. }) = (self.facts, self.chain);
+        let (HopFacts { state, vm, now, .. }, Cascade { home, near, far, .. }) = (self.facts, self.cascade);
         let role = match self.role {
-            ChainRole::Home => HopRole::Home,
-            ChainRole::Near => HopRole::Near,
-            ChainRole::Far => HopRole::Far,
+            CascadeRole::Home => HopRole::Home,
+            CascadeRole::Near => HopRole::Near,
+            CascadeRole::Far => HopRole::Far,
         };
         let mut hops = VmHops::new(vm, role, home.clone(), self.replica_status(near), self.replica_status(far));
         hops.name = state.vm(vm).spec().map_or_else(|| vm.to_string(), |spec| spec.name.to_string());
@@ -310,7 +310,7 @@ impl ThreeSites<'_> {
         hops.lag_seconds = times.map(|(at_near, at_far)| at_near.0.saturating_sub(at_far.0) / 1000);
         hops.forwarding_error = self.forwarding_error().map(excerpt);
         hops.marked = self.report(far).is_some_and(|report| report.mark.is_some());
-        if self.role == ChainRole::Far {
+        if self.role == CascadeRole::Far {
             hops.holds = state.vm(vm).replaced_holds(now).into_iter().map(|(point, _)| point).collect();
         }
         (hops.fail_over_at, hops.advice) = self.failover_advice(hops.marked);

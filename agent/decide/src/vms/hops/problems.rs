@@ -7,11 +7,11 @@ use landfall_api::shapes::doctor::{Finding, Level};
 use landfall_api::shapes::third_site::VmHops;
 use landfall_api::shapes::vm::{Health, HealthDetail};
 use landfall_proto::display::format_duration;
-use landfall_proto::extension::Chain;
+use landfall_proto::extension::Cascade;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use landfall_store::state::ChainRole;
+use landfall_store::state::CascadeRole;
 
 use super::{Assessment, Flow, HopFacts, ThreeSites};
 use crate::codes;
@@ -43,8 +43,8 @@ impl ThreeSites<'_> {
     pub(super) fn problems(&self, hops: &VmHops) -> Vec<Finding> {
         let mut problems = Vec::from_iter(self.split_brain().or_else(|| self.superseded_failover()));
         if self.flow() != Flow::Off {
-            problems.extend(self.outage_mark().or_else(|| self.refused_chain()).or_else(|| self.second_hop(hops)));
-            problems.extend(self.chain.sites().into_iter().filter_map(|site| self.lost_contact(site)));
+            problems.extend(self.outage_mark().or_else(|| self.refused_cascade()).or_else(|| self.second_hop(hops)));
+            problems.extend(self.cascade.sites().into_iter().filter_map(|site| self.lost_contact(site)));
         }
         problems.sort_by_key(|problem| Reverse(problem.level));
         problems
@@ -52,30 +52,30 @@ impl ThreeSites<'_> {
 
     /// Reports the sites that also run the VM, or whose failover bars it here.
     fn split_brain(&self) -> Option<Finding> {
-        let (HopFacts { state, vm, views, .. }, home) = (self.facts, &self.chain.home);
+        let (HopFacts { state, vm, views, .. }, home) = (self.facts, &self.cascade.home);
         // This site may have given its version up since it asked.
         let is_conflict = |site: &&Fqdn| {
             self.own.claim.is_some() && views.get(&(vm, (*site).clone())).is_some_and(|view| view.is_conflict)
         };
-        let conflict = self.chain.sites().into_iter().find(is_conflict);
+        let conflict = self.cascade.sites().into_iter().find(is_conflict);
         // An outage mark has its own finding.
-        let mark = self.report(&self.chain.far).and_then(|report| report.mark).filter(|_| self.flow() != Flow::Off);
+        let mark = self.report(&self.cascade.far).and_then(|report| report.mark).filter(|_| self.flow() != Flow::Off);
         let site =
             state.vm(vm).other_bars().iter().find(|bar| Some(bar.id) != mark).map(|bar| &bar.from).or(conflict)?;
         let message = match conflict {
             Some(site) => format!("both this site and {site} have a version of the VM (split brain)"),
             None => format!("{site} has its own version of the VM (split brain), so the VM cannot start here"),
         };
-        let are_both_claimed = self.claims(&self.chain.near) && self.claims(&self.chain.far);
+        let are_both_claimed = self.claims(&self.cascade.near) && self.claims(&self.cascade.far);
         let choose =
             format!("keep the version that is in production: run `landfall site resolve --keep SITE` at {home}");
         let remedy = match self.role {
-            ChainRole::Home if are_both_claimed => choose,
-            ChainRole::Home if self.has_superseded_claim(site) && !state.vm(vm).is_leaving_or_branched() => format!(
+            CascadeRole::Home if are_both_claimed => choose,
+            CascadeRole::Home if self.has_superseded_claim(site) && !state.vm(vm).is_leaving_or_branched() => format!(
                 "an operator has already chosen another version than that at {site}; to stop it and save it as a branch, \
                  run `landfall site resolve --keep {home}` at {home}"
             ),
-            ChainRole::Home => format!(
+            CascadeRole::Home => format!(
                 "to keep the version at {site}, run `landfall site resolve --keep {site}` at {home}, then \
                  `landfall site failback`; to keep this site's version, use `--keep {home}`"
             ),
@@ -86,9 +86,9 @@ impl ThreeSites<'_> {
 
     /// At Near or Far: reports a failover that has missed the choice of another version. It blocks the next failover.
     fn superseded_failover(&self) -> Option<Finding> {
-        let Chain { home, near, far, .. } = self.chain;
+        let Cascade { home, near, far, .. } = self.cascade;
         let site =
-            [near, far].into_iter().find(|site| self.role != ChainRole::Home && self.has_superseded_claim(site))?;
+            [near, far].into_iter().find(|site| self.role != CascadeRole::Home && self.has_superseded_claim(site))?;
         let message =
             format!("{site} still has a failover of the VM, but another site reports a later choice of a version");
         let message =
@@ -102,15 +102,15 @@ impl ThreeSites<'_> {
 
     /// Reports Far's outage mark if Near, which would clear it, does not answer, or if Home does not know its failover.
     fn outage_mark(&self) -> Option<Finding> {
-        let (HopFacts { state, vm, .. }, Chain { home, near, far, .. }) = (self.facts, self.chain);
-        let mark = self.report(far)?.mark.filter(|_| self.role != ChainRole::Near && !self.claims(far))?;
+        let (HopFacts { state, vm, .. }, Cascade { home, near, far, .. }) = (self.facts, self.cascade);
+        let mark = self.report(far)?.mark.filter(|_| self.role != CascadeRole::Near && !self.claims(far))?;
         let give_up = format!("`landfall site resolve --keep {home}` at {far}");
         if self.is_superseded(mark) {
             let message = format!("{far} still has the outage mark of a failover at {near} that is over");
             let remedy = format!("if {near} is lost, run {give_up}, then `landfall site protect --to {far}` at {home}");
             return self.report(near).is_none().then(|| warning(codes::OUTAGE_MARKED, far, message, remedy));
         }
-        let is_unknown = self.role == ChainRole::Home && state.vm(vm).is_new_bar(near, mark);
+        let is_unknown = self.role == CascadeRole::Home && state.vm(vm).is_new_bar(near, mark);
         let message = match is_unknown {
             true => format!(
                 "{far} has recovery points of a failover at {near} that this site has no record of, so they may be newer \
@@ -128,14 +128,14 @@ impl ThreeSites<'_> {
         (is_unknown || self.has_lost_failover()).then(|| critical(codes::OUTAGE_MARKED, far, message, remedy))
     }
 
-    /// At Home: reports a site that refuses the chain. That is expected during a failover.
-    fn refused_chain(&self) -> Option<Finding> {
-        let (HopFacts { state, vm, .. }, Chain { near, far, .. }) = (self.facts, self.chain);
+    /// At Home: reports a site that refuses the cascade. That is expected during a failover.
+    fn refused_cascade(&self) -> Option<Finding> {
+        let (HopFacts { state, vm, .. }, Cascade { near, far, .. }) = (self.facts, self.cascade);
         let is_in_failover = state.vm(vm).is_leaving_or_branched() || self.claims(near) || self.claims(far);
-        if self.role != ChainRole::Home || is_in_failover {
+        if self.role != CascadeRole::Home || is_in_failover {
             return None;
         }
-        // While Near forwards, its report does not tell a refused chain from an error of the forwarder.
+        // While Near forwards, its report does not tell a refused cascade from an error of the forwarder.
         let mut sites = [far, near].into_iter().filter(|site| *site == far || self.flow() != Flow::Forwarded);
         let (site, why) = sites.find_map(|site| Some((site, self.report(site)?.fault.as_ref()?)))?;
         let message = format!("{site} refuses its place among the VM's three sites: {}", excerpt(why));
@@ -145,7 +145,7 @@ impl ThreeSites<'_> {
 
     /// Reports why Far or Near gets no new points. Far learns that from the health of its replica.
     fn second_hop(&self, hops: &VmHops) -> Option<Finding> {
-        let (HopFacts { state, vm, .. }, Chain { home, near, far, .. }) = (self.facts, self.chain);
+        let (HopFacts { state, vm, .. }, Cascade { home, near, far, .. }) = (self.facts, self.cascade);
         let check = format!("run `landfall doctor` at {near} and at {far}, and check the bandwidth between them");
         match self.flow() {
             Flow::Away => {
@@ -153,7 +153,7 @@ impl ThreeSites<'_> {
                 let remedy = "when a restart of the VM is convenient, run `landfall site failback` where it runs";
                 Some(warning(codes::FORWARDING_SUSPENDED, far, message, remedy.to_owned()))
             }
-            Flow::Direct if self.role == ChainRole::Home && !state.vm(vm).is_leaving_or_branched() => {
+            Flow::Direct if self.role == CascadeRole::Home && !state.vm(vm).is_leaving_or_branched() => {
                 let message = format!("{near} is stale, because this site replicates directly to {far}");
                 let remedy = format!(
                     "once {near} is up, run `landfall site protect --to {near} --move --extend-to {far}`; if it is \
@@ -161,7 +161,7 @@ impl ThreeSites<'_> {
                 );
                 Some(warning(codes::REPLICA_SITE_STALE, near, message, remedy))
             }
-            Flow::Forwarded if self.role != ChainRole::Far && !self.claims(far) => {
+            Flow::Forwarded if self.role != CascadeRole::Far && !self.claims(far) => {
                 if let Some(why) = self.forwarding_error() {
                     let message = format!("{near} cannot forward to {far}: {}", excerpt(why));
                     return Some(warning(codes::FORWARDING_LATE, far, message, why.remedy.clone().unwrap_or(check)));
@@ -178,12 +178,12 @@ impl ThreeSites<'_> {
 
     /// Reports that `site` cannot be asked. The VM's own peer has findings of its own.
     fn lost_contact(&self, site: &Fqdn) -> Option<Finding> {
-        let (HopFacts { state, vm, views, .. }, home) = (self.facts, &self.chain.home);
+        let (HopFacts { state, vm, views, .. }, home) = (self.facts, &self.cascade.home);
         if self.is_here(site) || state.vm(vm).peer() == Some(site) {
             return None;
         }
         let undetected = "so a split brain with that site cannot be detected";
-        let other = if *site == self.chain.near { &self.chain.far } else { &self.chain.near };
+        let other = if *site == self.cascade.near { &self.cascade.far } else { &self.cascade.near };
         let give_up =
             format!("if it is permanently lost, run `landfall site protect --to {other} --extend-to off` at {home}");
         if !state.peers.contains(site) {
@@ -245,13 +245,14 @@ pub fn findings(state: &State, assessments: &[Assessment]) -> Vec<Finding> {
 
 /// Lowers the `findings` about the links to a site to warnings if no first hop needs that site. Keeps them sorted.
 pub fn soften_third_site_findings(state: &State, findings: &mut [Finding]) {
-    let is_in_chain = |site: &Fqdn| state.vm_records().extensions().any(|(_, row)| row.chain.sites().contains(&site));
+    let is_in_cascade =
+        |site: &Fqdn| state.vm_records().extensions().any(|(_, row)| row.cascade.sites().contains(&site));
     let is_needed = |site: &Fqdn| {
         state.vms.primaries.values().any(|primary| primary.to == *site)
             || state.vms.replicas.values().any(|replica| replica.primary == *site)
     };
     let lists =
-        state.peers.values().map(|peer| &peer.list).filter(|list| is_in_chain(&list.cap) && !is_needed(&list.cap));
+        state.peers.values().map(|peer| &peer.list).filter(|list| is_in_cascade(&list.cap) && !is_needed(&list.cap));
     let names: Vec<&str> = lists
         .flat_map(|list| list.members.iter().map(|member| member.fqdn.as_str()).chain([list.cap.as_str()]))
         .collect();

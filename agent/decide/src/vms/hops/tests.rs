@@ -5,7 +5,7 @@ use landfall_api::shapes::next::{Action, Need};
 use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_proto::Class;
 use landfall_proto::extension::{ExtensionStep, OutageMark};
-use landfall_proto::model::{Command, FailoverStep, PromotionId, Rival};
+use landfall_proto::model::{Command, FailoverId, FailoverStep, Rival};
 
 use super::*;
 use crate::vms::claims::SiteView;
@@ -15,7 +15,7 @@ use crate::vms::two_sites_tests::{POINT, Sites, VM, commit, founded, name, pair}
 use crate::vms::view::{Reports, build_view};
 
 const NOW: UnixMillis = UnixMillis(100_000_000);
-const FAILOVER: PromotionId = PromotionId(77);
+const FAILOVER: FailoverId = FailoverId(77);
 
 fn ago(seconds: u64) -> Option<UnixMillis> {
     Some(UnixMillis(NOW.0 - seconds * 1000))
@@ -25,7 +25,7 @@ fn replica(age_seconds: u64) -> ClaimReport {
     ClaimReport { has_replica: true, captured_at: ago(age_seconds), ..ClaimReport::empty(VM) }
 }
 
-/// One site of an active chain. Its other sites are `home.test`, `away.test` or `third.test`.
+/// One site of an active cascade. Its other sites are `home.test`, `away.test` or `third.test`.
 struct Site {
     sites: Sites,
     at: usize,
@@ -51,7 +51,7 @@ impl Site {
     /// Far, whose Near is `third.test`, with a point of this age.
     fn far(age_seconds: u64) -> Self {
         let (home, near, far) = (name("home.test"), name("third.test"), name("away.test"));
-        let site = Self::new(1).after(ExtensionStep::Follow(Chain { home, near, far, state: ChainState::Active }));
+        let site = Self::new(1).after(ExtensionStep::Follow(Cascade { home, near, far, state: CascadeState::Active }));
         Self { captured_at: ago(age_seconds), ..site }
     }
 

@@ -3,7 +3,8 @@
 //! A branch is stored in a folder next to the replica's files until an operator removes it or it expires.
 //!
 //! ```text
-//!   <uuid>/branch-<id>/              laid out as in `run`; a symlink to the run's folder if a VM refers to its images
+//!   <uuid>/branch-<id>/              laid out as in `instance`; a symlink to the run's folder if a VM refers to its
+//!   images
 //!   <uuid>/branch-<id>/expires       the expiry time, if any
 //!   <uuid>.branches-<n>/branch-<id>/ a branch and its backing files, after a copy replaced the replica's folder
 //! ```
@@ -14,14 +15,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use landfall_proto::id::UnixMillis;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
 use super::Branches;
 use super::branch_disks::origin_file;
-use super::run::{
-    check_for_failovers, is_metadata_file, list_files, read_base_point, remove_folder, remove_run, run_name,
+use super::instance::{
+    check_for_failovers, instance_name, is_metadata_file, list_files, read_base_point, remove_folder, remove_instance,
 };
 use crate::evidence::{self, Data, Evidence, Uses};
 use crate::folder::core::Core;
@@ -43,7 +44,7 @@ pub(in crate::folder) const EXPIRY_FILE: &str = "expires";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Branch {
     /// The branch's id.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// The folder that contains the branch's files.
     pub folder: PathBuf,
     /// The recovery point that backs the branch's images.
@@ -56,7 +57,7 @@ pub struct Branch {
 
 impl Branch {
     /// Loads the branch `id` from the folder `replica`.
-    fn load(replica: &Path, id: PromotionId) -> Self {
+    fn load(replica: &Path, id: FailoverId) -> Self {
         let folder = branch_folder(replica, id);
         let mut files = list_files(&folder).unwrap_or_default();
         files.retain(|file| !is_metadata_file(&folder, file));
@@ -91,12 +92,12 @@ pub fn set_expiry(folder: &Path, at: Option<UnixMillis>) -> Result<(), Refusal> 
 }
 
 /// Returns the folder of the branch `id` in `replica`, following a symlink.
-pub(in crate::folder) fn branch_folder(replica: &Path, id: PromotionId) -> PathBuf {
+pub(in crate::folder) fn branch_folder(replica: &Path, id: FailoverId) -> PathBuf {
     // Only a run in the same folder is a valid target. The link may have come with a folder from elsewhere.
     let target = fs::read_link(replica.join(folder_name(id))).ok();
     match target {
         Some(run) if run.to_str().is_some_and(is_plain) => replica.join(run),
-        Some(_) => replica.join(run_name(id, false)),
+        Some(_) => replica.join(instance_name(id, false)),
         None => replica.join(folder_name(id)),
     }
 }
@@ -115,27 +116,27 @@ pub(in crate::folder) fn ensure_no_vm_images(folder: &Path) -> Result<(), Refusa
 /// Finds the branches in a replica's folder and retains their base points.
 pub(in crate::folder) fn load_branches(
     shared: &Arc<Shared>,
-) -> Result<BTreeMap<PromotionId, Option<BranchPin>>, Refusal> {
+) -> Result<BTreeMap<FailoverId, Option<BranchPin>>, Refusal> {
     let ids = list_branches(shared.layout.folder())?;
     ids.into_iter().map(|id| Ok((id, retain_base(shared, id)?))).collect()
 }
 
 /// Keeps a branch's base point listed. Unlike a reader's pin, this does not block folds, as a branch may last months.
-fn retain_base(shared: &Arc<Shared>, id: PromotionId) -> Result<Option<BranchPin>, Refusal> {
+fn retain_base(shared: &Arc<Shared>, id: FailoverId) -> Result<Option<BranchPin>, Refusal> {
     Ok(read_base_point(&shared.layout.path(&folder_name(id)))?.map(|point| BranchPin::new(shared, point)))
 }
 
-fn folder_name(id: PromotionId) -> String {
+fn folder_name(id: FailoverId) -> String {
     format!("{BRANCH_PREFIX}{id}")
 }
 
 /// Like [`branches_in`], but fails if `folder` cannot be listed. Use this before deleting what a branch may need.
-pub(in crate::folder) fn list_branches(folder: &Path) -> Result<Vec<PromotionId>, Refusal> {
+pub(in crate::folder) fn list_branches(folder: &Path) -> Result<Vec<FailoverId>, Refusal> {
     Ok(list_names(folder)?.iter().filter_map(|name| name.strip_prefix(BRANCH_PREFIX)?.parse().ok()).collect())
 }
 
 /// Returns the ids of the branches in `folder`. Does not need an open store.
-pub fn branches_in(folder: &Path) -> Vec<PromotionId> {
+pub fn branches_in(folder: &Path) -> Vec<FailoverId> {
     list_branches(folder).unwrap_or_default()
 }
 
@@ -159,7 +160,7 @@ pub(in crate::folder) fn ensure_listable(folder: &Path) -> Result<(), Refusal> {
 }
 
 /// Returns the ids of all branches of the replica in `folder`, including those in its former folders.
-pub fn all_of(folder: &Path) -> Vec<PromotionId> {
+pub fn all_of(folder: &Path) -> Vec<FailoverId> {
     let former = former_folders(folder);
     former.iter().map(PathBuf::as_path).chain([folder]).flat_map(branches_in).collect()
 }
@@ -184,15 +185,15 @@ pub(in crate::folder) fn new_former_path(folder: &Path) -> PathBuf {
     durable::folder_of(folder).join(format!("{replica_name}{FORMER_FOLDER_SUFFIX}{number}"))
 }
 
-fn remove_branch(replica: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
-    remove_run(&branch_folder(replica, id), id, evidence)?;
+fn remove_branch(replica: &Path, id: FailoverId, evidence: &Evidence) -> Result<(), Refusal> {
+    remove_instance(&branch_folder(replica, id), id, evidence)?;
     durable::remove(&replica.join(folder_name(id)))?;
     durable::sync_folder(replica)
 }
 
 /// Removes a branch of the replica in `folder`, whose store must be closed. Returns true if the branch existed. A
 /// former replica folder is deleted with its last branch.
-pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<bool, Refusal> {
+pub fn remove_from(folder: &Path, id: FailoverId, evidence: &Evidence) -> Result<bool, Refusal> {
     if let Some(former) = former_folders(folder).into_iter().find(|former| branches_in(former).contains(&id)) {
         remove_branch(&former, id, evidence)?;
         if list_branches(&former)?.is_empty() && !check_for_failovers(&former)? {
@@ -211,22 +212,22 @@ pub fn remove_from(folder: &Path, id: PromotionId, evidence: &Evidence) -> Resul
 impl Branches {
     /// Turns a run (failover or test) into a branch, keeping its writes and its base point. With `in_place`, the files
     /// keep their paths.
-    pub(in crate::folder) fn keep_run_as_branch(
+    pub(in crate::folder) fn keep_as_branch(
         &mut self,
         core: &Core,
         verifier: &mut Verifier,
-        id: PromotionId,
+        id: FailoverId,
         in_place: bool,
     ) -> Result<(), Refusal> {
         let Some(state) = self.runs.get(&id) else { return Ok(()) };
-        let (run, branch) = (run_name(id, state.is_test), core.layout().path(&folder_name(id)));
+        let (run, branch) = (instance_name(id, state.is_test), core.layout().path(&folder_name(id)));
         if !in_place {
             durable::rename(&core.layout().path(&run), &branch)?;
         } else if !branch.is_symlink() {
             std::os::unix::fs::symlink(&run, &branch).map_err(|error| fault("create", &branch, &error))?;
         }
         durable::sync_folder(core.layout().folder())?;
-        self.replace_run(core, verifier, id, id)
+        self.replace_instance(core, verifier, id, id)
     }
 
     /// Makes the folder of the failover `run` that of `branch`, which must not exist.
@@ -234,21 +235,21 @@ impl Branches {
         &mut self,
         core: &Core,
         verifier: &mut Verifier,
-        run: PromotionId,
-        branch: PromotionId,
+        run: FailoverId,
+        branch: FailoverId,
     ) -> Result<(), Refusal> {
-        durable::rename(&core.layout().path(&run_name(run, false)), &branch_folder(core.folder(), branch))?;
-        self.replace_run(core, verifier, run, branch)?;
+        durable::rename(&core.layout().path(&instance_name(run, false)), &branch_folder(core.folder(), branch))?;
+        self.replace_instance(core, verifier, run, branch)?;
         durable::remove(&origin_file(core.layout(), run))?;
         durable::sync_folder(core.folder())
     }
 
-    fn replace_run(
+    fn replace_instance(
         &mut self,
         core: &Core,
         verifier: &mut Verifier,
-        run: PromotionId,
-        branch: PromotionId,
+        run: FailoverId,
+        branch: FailoverId,
     ) -> Result<(), Refusal> {
         self.saved.insert(branch, retain_base(&core.shared, branch)?);
         self.accept_relabeling(core, verifier);
@@ -260,7 +261,7 @@ impl Branches {
         &mut self,
         core: &Core,
         verifier: &mut Verifier,
-        id: PromotionId,
+        id: FailoverId,
         evidence: &Evidence,
     ) -> Result<(), Refusal> {
         remove_branch(core.folder(), id, evidence)?;

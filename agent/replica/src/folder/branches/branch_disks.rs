@@ -6,13 +6,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::DiskTarget;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
 use super::Branches;
 use super::branch::{Branch, described_in};
-use super::run::IMAGES_FOLDER;
+use super::instance::IMAGES_FOLDER;
 use crate::codes;
 use crate::folder::core::Core;
 use crate::folder::layout::Layout;
@@ -24,7 +24,7 @@ use crate::image::{Image, ImageFormat, LEAF_BYTES, Readable, Source, links, qcow
 const COPY_CHUNK_BYTES: u64 = 16 * LEAF_BYTES;
 
 /// Returns the path of the file that names the branch from whose disks the run `id` starts.
-pub(in crate::folder) fn origin_file(layout: &Layout, id: PromotionId) -> PathBuf {
+pub(in crate::folder) fn origin_file(layout: &Layout, id: FailoverId) -> PathBuf {
     layout.path(&format!("origin-{id}"))
 }
 
@@ -36,7 +36,7 @@ pub(super) fn is_internal_disk(folder: &Path, file: &Path, own_disks: &[&str]) -
     image_name(folder, file).split_once('.').is_some_and(|(disk, _)| own_disks.contains(&disk))
 }
 
-fn unusable_branch_error(branch: PromotionId, why: &str) -> Refusal {
+fn unusable_branch_error(branch: FailoverId, why: &str) -> Refusal {
     Refusal::new(Class::Refused, codes::BRANCH_UNUSABLE, format!("branch {branch} {why}"))
         .field("branch")
         .remedy("run `landfall failover status VM` to list the branch's files, and read them with `qemu-img`")
@@ -117,7 +117,7 @@ fn copy_as_raw(image: &Image, path: &Path, progress: Progress<'_>) -> Result<(),
     let mut buffer = vec![0; COPY_CHUNK_BYTES as usize];
     let mut offset = 0;
     while offset < image.bytes {
-        let run = source.run_at(offset, image.bytes - offset)?;
+        let run = source.span_at(offset, image.bytes - offset)?;
         let end = offset + run.length;
         while !run.hole && offset < end {
             let piece = &mut buffer[..COPY_CHUNK_BYTES.min(end - offset) as usize];
@@ -132,11 +132,10 @@ fn copy_as_raw(image: &Image, path: &Path, progress: Progress<'_>) -> Result<(),
 }
 
 /// Returns the branch from whose disks the run `id` starts, if any.
-pub(super) fn origin_branch(layout: &Layout, id: PromotionId) -> Result<Option<Branch>, Refusal> {
+pub(super) fn origin_branch(layout: &Layout, id: FailoverId) -> Result<Option<Branch>, Refusal> {
     let path = origin_file(layout, id);
     let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
-    let branch_id: PromotionId =
-        std::io::read_to_string(file).map_err(|error| fault("read", &path, &error))?.parse()?;
+    let branch_id: FailoverId = std::io::read_to_string(file).map_err(|error| fault("read", &path, &error))?.parse()?;
     let branch = described_in(layout.folder()).into_iter().find(|branch| branch.id == branch_id);
     branch.map(Some).ok_or_else(|| {
         unusable_branch_error(branch_id, "no longer exists").remedy(
@@ -149,7 +148,7 @@ impl Branches {
     pub(in crate::folder) fn begin_from(
         &self,
         core: &Core,
-        id: PromotionId,
+        id: FailoverId,
         branch: &Branch,
         own_disks: &[&str],
     ) -> Result<(), Refusal> {

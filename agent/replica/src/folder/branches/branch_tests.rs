@@ -8,8 +8,8 @@ use crate::folder::store::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 use crate::image::durable::faults;
 
-const RUN: PromotionId = PromotionId(0xabc);
-const OTHER: PromotionId = PromotionId(0xdef);
+const RUN: FailoverId = FailoverId(0xabc);
+const OTHER: FailoverId = FailoverId(0xdef);
 
 struct Site {
     folder: tempfile::TempDir,

@@ -1,6 +1,6 @@
-//! Ends a run, that is, a failover or test with its writable images.
+//! Ends an instance, that is, a failover or test with its writable images.
 //!
-//! The run's folder is deleted if there is evidence that every file may be deleted (R15). Otherwise it becomes a
+//! The instance's folder is deleted if there is evidence that every file may be deleted (R15). Otherwise it becomes a
 //! branch.
 
 use std::fs;
@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 
 use super::Branches;
 use super::branch::set_expiry;
 use super::branch_disks::{is_internal_disk, origin_file};
-use super::run::{IMAGES_FOLDER, is_metadata_file, list_files, run_name};
+use super::instance::{IMAGES_FOLDER, instance_name, is_metadata_file, list_files};
 use crate::evidence::{self, Data, IN_USE, USE_UNKNOWN, Uses};
 use crate::folder::core::Core;
 use crate::folder::damage::Verifier;
@@ -27,24 +27,24 @@ const TAKEN_PREFIX: &str = "taken-";
 /// The content of a `taken-` file if the other site never received the disks' data.
 const BRANCH_MARKER: &str = "branch";
 
-/// Why a run ends.
+/// Why an instance ends.
 #[derive(Clone, Debug)]
 pub enum End {
-    /// The run's images were never created, so no VM has run.
+    /// The instance's images were never created, so no VM has run.
     Unmade,
-    /// The run was a test, which ended at this time.
+    /// The instance was a test, which ended at this time.
     Test(UnixMillis),
     /// The failover was cancelled. Images to which the VM has written are kept as a branch that does not expire.
     Cancelled,
     /// The VM has moved to another host, and a recovery point has its writes. The images are kept until this time.
     HandedOver(UnixMillis),
-    /// Another version of the VM takes over. The run's images are kept as a branch that does not expire.
+    /// Another version of the VM takes over. The instance's images are kept as a branch that does not expire.
     GaveWay,
     /// The VM has moved away. A recovery point has the content of the images with these stamps.
     Left(Vec<FileStamp>),
 }
 
-/// The facts about the host that are needed to end a run.
+/// The facts about the host that are needed to end an instance.
 #[derive(Clone, Debug)]
 pub struct Host {
     /// Which files are in use, and by whom.
@@ -78,28 +78,28 @@ impl End {
 }
 
 impl Branches {
-    pub(in crate::folder) fn close_run(
+    pub(in crate::folder) fn close_instance(
         &mut self,
         core: &Core,
         verifier: &mut Verifier,
-        id: PromotionId,
+        id: FailoverId,
         end: &End,
         host: &Host,
     ) -> Result<Option<Refusal>, Refusal> {
         let Some(run) = self.runs.get(&id) else { return Ok(None) };
-        let folder = core.layout().path(&run_name(id, run.is_test));
+        let folder = core.layout().path(&instance_name(id, run.is_test));
         let with_data = |file: PathBuf| {
             let has_no_guest_data =
                 is_internal_disk(&folder, &file, host.own_disks) || is_metadata_file(&folder, &file);
             let data = if has_no_guest_data { Data::Unwritten } else { end.classify_file(&file) };
             (file, data)
         };
-        // A run that has no images yet is retried, and then still needs the name of its origin branch.
+        // An instance that has no images yet is retried, and then still needs the name of its origin branch.
         let remove_origin =
             || if matches!(end, End::Unmade) { Ok(()) } else { durable::remove(&origin_file(core.layout(), id)) };
         let why = match evidence::decide(list_files(&folder)?.into_iter().map(with_data).collect(), &host.uses) {
             Ok(evidence) => {
-                self.delete_run(core, verifier, id, &evidence)?;
+                self.delete_instance(core, verifier, id, &evidence)?;
                 return remove_origin().map(|()| None);
             }
             Err(why) => why,
@@ -108,12 +108,12 @@ impl Branches {
         if let (End::Test(at) | End::HandedOver(at), false) = (end, why.code == IN_USE)
             && let Err(refusal) = set_expiry(&folder, Some(*at))
         {
-            // Full storage must not prevent the run from ending, because only a branch can be discarded.
+            // Full storage must not prevent the instance from ending, because only a branch can be discarded.
             tracing::warn!(%id, %refusal, "failed to set an expiry date on a branch (saved VM disks); it is kept until you run `landfall \
                  failover discard`");
         }
         let in_place = [IN_USE, USE_UNKNOWN].contains(&why.code.as_str());
-        self.keep_run_as_branch(core, verifier, id, in_place)?;
+        self.keep_as_branch(core, verifier, id, in_place)?;
         remove_origin().map(|()| Some(why))
     }
 
@@ -121,16 +121,16 @@ impl Branches {
     pub(in crate::folder) fn has_unused_images(
         &self,
         core: &Core,
-        run: PromotionId,
+        run: FailoverId,
         uses: &Uses,
     ) -> Result<bool, Refusal> {
-        let folder = core.layout().path(&run_name(run, false));
+        let folder = core.layout().path(&instance_name(run, false));
         let has_images = self.runs.contains_key(&run) && folder.join(IMAGES_FOLDER).exists();
         Ok(has_images && list_files(&folder)?.iter().all(|file| evidence::refuse_used(file, uses, |_| true).is_ok()))
     }
 }
 
-pub(in crate::folder) fn taken_file(layout: &Layout, id: PromotionId) -> PathBuf {
+pub(in crate::folder) fn taken_file(layout: &Layout, id: FailoverId) -> PathBuf {
     layout.path(&format!("{TAKEN_PREFIX}{id}"))
 }
 
@@ -143,7 +143,7 @@ pub(in crate::folder) fn read_taken(path: &Path) -> Result<End, Refusal> {
 
 pub(in crate::folder) fn record_taken(
     layout: &Layout,
-    id: PromotionId,
+    id: FailoverId,
     is_branch: bool,
     stamps: &[FileStamp],
 ) -> Result<(), Refusal> {

@@ -5,12 +5,12 @@ use landfall_proto::model::PointName;
 use super::*;
 use crate::evidence::{FileUse, User};
 use crate::folder::branches::branch::{Branch, described};
-use crate::folder::branches::run::{has_failovers, tests_in};
+use crate::folder::branches::instance::{has_failovers, tests_in};
 use crate::folder::copying::import::Import;
 use crate::folder::store::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 
-const RUN: PromotionId = PromotionId(0xabc);
+const RUN: FailoverId = FailoverId(0xabc);
 const WEEK: UnixMillis = UnixMillis(1000);
 
 /// A replica with a run of one disk.
@@ -28,7 +28,7 @@ impl Site {
         primary.write();
         primary.replicate(&mut store).unwrap();
         let point = store.manifest().points[0].clone();
-        let run = store.begin_run(RUN, PointName { sequence: 1, root: point.root }, is_test).unwrap();
+        let run = store.begin_instance(RUN, PointName { sequence: 1, root: point.root }, is_test).unwrap();
         run.make(&|_| is_raw, &mut |_| Ok(())).unwrap();
         run.record_start("boot").unwrap();
         let image = run.image(&point.disks[0].target, is_raw);
@@ -38,7 +38,7 @@ impl Site {
 
     /// Closes the run, and returns the branch that remains of it.
     fn close(&mut self, end: &End, uses: Uses) -> Option<Branch> {
-        let why = self.store.close_run(RUN, end, &Host { uses, own_disks: &["machine"] }).unwrap();
+        let why = self.store.close_instance(RUN, end, &Host { uses, own_disks: &["machine"] }).unwrap();
         let branch = described(self.store.folder()).pop();
         assert_eq!((why.is_some(), self.store.runs().len()), (branch.is_some(), 0));
         branch
@@ -165,14 +165,14 @@ fn failover_from_preserved_vm_version_copies_its_overlay_and_fails_if_that_versi
 
     let point = PointName { sequence: 1, root: site.store.manifest().points[0].root };
     let [first, second] = [1, 2].map(|id| {
-        site.store.begin_from(PromotionId(id), &branch, &["machine"]).unwrap();
-        site.store.begin_run(PromotionId(id), point, false).unwrap()
+        site.store.begin_from(FailoverId(id), &branch, &["machine"]).unwrap();
+        site.store.begin_instance(FailoverId(id), point, false).unwrap()
     });
     first.make(&|_| false, &mut |_| Ok(())).unwrap();
     assert!(site.store.drop_branch(RUN, &branch.discarded(&unused()).unwrap()).unwrap());
     assert_eq!(second.make(&|_| false, &mut |_| Ok(())).unwrap_err().code, "branch_unusable");
 
-    site.store.close_run(PromotionId(1), &End::GaveWay, &Host { uses: unused(), own_disks: &[] }).unwrap();
+    site.store.close_instance(FailoverId(1), &End::GaveWay, &Host { uses: unused(), own_disks: &[] }).unwrap();
     let copy = described(site.store.folder()).remove(0).export(&[], &site._folder.path().join("again")).unwrap();
     assert!(fs::read(&copy[0]).unwrap() == exported);
 }
@@ -188,7 +188,7 @@ fn completing_a_failover_keeps_the_recovery_point_used_by_a_test_failover() {
         primary.replicate(&mut store).unwrap();
     }
     let point = PointName { sequence: 1, root: store.manifest().points[0].root };
-    drop(store.begin_run(RUN, point, true).unwrap());
+    drop(store.begin_instance(RUN, point, true).unwrap());
     store.retain_only_and_from(3, u64::MAX).unwrap();
     assert_eq!(listed(&store), [1, 3]);
     check_points(&store, &primary.history);

@@ -3,22 +3,22 @@
 pub mod branch;
 pub(super) mod branch_disks;
 pub mod closing;
+pub mod instance;
 pub(super) mod own_disks;
 pub mod removal;
-pub mod run;
 
 use std::collections::BTreeMap;
 
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 
-use self::run::RunState;
+use self::instance::InstanceState;
 use super::pins::BranchPin;
 
 /// The runs and branches of a store, with the pins on their points. Methods perform blocking I/O.
 #[derive(Debug, Default)]
 pub(super) struct Branches {
     /// Failovers and tests that have images here.
-    pub(super) runs: BTreeMap<PromotionId, RunState>,
+    pub(super) runs: BTreeMap<FailoverId, InstanceState>,
     /// The saved versions of the VM's disks in this folder, each with a pin if it is based on a point.
-    pub(super) saved: BTreeMap<PromotionId, Option<BranchPin>>,
+    pub(super) saved: BTreeMap<FailoverId, Option<BranchPin>>,
 }

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 
 use super::branch::{
     FORMER_FOLDER_SUFFIX, branch_folder, ensure_listable, ensure_no_vm_images, former_folders, list_branches,
 };
-use super::run::{list_files, list_runs, run_name};
+use super::instance::{instance_name, list_files, list_instances};
 use crate::codes;
 use crate::evidence::{self, Data, Evidence, Uses};
 use crate::folder::layout::Layout;
@@ -38,9 +38,9 @@ pub struct VmFolder {
     /// Whether a copy has replaced the folder, which remains only for its branches.
     pub is_replaced: bool,
     /// The branches in the folder.
-    pub branches: Vec<PromotionId>,
+    pub branches: Vec<FailoverId>,
     /// The failovers whose images are in the folder and have not become a branch.
-    pub failovers: Vec<PromotionId>,
+    pub failovers: Vec<FailoverId>,
 }
 
 impl VmFolder {
@@ -53,7 +53,8 @@ impl VmFolder {
         ensure_listable(replica)?;
         let own = exists(replica)?.then(|| replica.to_owned());
         let load = |path: PathBuf| -> Result<Self, Refusal> {
-            let failovers = list_runs(&path)?.into_iter().filter(|(_, is_test)| !is_test).map(|(id, _)| id).collect();
+            let failovers =
+                list_instances(&path)?.into_iter().filter(|(_, is_test)| !is_test).map(|(id, _)| id).collect();
             Ok(Self { is_replaced: path != replica, branches: list_branches(&path)?, failovers, path })
         };
         own.into_iter().chain(former_folders(replica)).map(load).collect()
@@ -117,7 +118,8 @@ impl VmFolder {
     /// compared, because merges rename their files at any time.
     pub fn require(&self, evidence: &Evidence) -> Result<(), Refusal> {
         let branches = list_branches(&self.path)?.into_iter().map(|id| branch_folder(&self.path, id));
-        let runs = list_runs(&self.path)?.into_iter().map(|(id, is_test)| self.path.join(run_name(id, is_test)));
+        let runs =
+            list_instances(&self.path)?.into_iter().map(|(id, is_test)| self.path.join(instance_name(id, is_test)));
         for folder in branches.chain(runs) {
             list_files(&folder)?.iter().try_for_each(|file| evidence.require(file))?;
         }
@@ -142,7 +144,7 @@ mod tests {
     #[test]
     fn superseded_replica_folder_is_found_and_deleted_only_if_its_images_are_verified_unused() {
         let root = tempfile::tempdir().unwrap();
-        let (vm, branch) = (VmId(uuid::Uuid::from_u128(7)), PromotionId(9));
+        let (vm, branch) = (VmId(uuid::Uuid::from_u128(7)), FailoverId(9));
         let images = root.path().join(format!("{vm}.branches-1/branch-{branch}/images"));
         fs::create_dir_all(&images).unwrap();
         fs::write(images.join("vda.raw"), "data").unwrap();

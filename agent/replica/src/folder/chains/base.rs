@@ -64,7 +64,7 @@ impl Base {
 
     /// Splits a disk range into stretches that are contiguous in the file. Calls `visit` with the file offset, the
     /// offset within the range and the length of each. `action` is the verb for error messages.
-    fn for_each_run(
+    fn for_each_range(
         &self,
         action: &str,
         offset: u64,
@@ -83,7 +83,7 @@ impl Base {
 
     /// Writes `data` at `offset` of the disk.
     pub fn write(&self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
-        self.for_each_run("write", offset, data.len() as u64, |file_offset, from, length| {
+        self.for_each_range("write", offset, data.len() as u64, |file_offset, from, length| {
             durable::step("write base")?;
             self.file.write_all_at(&data[from..from + length as usize], file_offset)?;
             self.write_back.record_write(&self.file, file_offset, length);
@@ -93,7 +93,7 @@ impl Base {
 
     /// Zeroes `length` bytes at the disk `offset`, freeing the space if the file system supports holes.
     pub fn zero(&self, offset: u64, length: u64) -> Result<(), Refusal> {
-        self.for_each_run("write", offset, length, |file_offset, _, length| {
+        self.for_each_range("write", offset, length, |file_offset, _, length| {
             durable::step("zero base")?;
             holes::punch(&self.file, file_offset, length)
         })
@@ -109,7 +109,7 @@ impl Base {
 
     /// Preallocates disk space for the data of a validated extent, without changing the image's content.
     pub(in crate::folder) fn reserve(&self, extent: &Extent) -> Result<(), Refusal> {
-        self.for_each_run(
+        self.for_each_range(
             "reserve disk space for",
             extent.offset,
             extent::data_length(extent),
@@ -128,14 +128,14 @@ impl Base {
         }
         let (mut stored, mut at) = (0, 0);
         while at < self.bytes {
-            let run = self.run_at(at, self.bytes - at)?;
+            let run = self.span_at(at, self.bytes - at)?;
             stored += if run.hole { 0 } else { run.length };
             at += run.length;
         }
         Ok(stored)
     }
 
-    /// Returns true if the image has holes that [`Readable::run_at`] reports as data.
+    /// Returns true if the image has holes that [`Readable::span_at`] reports as data.
     pub(super) fn has_hidden_holes(&self) -> bool {
         holes::has_hidden_holes(&self.file)
     }
@@ -151,14 +151,14 @@ impl Readable for Base {
         self.bytes
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let (file_offset, length) = self.map_offset(offset, max)?;
         holes::stretch_at(&self.file, &self.path, file_offset, length)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
         let length = buffer.len() as u64;
-        self.for_each_run("read", offset, length, |file_offset, from, length| {
+        self.for_each_range("read", offset, length, |file_offset, from, length| {
             self.file.read_exact_at(&mut buffer[from..from + length as usize], file_offset)
         })
     }

@@ -328,8 +328,8 @@ impl Readable for PointDisk {
         self.bytes
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        self.layers.run_at(offset, max)
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+        self.layers.span_at(offset, max)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
@@ -353,7 +353,7 @@ impl OwnClusters {
     /// Returns whether the overlay allocates offset `at`, and the offset up to which the answer is the same.
     ///
     /// Offsets beyond the overlay's size count as unallocated, since a later overlay may have grown the disk.
-    pub fn run_at(&self, at: u64) -> Result<(bool, u64), Refusal> {
+    pub fn span_at(&self, at: u64) -> Result<(bool, u64), Refusal> {
         let size = self.image.layer.bytes;
         if at >= size {
             return Ok((false, u64::MAX));
@@ -366,7 +366,7 @@ impl OwnClusters {
     pub fn has_any(&self, range: &Range<u64>) -> Result<bool, Refusal> {
         let (mut at, mut has_cluster) = (range.start, false);
         while !has_cluster && at < range.end {
-            (has_cluster, at) = self.run_at(at)?;
+            (has_cluster, at) = self.span_at(at)?;
         }
         Ok(has_cluster)
     }
@@ -380,7 +380,7 @@ impl OwnClusters {
             if until >= self.image.layer.bytes {
                 return Err(damaged_error(&self.image.layer.path, "is smaller than the disk that it should contain"));
             }
-            (is_allocated, until) = self.run_at(until)?;
+            (is_allocated, until) = self.span_at(until)?;
             has_cluster |= is_allocated;
         }
         self.last_run = (until, is_allocated);
@@ -396,7 +396,7 @@ pub fn merge(layout: &Layout, base: &str, overlay: &str) -> Result<PathBuf, Refu
     loop {
         match job.advance(&mut Budget(u64::MAX))? {
             Outcome::Complete(merged) => return Ok(merged),
-            Outcome::NoRoom(refusal) => return Err(refusal),
+            Outcome::NoSpace(refusal) => return Err(refusal),
             Outcome::Unfinished => {}
         }
     }

@@ -45,9 +45,9 @@ pub(in crate::folder) fn write_folded(
 ) -> Result<Overlay, Refusal> {
     let mut cursor = LayerCursor::open(layout, layers)?;
     let overlay = Overlay::create(layout, &layers[0], below, cursor.end)?;
-    let mut write = |at, content: RunContent<'_>| match content {
-        RunContent::Data(data) => progress(at).and_then(|()| overlay.write(at, data)),
-        RunContent::Zeroes(length) => overlay.zero(at, length),
+    let mut write = |at, content: RangeContent<'_>| match content {
+        RangeContent::Data(data) => progress(at).and_then(|()| overlay.write(at, data)),
+        RangeContent::Zeroes(length) => overlay.zero(at, length),
     };
     if let Some(patch) = patch.filter(|patch| patch.offset < cursor.end) {
         let end = std::mem::replace(&mut cursor.end, patch.offset);
@@ -71,7 +71,7 @@ impl Budget {
 }
 
 /// The content of a disk range that is being copied.
-pub(super) enum RunContent<'a> {
+pub(super) enum RangeContent<'a> {
     Data(&'a [u8]),
     Zeroes(u64),
 }
@@ -87,7 +87,7 @@ pub(super) struct LayerCursor {
 }
 
 /// A contiguous disk range that is allocated in one of the layers.
-pub(super) struct AllocatedRun {
+pub(super) struct AllocatedRange {
     pub(super) range: Range<u64>,
     pub(super) is_zero: bool,
 }
@@ -105,21 +105,21 @@ impl LayerCursor {
     }
 
     /// Returns the next allocated run, or `None` at the end of the disk or of `budget`.
-    pub(super) fn next_run(&mut self, budget: &mut Budget) -> Result<Option<AllocatedRun>, Refusal> {
+    pub(super) fn next_range(&mut self, budget: &mut Budget) -> Result<Option<AllocatedRange>, Refusal> {
         while !self.is_finished() && budget.0 > 0 {
             let start = self.at;
             let mut is_allocated = false;
             let mut until = self.end;
             for layer in &self.allocations {
-                let (in_layer, end) = layer.run_at(start)?;
+                let (in_layer, end) = layer.span_at(start)?;
                 is_allocated |= in_layer;
                 until = until.min(end);
                 budget.spend(LOOKUP_COST);
             }
             if is_allocated {
-                let run = self.view.run_at(start, until - start)?;
+                let run = self.view.span_at(start, until - start)?;
                 self.at += if run.hole { run.length } else { run.length.min(COPY_CHUNK_BYTES) };
-                return Ok(Some(AllocatedRun { range: start..self.at, is_zero: run.hole }));
+                return Ok(Some(AllocatedRange { range: start..self.at, is_zero: run.hole }));
             }
             self.at = until;
         }
@@ -130,17 +130,17 @@ impl LayerCursor {
     pub(super) fn copy(
         &mut self,
         budget: &mut Budget,
-        write: &mut dyn FnMut(u64, RunContent<'_>) -> Result<(), Refusal>,
+        write: &mut dyn FnMut(u64, RangeContent<'_>) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
         let mut buffer = vec![0; COPY_CHUNK_BYTES as usize];
-        while let Some(AllocatedRun { range, is_zero }) = self.next_run(budget)? {
+        while let Some(AllocatedRange { range, is_zero }) = self.next_range(budget)? {
             let length = range.end - range.start;
             if is_zero {
-                write(range.start, RunContent::Zeroes(length))?;
+                write(range.start, RangeContent::Zeroes(length))?;
             } else {
                 let data = &mut buffer[..length as usize];
                 self.view.read_at(range.start, data)?;
-                write(range.start, RunContent::Data(data))?;
+                write(range.start, RangeContent::Data(data))?;
             }
             budget.spend(length.clamp(WRITE_COST, COPY_CHUNK_BYTES));
             self.pulse.beat();

@@ -11,12 +11,12 @@ use landfall_proto::Refusal;
 
 use super::base::Base;
 use super::chain::Overlay;
-use super::fold::{Budget, LayerCursor, RunContent};
+use super::fold::{Budget, LayerCursor, RangeContent};
 use super::fold_counter::FoldCounter;
 use super::growth;
 use crate::folder::layout::Layout;
-use crate::image::room::{self, Reservation};
 use crate::image::source::Readable;
+use crate::image::space::{self, Reservation};
 use crate::image::{FileStamp, durable, qcow2};
 
 /// A merge or fold in progress.
@@ -53,7 +53,7 @@ enum Target {
 /// The result of one time slice of a job.
 pub(in crate::folder) enum Outcome {
     Unfinished,
-    NoRoom(Refusal),
+    NoSpace(Refusal),
     /// The job is done. This file is synced and must be renamed over the topmost layer.
     Complete(PathBuf),
 }
@@ -94,7 +94,7 @@ impl Job {
             cursor: LayerCursor::open(layout, layers)?,
             target,
             holes: HoleScanner::default(),
-            reservation: room::reserve(layout.folder(), "merging old recovery points", 0)?,
+            reservation: space::reserve(layout.folder(), "merging old recovery points", 0)?,
             space_needed: 0,
             _ticket: None,
         })
@@ -119,7 +119,7 @@ impl Job {
         // Reserve again for each slice, because guests use disk space without reserving it.
         if let Err(refusal) = self.reserve_space()? {
             self.reservation.written(u64::MAX);
-            return Ok(Outcome::NoRoom(refusal));
+            return Ok(Outcome::NoSpace(refusal));
         }
         let base_path = self.layout.path(&self.backing);
         let mut written_bytes = 0;
@@ -128,11 +128,11 @@ impl Job {
             Target::Measured(_) => return self.measure_space(budget).map(|()| Outcome::Unfinished),
             Target::Base(base) => {
                 self.cursor.copy(budget, &mut |at, content| match content {
-                    RunContent::Data(data) => {
+                    RangeContent::Data(data) => {
                         written_bytes += self.holes.hole_bytes(base, at..at + data.len() as u64)?;
                         base.write(at, data)
                     }
-                    RunContent::Zeroes(length) => base.zero(at, length),
+                    RangeContent::Zeroes(length) => base.zero(at, length),
                 })?;
                 base.sync()?;
                 self.cursor.is_finished().then_some(base_path)
@@ -140,8 +140,8 @@ impl Job {
             Target::Draft(draft) => {
                 let overlay = draft.take().ok_or_else(|| Refusal::not_found("file", &self.layers[0]))?;
                 self.cursor.copy(budget, &mut |at, content| match content {
-                    RunContent::Data(data) => overlay.write(at, data).map(|()| written_bytes += data.len() as u64),
-                    RunContent::Zeroes(length) => overlay.zero(at, length),
+                    RangeContent::Data(data) => overlay.write(at, data).map(|()| written_bytes += data.len() as u64),
+                    RangeContent::Zeroes(length) => overlay.zero(at, length),
                 })?;
                 match self.cursor.is_finished() {
                     true => Some(overlay.complete()?),
@@ -174,7 +174,7 @@ impl Job {
         let base = if has_grown { growth::grow(path, bytes) } else { Ok(()) }.and_then(|()| Base::open(path, bytes));
         durable::set_read_only(path, true)?;
         // Reserving a large overlay's full size would deny change sets space that the merge may never use.
-        let has_ample_space = self.bytes < room::available(self.layout.folder())? / 16;
+        let has_ample_space = self.bytes < space::available(self.layout.folder())? / 16;
         self.space_needed = if has_ample_space { self.bytes } else { 0 };
         self.target = if has_ample_space { Target::Base(base?) } else { Target::Measured(base?) };
         Ok(())
@@ -216,7 +216,7 @@ impl HoleScanner {
     /// Returns how many bytes of holes the data of `cursor` fills, up to its end or that of `budget`.
     fn filled_by(&mut self, base: &Base, cursor: &mut LayerCursor, budget: &mut Budget) -> Result<u64, Refusal> {
         let mut holes = 0;
-        while let Some(run) = cursor.next_run(budget)? {
+        while let Some(run) = cursor.next_range(budget)? {
             holes += if run.is_zero { 0 } else { self.hole_bytes(base, run.range)? };
         }
         Ok(holes)
@@ -231,7 +231,7 @@ impl HoleScanner {
                 return Ok(holes + range.end - range.start);
             }
             if self.run_end <= range.start {
-                let run = base.run_at(range.start, base.bytes() - range.start)?;
+                let run = base.span_at(range.start, base.bytes() - range.start)?;
                 let hides_holes = *self.hides_holes.get_or_insert_with(|| base.has_hidden_holes());
                 self.run_end = range.start + run.length;
                 self.is_hole = run.hole || hides_holes;

@@ -14,11 +14,11 @@ use landfall_proto::Refusal;
 use landfall_proto::message::data::{DIGEST_BYTES, EXTENT_MAX};
 
 use super::import::Import;
+use crate::folder::journal::transfer::is_log;
 use crate::folder::layout::{Layout, MANIFEST, is_point_name};
 use crate::folder::leftover;
 use crate::folder::manifest::Manifest;
 use crate::folder::open_check::list_folder;
-use crate::folder::trail::transfer::is_log;
 use crate::image::change_set::HEADER_BYTES;
 use crate::image::durable::{self, fault};
 use crate::image::{Ranges, tree};

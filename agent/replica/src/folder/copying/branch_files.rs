@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use landfall_proto::Refusal;
 
 use crate::folder::branches::branch::{branch_folder, list_branches};
-use crate::folder::branches::run::{list_files, remove_folder};
+use crate::folder::branches::instance::{list_files, remove_folder};
 use crate::image::durable::{self, fault};
 use crate::image::file_system::holes;
 

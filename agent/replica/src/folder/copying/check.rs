@@ -222,7 +222,7 @@ fn count_skippable_leaves(layers: &[OwnClusters], before: &IndexedDisk, leaves: 
     for layer in layers {
         let mut at = start;
         while at < end
-            && let (false, until) = layer.run_at(at)?
+            && let (false, until) = layer.span_at(at)?
         {
             at = until;
         }

@@ -21,10 +21,10 @@ use landfall_proto::{Code, Refusal};
 use crate::folder::chains::chain;
 use crate::folder::core::Core;
 use crate::folder::damage::Verifier;
+use crate::folder::journal::{Journal, transfer};
 use crate::folder::layout::{MANIFEST, hash_log_name};
 use crate::folder::pins::Pin;
 use crate::folder::store::ReplicaStore;
-use crate::folder::trail::{Trail, transfer};
 use crate::image::durable::fault;
 use crate::image::file_system::holes;
 
@@ -81,7 +81,7 @@ impl CopySource {
             let meta = std::fs::metadata(&path).map_err(|error| fault("inspect", &path, &error))?;
             files.push((name, meta.len()));
         }
-        files.extend(Trail::of(core.folder())?.metadata_files());
+        files.extend(Journal::of(core.folder())?.metadata_files());
         let damaged =
             core.manifest.points.iter().filter(|point| verifier.is_damaged(core, point)).map(|point| point.sequence);
         let listing = CopyListing { files, damaged: damaged.collect() };

@@ -26,16 +26,16 @@ use super::alike::FetchRanges;
 use super::check::CopyVerifier;
 use crate::codes;
 use crate::folder::branches::branch::ensure_no_vm_images;
-use crate::folder::branches::run::remove_folder;
+use crate::folder::branches::instance::remove_folder;
 use crate::folder::chains::chain;
 use crate::folder::damage::proofs::{Damage, Proofs};
+use crate::folder::journal::segment::{LOGS_EXTENSION, RECORDS_EXTENSION};
+use crate::folder::journal::transfer::is_journal_metadata;
+use crate::folder::journal::{Journal, RewindPoint, Segment};
 use crate::folder::layout::{FILES_MAX, Layout, MANIFEST, is_plain};
 use crate::folder::manifest::{self, Manifest, POINTS_MAX, PointEntry};
 use crate::folder::open_check::make_folder;
 use crate::folder::pins::FolderLock;
-use crate::folder::trail::leg::{LOGS_EXTENSION, TICKS_EXTENSION};
-use crate::folder::trail::transfer::is_journal_metadata;
-use crate::folder::trail::{Leg, Tick, Trail};
 use crate::folder::{leftover, replacement};
 use crate::image::durable::{self, fault};
 use crate::image::{index::hash_log, tree};
@@ -49,7 +49,7 @@ struct LogCopyProgress {
     /// The sequence number of the newest rewind point whose log has been fetched or requested.
     last_sequence: u64,
     /// The rewind points whose logs are being fetched, and their segment.
-    pending: Option<(Leg, Vec<Tick>)>,
+    pending: Option<(Segment, Vec<RewindPoint>)>,
 }
 
 /// Maximum accepted file size: the base image of the largest disk, with its tables and a margin.
@@ -307,31 +307,32 @@ impl Import {
     /// Call once all requests have been answered. Intact logs that this node already has are hard-linked, not fetched.
     pub fn next_logs(&mut self) -> Result<bool, Refusal> {
         self.complete_pass()?;
-        if let Some((leg, requested)) = self.logs.pending.take() {
+        if let Some((segment, requested)) = self.logs.pending.take() {
             self.files.truncate(self.files.len() - requested.len());
             self.next_request = (self.files.len(), 0);
-            let mut damaged = requested.iter().filter(|tick| !is_log_intact(&leg, tick));
-            damaged.try_for_each(|tick| leg.record_damage(tick.tip.sequence))?;
-            durable::sync_folder(&leg.path(LOGS_EXTENSION))?;
+            let mut damaged = requested.iter().filter(|point| !is_log_intact(&segment, point));
+            damaged.try_for_each(|point| segment.record_damage(point.tip.sequence))?;
+            durable::sync_folder(&segment.path(LOGS_EXTENSION))?;
         }
-        for leg in Trail::of(self.layout.folder())?.legs {
-            leg.create_logs_folder()?;
-            durable::set_read_only(&leg.path(TICKS_EXTENSION), false)?;
+        for segment in Journal::of(self.layout.folder())?.segments {
+            segment.create_logs_folder()?;
+            durable::set_read_only(&segment.path(RECORDS_EXTENSION), false)?;
             let until = self.logs.last_sequence;
-            let batch = leg.ticks().flatten().filter(|tick| tick.log_bytes > 0 && tick.tip.sequence > until);
+            let batch =
+                segment.rewind_points().flatten().filter(|point| point.log_bytes > 0 && point.tip.sequence > until);
             let (batch, mut requested) = (Vec::from_iter(batch.take(LOGS_PER_BATCH)), Vec::new());
             let Some(last) = batch.last() else { continue };
             self.logs.last_sequence = last.tip.sequence;
-            for tick in batch {
-                let name = leg.log_name(&tick);
+            for point in batch {
+                let name = segment.log_name(&point);
                 let path = self.layout.path(&name);
-                if fs::hard_link(self.folder.join(&name), &path).is_err() || !is_log_intact(&leg, &tick) {
+                if fs::hard_link(self.folder.join(&name), &path).is_err() || !is_log_intact(&segment, &point) {
                     durable::remove(&path)?;
-                    self.files.push((name, tick.log_bytes));
-                    requested.push(tick);
+                    self.files.push((name, point.log_bytes));
+                    requested.push(point);
                 }
             }
-            self.logs.pending = Some((leg, requested));
+            self.logs.pending = Some((segment, requested));
             return Ok(true);
         }
         Ok(false)
@@ -370,6 +371,6 @@ fn bad_copy_error(what: &str) -> Refusal {
     Refusal::new(Class::Failed, codes::BAD_COPY, format!("the other host sent {what}")).remedy("copy the replica again")
 }
 
-fn is_log_intact(leg: &Leg, tick: &Tick) -> bool {
-    leg.verify_log(tick, 0, &mut { u64::MAX }).is_ok()
+fn is_log_intact(segment: &Segment, point: &RewindPoint) -> bool {
+    segment.verify_log(point, 0, &mut { u64::MAX }).is_ok()
 }

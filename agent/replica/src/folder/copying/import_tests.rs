@@ -8,7 +8,7 @@ use crate::folder::*;
 use crate::image::HashIndex;
 use crate::image::durable::faults;
 
-/// Points that the holder keeps, the newest included.
+/// Points that the replica host keeps, the newest included.
 const KEEP: usize = 4;
 
 struct Site {
@@ -18,7 +18,7 @@ struct Site {
 }
 
 impl Site {
-    /// A holder with a full set of points of two disks.
+    /// A replica host with a full set of points of two disks.
     fn new(sizes: &[usize]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let primary = Primary::new(&folder.path().join("scratch"), sizes, 21);

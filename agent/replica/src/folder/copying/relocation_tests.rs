@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use landfall_proto::id::UnixMillis;
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::model::{FailoverId, PointName};
 
 use super::*;
 use crate::folder::branches::branch::{described, set_expiry};
 use crate::folder::test_primary::{Primary, VM, check_points, listed};
 
-const BRANCH: PromotionId = PromotionId(0xabc);
+const BRANCH: FailoverId = FailoverId(0xabc);
 
 struct Host {
     _root: tempfile::TempDir,

@@ -88,11 +88,11 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     use landfall_proto::id::VmId;
-    use landfall_proto::model::{PointName, PromotionId};
+    use landfall_proto::model::{FailoverId, PointName};
 
     use super::*;
     use crate::evidence::{FileUse, User};
-    use crate::folder::run::below_runs;
+    use crate::folder::instance::below_instances;
     use crate::folder::store::ReplicaStore;
     use crate::folder::test_primary::{Primary, VM};
 
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn base_image_written_by_a_vm_is_not_merged_while_in_use_and_its_data_is_kept() {
         let root = tempfile::tempdir().unwrap();
-        let (path, id) = (root.path().join("r"), PromotionId(1));
+        let (path, id) = (root.path().join("r"), FailoverId(1));
         let mut primary = Primary::new(&root.path().join("scratch"), &[300_001], 4);
         let mut store = ReplicaStore::open(&path, VM).unwrap();
         store.set_recovery_points(3).unwrap();
@@ -127,14 +127,14 @@ mod tests {
         }
         let (oldest, newest) =
             (store.manifest().points[0].disks[0].clone(), store.manifest().newest().unwrap().clone());
-        let run = store.begin_run(id, PointName { sequence: newest.sequence, root: newest.root }, false).unwrap();
+        let run = store.begin_instance(id, PointName { sequence: newest.sequence, root: newest.root }, false).unwrap();
         run.make(&|_| false, &mut |_| Ok(())).unwrap();
         let base = path.join(&oldest.file);
-        let is_guarded = || below_runs(&path).iter().any(|file| file.ends_with(&oldest.file));
+        let is_guarded = || below_instances(&path).iter().any(|file| file.ends_with(&oldest.file));
         assert!(is_guarded());
         store.mark_overwritten(&oldest.file).unwrap();
         assert!(!is_guarded(), "the VM could not start from it");
-        store.link_into_run(id, &oldest.target, &oldest.file).unwrap();
+        store.link_into_instance(id, &oldest.target, &oldest.file).unwrap();
         let image = run.image(&oldest.target, false);
         drop((run, store));
 

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use super::Verifier;
 use crate::folder::chains::chain::{self, OwnClusters, PointDisk};
 use crate::folder::core::Core;
+use crate::folder::journal::{Journal, LogCursor};
 use crate::folder::layout::{LOCK, Layout, SWEEP};
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::read_back::{leaf_byte_range, open_leaves};
-use crate::folder::trail::{LogCursor, Trail};
 use crate::image::durable;
 use crate::image::source::Readable;
 use crate::image::tree::{self, LEAF_BYTES};
@@ -104,7 +104,7 @@ fn leaves_match(
     {
         let range = leaf_byte_range(entry, leaf);
         if run.1 <= range.start {
-            let stretch = content.run_at(range.start, end - range.start)?;
+            let stretch = content.span_at(range.start, end - range.start)?;
             run = (stretch.hole, range.start + stretch.length);
         }
         let data = &mut buffer[..(range.end - range.start) as usize];
@@ -128,7 +128,7 @@ fn leaves_match(
 fn mark_clusters(layer: &OwnClusters, leaves: &Range<u64>, needs_read: &mut [bool]) -> Result<(), Refusal> {
     let mut at = leaves.start * LEAF_BYTES;
     while at < leaves.end * LEAF_BYTES {
-        let (is_allocated, end) = layer.run_at(at)?;
+        let (is_allocated, end) = layer.span_at(at)?;
         if is_allocated {
             let (from, until) = (at / LEAF_BYTES - leaves.start, end.div_ceil(LEAF_BYTES) - leaves.start);
             needs_read.iter_mut().take(until as usize).skip(from as usize).for_each(|flag| *flag = true);
@@ -153,7 +153,7 @@ impl Verifier {
         let began = began.min(now);
         if let Some(from) = logs {
             let mut budget_left = budget;
-            let logs = Trail::of(core.folder())?.verify_logs(from, began, &mut budget_left)?;
+            let logs = Journal::of(core.folder())?.verify_logs(from, began, &mut budget_left)?;
             self.save_scrub_progress(core, began, logs.map(|_| Cursor { began, disk, leaf, logs }))?;
             return Ok(Slice { bytes: budget - budget_left, mismatch: None });
         }
@@ -177,7 +177,7 @@ impl Verifier {
         };
         let cursor = match next {
             Some((disk, leaf)) => Some(Cursor { began, disk, leaf, logs: None }),
-            None => core.shared.has_trail().then(|| Cursor { began, disk, leaf, logs: Some(LogCursor::default()) }),
+            None => core.shared.has_journal().then(|| Cursor { began, disk, leaf, logs: Some(LogCursor::default()) }),
         };
         self.save_scrub_progress(core, began, cursor).map(|()| slice)
     }

@@ -10,16 +10,16 @@ use landfall_proto::display::format_size;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::folder::branches::run::RunFolder;
+use crate::folder::branches::instance::InstanceDir;
 use crate::folder::chains::chain;
 use crate::folder::chains::fold::write_folded;
 use crate::folder::core::Core;
 use crate::folder::damage::Verifier;
 use crate::folder::merging::planner::BACKING_FILES_MAX;
 use crate::folder::reading::export::Progress;
-use crate::image::room;
+use crate::image::space;
 
-impl RunFolder {
+impl InstanceDir {
     /// Returns true if `ReplicaStore::shorten_below` may have work to do. Does not need the store's lock.
     pub fn may_have_long_chains(&self) -> bool {
         !self.long_chains().is_ok_and(|chains| chains.is_empty())
@@ -41,7 +41,7 @@ pub(super) fn shorten(
     long_chains: &[Vec<String>],
     progress: Progress<'_>,
 ) -> Result<(), Refusal> {
-    let min_free = room::available(core.folder())? / 2;
+    let min_free = space::available(core.folder())? / 2;
     let shortened = long_chains.iter().try_for_each(|names| {
         let mut progress = |bytes| progress(bytes).and_then(|()| require_free_space(core, min_free));
         let (folded, below) = names.split_at(names.len() + 1 - BACKING_FILES_MAX);
@@ -53,7 +53,7 @@ pub(super) fn shorten(
 }
 
 fn require_free_space(core: &Core, min_free: u64) -> Result<(), Refusal> {
-    if room::available(core.folder())? >= min_free {
+    if space::available(core.folder())? >= min_free {
         return Ok(());
     }
     let message =

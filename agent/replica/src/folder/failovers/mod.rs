@@ -15,14 +15,14 @@ mod run_tests;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::model::{FailoverId, PointName};
 use landfall_proto::seam::Clock;
 
 use self::old_images::OldImages;
 use self::prune::{OwnPoints, Surplus};
 use super::branches::branch::{Branch, all_of, described_in};
 use super::branches::closing::{self, End, Host};
-use super::branches::run::RunFolder;
+use super::branches::instance::InstanceDir;
 use super::manifest::PointEntry;
 use super::reading::export::Progress;
 use super::store::{Epochs, ReplicaStore};
@@ -36,38 +36,38 @@ const MANIFEST_SPACE_BYTES: u64 = 512 << 10;
 impl ReplicaStore {
     /// Creates or reopens a run on a listed point, which then remains listed, even across restarts. Fails if the
     /// point's root hash has changed.
-    pub fn begin_run(&mut self, id: PromotionId, point: PointName, is_test: bool) -> Result<RunFolder, Refusal> {
+    pub fn begin_instance(&mut self, id: FailoverId, point: PointName, is_test: bool) -> Result<InstanceDir, Refusal> {
         self.intake.ensure_not_rewriting()?;
-        self.branches.begin_run(&self.core, id, point, is_test)
+        self.branches.begin_instance(&self.core, id, point, is_test)
     }
 
     /// Releases the base point of a run whose images no longer depend on it.
-    pub fn release_run(&mut self, id: PromotionId) -> Result<(), Refusal> {
-        self.branches.release_run(&self.core, id)
+    pub fn release_instance(&mut self, id: FailoverId) -> Result<(), Refusal> {
+        self.branches.release_instance(&self.core, id)
     }
 
     /// Makes the failover or test `id` start from the disks of `branch` instead of its recovery point. Call before the
     /// site commits to that run. `own_disks` names Landfall's internal disks.
-    pub fn begin_from(&self, id: PromotionId, branch: &Branch, own_disks: &[&str]) -> Result<(), Refusal> {
+    pub fn begin_from(&self, id: FailoverId, branch: &Branch, own_disks: &[&str]) -> Result<(), Refusal> {
         self.branches.begin_from(&self.core, id, branch, own_disks)
     }
 
     /// Returns the ids of this replica's runs.
-    pub fn runs(&self) -> Vec<PromotionId> {
+    pub fn runs(&self) -> Vec<FailoverId> {
         self.branches.runs.keys().copied().collect()
     }
 
     /// Keeps `point` as the branch `id`, unless that branch exists.
-    pub fn hold_point(&mut self, id: PromotionId, point: PointName) -> Result<(), Refusal> {
+    pub fn hold_point(&mut self, id: FailoverId, point: PointName) -> Result<(), Refusal> {
         if self.branches.saved.contains_key(&id) {
             return Ok(());
         }
-        self.begin_run(id, point, false)?.make(&|_| false, &mut |_| Ok(()))?;
-        self.branches.keep_run_as_branch(&self.core, &mut self.verifier, id, false)
+        self.begin_instance(id, point, false)?.make(&|_| false, &mut |_| Ok(()))?;
+        self.branches.keep_as_branch(&self.core, &mut self.verifier, id, false)
     }
 
     /// Removes a branch and releases its base point. Returns true if the branch existed.
-    pub fn drop_branch(&mut self, id: PromotionId, evidence: &Evidence) -> Result<bool, Refusal> {
+    pub fn drop_branch(&mut self, id: FailoverId, evidence: &Evidence) -> Result<bool, Refusal> {
         if !self.branches.saved.contains_key(&id) {
             return Ok(false);
         }
@@ -76,13 +76,13 @@ impl ReplicaStore {
     }
 
     /// Returns the ids of the replica's branches on this node.
-    pub fn branches(&self) -> Vec<PromotionId> {
+    pub fn branches(&self) -> Vec<FailoverId> {
         all_of(self.layout().folder())
     }
 
     /// Ends the failover `run` by making its folder the branch `branch` again, which does not expire. Needs no space.
     /// Does nothing if the branch still has files, or if a VM uses the run's files. Performs blocking I/O.
-    pub fn return_images(&mut self, run: PromotionId, branch: PromotionId, uses: &Uses) -> Result<(), Refusal> {
+    pub fn return_images(&mut self, run: FailoverId, branch: FailoverId, uses: &Uses) -> Result<(), Refusal> {
         if !self.branches.has_unused_images(&self.core, run, uses)? {
             return Ok(());
         }
@@ -96,32 +96,32 @@ impl ReplicaStore {
     }
 
     /// Ends a run. If the run is kept as a branch, returns the reason.
-    pub fn close_run(&mut self, id: PromotionId, end: &End, host: &Host) -> Result<Option<Refusal>, Refusal> {
-        self.branches.close_run(&self.core, &mut self.verifier, id, end, host)
+    pub fn close_instance(&mut self, id: FailoverId, end: &End, host: &Host) -> Result<Option<Refusal>, Refusal> {
+        self.branches.close_instance(&self.core, &mut self.verifier, id, end, host)
     }
 
     /// Ends every run that is not a test. Returns the runs that are kept as branches, with the reasons.
-    pub fn close_failovers(&mut self, end: &End, host: &Host) -> Result<Vec<(PromotionId, Refusal)>, Refusal> {
+    pub fn close_failovers(&mut self, end: &End, host: &Host) -> Result<Vec<(FailoverId, Refusal)>, Refusal> {
         let mut kept = Vec::new();
         for id in self.branches.failovers() {
-            kept.extend(self.close_run(id, end, host)?.map(|why| (id, why)));
+            kept.extend(self.close_instance(id, end, host)?.map(|why| (id, why)));
         }
         Ok(kept)
     }
 
     /// Records that the images with `stamps`, which the VM used here until failover `id`, were saved as a point.
     /// Set `is_branch` if the other site never received their data, so that they are kept as a branch.
-    pub fn record_taken(&mut self, id: PromotionId, is_branch: bool, stamps: &[FileStamp]) -> Result<(), Refusal> {
+    pub fn record_taken(&mut self, id: FailoverId, is_branch: bool, stamps: &[FileStamp]) -> Result<(), Refusal> {
         closing::record_taken(self.layout(), id, is_branch, stamps)
     }
 
     /// Returns true if the VM's former disks were saved as a point for failover `id`.
-    pub fn has_taken(&self, id: PromotionId) -> bool {
+    pub fn has_taken(&self, id: FailoverId) -> bool {
         closing::taken_file(self.layout(), id).exists()
     }
 
     /// Returns the reason for ending the failovers that ran here before failover `id`.
-    pub fn end_by(&self, id: PromotionId) -> Result<End, Refusal> {
+    pub fn end_by(&self, id: FailoverId) -> Result<End, Refusal> {
         closing::read_taken(&closing::taken_file(self.layout(), id))
     }
 
@@ -129,7 +129,7 @@ impl ReplicaStore {
     ///
     /// Fails if `progress` fails or half of the initially free space is used up. Other runs need that space, and most
     /// libvirt versions can start the VM anyway.
-    pub fn shorten_below(&mut self, run: &RunFolder, progress: Progress<'_>) -> Result<(), Refusal> {
+    pub fn shorten_below(&mut self, run: &InstanceDir, progress: Progress<'_>) -> Result<(), Refusal> {
         let long_chains = run.long_chains()?;
         if long_chains.is_empty() {
             return Ok(());
@@ -144,10 +144,10 @@ impl ReplicaStore {
     }
 
     /// Saves the images of `run` as a recovery point for the failover `next`. The VM must be off.
-    pub fn take_in_run(
+    pub fn take_in_instance(
         &mut self,
-        run: &RunFolder,
-        next: PromotionId,
+        run: &InstanceDir,
+        next: FailoverId,
         epochs: &Epochs,
         clock: &dyn Clock,
     ) -> Result<PointName, Refusal> {
@@ -160,13 +160,13 @@ impl ReplicaStore {
     }
 
     /// Records that the point of failover `next` contains the current content of the images of `run`.
-    pub fn record_run_taken(&mut self, run: &RunFolder, next: PromotionId) -> Result<(), Refusal> {
+    pub fn record_instance_taken(&mut self, run: &InstanceDir, next: FailoverId) -> Result<(), Refusal> {
         self.record_taken(next, false, &run.image_stamps())
     }
 
     /// Returns the earlier failover whose images were saved as the starting point of failover `id`, if it has not
     /// ended yet, with the reason for ending it.
-    pub fn moved_out_for(&self, id: PromotionId) -> Result<Option<(PromotionId, End)>, Refusal> {
+    pub fn moved_out_for(&self, id: FailoverId) -> Result<Option<(FailoverId, End)>, Refusal> {
         let earlier = self.branches.failovers().into_iter().find(|other| *other != id).filter(|_| self.has_taken(id));
         earlier.map(|earlier| Ok((earlier, self.end_by(id)?))).transpose()
     }
@@ -245,12 +245,12 @@ impl ReplicaStore {
 
     /// Copies the newest point's indexes to a sender on this host, which saves the sender from reading its disks.
     ///
-    /// Returns that point, or `None` if it failed verification or has parts (batches) on top. `check_room` is called
+    /// Returns that point, or `None` if it failed verification or has parts (batches) on top. `check_space` is called
     /// with each disk and the size of its data, and can refuse for lack of disk space.
     pub fn lend_indexes(
         &mut self,
         sender: &IndexFolder,
-        check_room: &dyn Fn(&DiskTarget, u64) -> Result<(), Refusal>,
+        check_space: &dyn Fn(&DiskTarget, u64) -> Result<(), Refusal>,
     ) -> Result<Option<PointEntry>, Refusal> {
         let Some(newest) = self.core.top_entry().filter(|top| !top.tip().is_part()).cloned() else { return Ok(None) };
         for disk in &newest.disks {
@@ -259,7 +259,7 @@ impl ReplicaStore {
             }
             let index = self.content_index(&disk.target)?;
             let index_bytes = index.stored_bytes()?;
-            check_room(&disk.target, disk.bytes.min(index_bytes / size_of::<Hash>() as u64 * BLOCK_BYTES))?;
+            check_space(&disk.target, disk.bytes.min(index_bytes / size_of::<Hash>() as u64 * BLOCK_BYTES))?;
             let mut writer = sender.begin(&disk.target, disk.bytes)?;
             writer.push_index(&index)?;
             if writer.finish()? != disk.root {
@@ -314,7 +314,7 @@ impl ReplicaStore {
         let listed = self.core.manifest.points.iter().map(|point| point.sequence);
         let mut needed: Vec<u64> = listed.filter(|point| self.branches.is_tested(*point)).collect();
         // The rewind journal remains, so its sequence numbers must not be reused.
-        needed.extend(self.core.manifest.newest().filter(|_| shared.has_trail()).map(|newest| newest.sequence));
+        needed.extend(self.core.manifest.newest().filter(|_| shared.has_journal()).map(|newest| newest.sequence));
         let is_kept = |point: &PointEntry| {
             let is_wanted = point.sequence == sequence || point.sequence >= first_own;
             is_wanted || shared.is_retained(point.sequence) || needed.contains(&point.sequence)
@@ -345,7 +345,7 @@ impl ReplicaStore {
     /// Records that `images` contain the point `sequence`. The other site started from the root hash `sent_root`.
     pub fn record_old_images(
         &self,
-        left_by: PromotionId,
+        left_by: FailoverId,
         sent_root: Root,
         sequence: u64,
         images: &[Image],
@@ -356,12 +356,12 @@ impl ReplicaStore {
     }
 
     /// Returns the record of the images that the VM left behind in the failover `left_by`.
-    pub fn old_images(&self, left_by: PromotionId) -> Option<OldImages> {
+    pub fn old_images(&self, left_by: FailoverId) -> Option<OldImages> {
         OldImages::read(self.folder()).filter(|old| old.left_by == left_by)
     }
 
     /// Returns an empty record, for a VM that has no images on this node.
-    pub fn no_old_images(&self, left_by: PromotionId) -> OldImages {
+    pub fn no_old_images(&self, left_by: FailoverId) -> OldImages {
         OldImages::empty(self.folder(), left_by)
     }
 

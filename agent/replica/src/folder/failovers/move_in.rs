@@ -7,12 +7,12 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
-use crate::folder::branches::run::RunFolder;
+use crate::folder::branches::instance::InstanceDir;
 use crate::folder::manifest::DiskEntry;
 use crate::folder::receiving::local::Local;
 use crate::image::{FileStamp, Image, ImageFormat, Readable, Source, links};
 
-impl RunFolder {
+impl InstanceDir {
     /// Returns the run's image of `disk`, or `None` if the disk runs from the VM's own image.
     fn find_image(&self, disk: &DiskEntry) -> Option<Image> {
         // After stopping a VM, a VM service leaves its internal disks as raw images next to the overlays.

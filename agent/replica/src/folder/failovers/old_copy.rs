@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use landfall_proto::id::{Root, UnixMillis};
 use landfall_proto::message::data::{Content, Extent};
 use landfall_proto::message::rounds::OldCopyBranch;
-use landfall_proto::model::{DiskSpec, PointName, PromotionId};
+use landfall_proto::model::{DiskSpec, FailoverId, PointName};
 use landfall_proto::{Class, Code, Refusal};
 
 use crate::codes;
 use crate::evidence::{self, Data, Evidence};
 use crate::folder::branches::branch::{EXPIRY_FILE, branch_folder, described_in, set_expiry};
 use crate::folder::branches::closing::{End, Host};
-use crate::folder::branches::run::{IMAGES_FOLDER, read_base_point, remove_folder};
+use crate::folder::branches::instance::{IMAGES_FOLDER, read_base_point, remove_folder};
 use crate::folder::chains::chain;
 use crate::folder::manifest::PointEntry;
 use crate::folder::reading::export::PinnedPoint;
@@ -56,13 +56,13 @@ fn disk_image(folder: &Path, disk: &DiskSpec) -> Image {
 }
 
 /// Derives a branch's id from its content, so that a later connection resumes the same upload.
-fn branch_id(start: Root, content: Root) -> PromotionId {
+fn branch_id(start: Root, content: Root) -> FailoverId {
     let digest = blake3::keyed_hash(&start.0, &content.0);
-    PromotionId(u128::from_be_bytes(std::array::from_fn(|at| digest.as_bytes()[at])))
+    FailoverId(u128::from_be_bytes(std::array::from_fn(|at| digest.as_bytes()[at])))
 }
 
 /// Returns the id under which `point` stands in for a branch.
-fn stand_in_id(point: &PointEntry) -> PromotionId {
+fn stand_in_id(point: &PointEntry) -> FailoverId {
     branch_id(point.root, Root([0; 32]))
 }
 
@@ -105,8 +105,8 @@ impl ReplicaStore {
     }
 
     /// Removes what a failed `begin_branch` has left. It has no expiry time yet, and would retain its base point.
-    fn remove_incomplete_branch(&mut self, id: PromotionId) -> Result<(), Refusal> {
-        self.close_run(id, &End::Unmade, &Host { uses: Ok(Vec::new()), own_disks: &[] })?;
+    fn remove_incomplete_branch(&mut self, id: FailoverId) -> Result<(), Refusal> {
+        self.close_instance(id, &End::Unmade, &Host { uses: Ok(Vec::new()), own_disks: &[] })?;
         match described_in(self.folder()).into_iter().find(|branch| branch.id == id && branch.files.is_empty()) {
             Some(branch) => self.drop_branch(id, &branch.discarded(&Ok(Vec::new()))?).map(drop),
             None => Ok(()),
@@ -115,7 +115,7 @@ impl ReplicaStore {
 
     fn begin_branch(
         &mut self,
-        id: PromotionId,
+        id: FailoverId,
         disks: Vec<(DiskSpec, Root)>,
         start: PointName,
         near: Option<u64>,
@@ -137,8 +137,8 @@ impl ReplicaStore {
                          VM` and discard some",
                 ));
             }
-            self.begin_run(id, base, false)?;
-            self.branches.keep_run_as_branch(&self.core, &mut self.verifier, id, false)?;
+            self.begin_instance(id, base, false)?;
+            self.branches.keep_as_branch(&self.core, &mut self.verifier, id, false)?;
         }
         let folder = branch_folder(self.folder(), id);
         let branch = OldCopyBranch { id, was_sent, is_whole: folder.join(IMAGES_FOLDER).exists() };
@@ -153,7 +153,7 @@ impl ReplicaStore {
 
     /// Fails unless the branch `id` is complete, or an intact point stands in for it. If the branch has an expiry time,
     /// postpones it to `until`.
-    pub fn require_uploaded(&self, id: PromotionId, until: UnixMillis) -> Result<(), Refusal> {
+    pub fn require_uploaded(&self, id: FailoverId, until: UnixMillis) -> Result<(), Refusal> {
         let mut stand_ins = self.core.manifest.points.iter().filter(|point| stand_in_id(point) == id);
         if stand_ins.any(|point| !self.verifier.is_damaged(&self.core, point)) {
             return Ok(());

@@ -9,7 +9,7 @@ mod leaf_ranges;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
-use landfall_proto::model::{DiskSpec, PointName, PromotionId};
+use landfall_proto::model::{DiskSpec, FailoverId, PointName};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ pub(crate) const RECORD_FILE: &str = "old-images";
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct OldImages {
     /// The failover that moved the VM away.
-    pub left_by: PromotionId,
+    pub left_by: FailoverId,
     /// The point that was made from the images, until it has been verified.
     #[serde(rename = "unheld")]
     unverified: Option<PointName>,
@@ -127,7 +127,7 @@ pub fn refuse_unfit(images: &[Image], disks: &[DiskSpec], uses: &Uses, volumes: 
 }
 
 impl OldImages {
-    pub(super) fn empty(folder: &Path, left_by: PromotionId) -> Self {
+    pub(super) fn empty(folder: &Path, left_by: FailoverId) -> Self {
         let (mount_points, images, file) = (Vec::new(), Vec::new(), folder.join(RECORD_FILE));
         Self { left_by, unverified: None, is_held: true, was_sent: true, mount_points, images, file }
     }

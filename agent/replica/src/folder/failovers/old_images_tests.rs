@@ -8,7 +8,7 @@ use crate::folder::store::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM};
 use crate::image::{ImageFormat, LEAF_BYTES};
 
-const LEFT_BY: PromotionId = PromotionId(7);
+const LEFT_BY: FailoverId = FailoverId(7);
 const UNTIL: UnixMillis = UnixMillis(1000);
 
 /// A replica at the primary site, and the image that its VM left behind there.

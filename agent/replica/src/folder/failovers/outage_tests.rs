@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use landfall_kit::{rounds, seed};
 use landfall_proto::id::UnixMillis;
-use landfall_proto::model::{Hold, HoldReason, PointName, PromotionId};
+use landfall_proto::model::{FailoverId, Hold, HoldReason, PointName};
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -22,7 +22,7 @@ use crate::folder::chains::chain_tests::check_with_qemu;
 use crate::folder::merging::planner::BACKING_FILES_MAX;
 use crate::folder::pins::Wants;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, stage};
-use crate::folder::{Import, OwnPoints, ReplicaStore, RunFolder};
+use crate::folder::{Import, InstanceDir, OwnPoints, ReplicaStore};
 use crate::image::durable::faults;
 use crate::image::test_disk::read_all;
 use crate::image::{Image, ImageFormat, Source};
@@ -84,7 +84,7 @@ struct Outage {
     earlier: Vec<u64>,
 }
 
-const RUN: PromotionId = PromotionId(0xabc);
+const RUN: FailoverId = FailoverId(0xabc);
 
 impl Outage {
     fn new(seed: u64, rewind_seconds: u64, recovery_points: u8) -> Self {
@@ -156,11 +156,11 @@ impl Outage {
         self.below.clear();
         self.open = None;
         let host = Host { uses: Ok(Vec::new()), own_disks: &[] };
-        self.store.close_run(RUN, &End::Test(UnixMillis(0)), &host).unwrap();
+        self.store.close_instance(RUN, &End::Test(UnixMillis(0)), &host).unwrap();
     }
 
-    fn run(&mut self, point: u64) -> RunFolder {
-        let run = self.store.begin_run(RUN, self.name(point), true).unwrap();
+    fn run(&mut self, point: u64) -> InstanceDir {
+        let run = self.store.begin_instance(RUN, self.name(point), true).unwrap();
         run.make(&|_| false, &mut |_| Ok(())).unwrap();
         run
     }
@@ -171,7 +171,7 @@ impl Outage {
         disks.map(|disk| chain(self.store.layout(), &disk.file).unwrap().len()).max().unwrap()
     }
 
-    fn shortened_run(&mut self, point: u64, fails_at: Option<u64>) -> RunFolder {
+    fn shortened_run(&mut self, point: u64, fails_at: Option<u64>) -> InstanceDir {
         let mut run = self.run(point);
         faults::fail_from(fails_at.map(|step| step * step), rustix::io::Errno::IO.raw_os_error());
         let first_try = self.store.shorten_below(&run, &mut |_| Ok(()));

@@ -37,7 +37,7 @@ pub(super) fn surplus(core: &Core, own_points: OwnPoints) -> Result<Surplus, Ref
     let is_unheld = |point: &&PointEntry| {
         let holds = core.shared.holds(point.sequence);
         // A running VM matters more than the point before a resync of its own images.
-        let is_minor = |reason| matches!(reason, HoldReason::Trail | HoldReason::Replaced);
+        let is_minor = |reason| matches!(reason, HoldReason::Journal | HoldReason::Replaced);
         point.sequence >= own_points.first && holds.iter().all(|hold| is_minor(hold.reason))
     };
     let (mut prunable, held): (Vec<_>, Vec<_>) = core.manifest.points.iter().partition(is_unheld);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use landfall_proto::id::DiskTarget;
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::model::{FailoverId, PointName};
 
 use super::closing::{End, Host};
 use crate::folder::test_primary::set_modified;
@@ -14,7 +14,7 @@ use crate::image::Source;
 use crate::image::source::Readable;
 use crate::image::{Image, ImageFormat};
 
-const RUN: PromotionId = PromotionId(0xabc);
+const RUN: FailoverId = FailoverId(0xabc);
 
 fn name(store: &ReplicaStore, sequence: u64) -> PointName {
     PointName { sequence, root: store.manifest().point(sequence).unwrap().root }
@@ -29,7 +29,7 @@ fn content(path: &Path, target: &DiskTarget, bytes: usize) -> Vec<u8> {
     data
 }
 
-fn check_overlays(run: &RunFolder, disks: &[(DiskTarget, Vec<u8>)]) {
+fn check_overlays(run: &InstanceDir, disks: &[(DiskTarget, Vec<u8>)]) {
     for (target, data) in disks {
         assert!(content(&run.image(target, false), target, data.len()) == *data, "{target}");
     }
@@ -46,7 +46,7 @@ fn failover_overlay_keeps_its_backing_recovery_point_across_replication_and_rest
         primary.write();
         primary.replicate(&mut store).unwrap();
     }
-    let run = store.begin_run(RUN, name(&store, 1), false).unwrap();
+    let run = store.begin_instance(RUN, name(&store, 1), false).unwrap();
     run.make(&|_| false, &mut |_| Ok(())).unwrap();
     check_overlays(&run, &primary.history[&1]);
     drop(run);
@@ -60,13 +60,13 @@ fn failover_overlay_keeps_its_backing_recovery_point_across_replication_and_rest
     assert_eq!((store.runs(), listed(&store)[0]), (vec![RUN], 1));
     primary.write();
     primary.replicate(&mut store).unwrap();
-    let run = store.begin_run(RUN, name(&store, 1), false).unwrap();
+    let run = store.begin_instance(RUN, name(&store, 1), false).unwrap();
     assert!(run.is_made());
     check_overlays(&run, &primary.history[&1]);
     check_points(&store, &primary.history);
     drop(run);
     let host = Host { uses: Ok(Vec::new()), own_disks: &[] };
-    assert_eq!(store.close_run(RUN, &End::Test(landfall_proto::id::UnixMillis(0)), &host).unwrap(), None);
+    assert_eq!(store.close_instance(RUN, &End::Test(landfall_proto::id::UnixMillis(0)), &host).unwrap(), None);
     store.set_recovery_points(1).unwrap();
     primary.replicate(&mut store).unwrap();
     assert_eq!(listed(&store).len(), 2);
@@ -82,7 +82,7 @@ fn raw_failover_images_match_the_recovery_point_and_allow_it_to_be_pruned() {
     let mut primary = Primary::new(&folder.path().join("scratch"), &[1_048_576, 102_400], 4);
     let mut store = ReplicaStore::open(&folder.path().join("r"), VM).unwrap();
     primary.replicate(&mut store).unwrap();
-    let run = store.begin_run(RUN, name(&store, 1), false).unwrap();
+    let run = store.begin_instance(RUN, name(&store, 1), false).unwrap();
     let mut last = 0;
     let mut progress = |bytes| {
         assert!(bytes >= last);
@@ -96,7 +96,7 @@ fn raw_failover_images_match_the_recovery_point_and_allow_it_to_be_pruned() {
         assert!(found == *data, "{target}");
     }
     drop(run);
-    store.release_run(RUN).unwrap();
+    store.release_instance(RUN).unwrap();
     primary.write();
     primary.replicate(&mut store).unwrap();
     assert_eq!(listed(&store), [2]);
@@ -111,24 +111,24 @@ fn failover_images_are_recreated_after_crash_and_wrong_root_hash_is_refused() {
     primary.replicate(&mut store).unwrap();
     let point = name(&store, 1);
     let other = PointName { root: landfall_proto::id::Root([1; 32]), ..point };
-    assert_eq!(store.begin_run(RUN, other, false).unwrap_err().code, "other_content");
-    let gone = store.begin_run(RUN, PointName { sequence: 9, ..point }, false).unwrap_err();
+    assert_eq!(store.begin_instance(RUN, other, false).unwrap_err().code, "other_content");
+    let gone = store.begin_instance(RUN, PointName { sequence: 9, ..point }, false).unwrap_err();
     assert!(gone.code == "not_found" && gone.remedy.unwrap().contains("`landfall failover cancel VM`"));
     // Abort from the progress callback, which leaves the same files as a crash.
-    let run = store.begin_run(RUN, point, false).unwrap();
+    let run = store.begin_instance(RUN, point, false).unwrap();
     let ended = || Err(landfall_proto::Refusal::new(landfall_proto::Class::Failed, "ended", "ended"));
     assert_eq!(run.make(&|_| true, &mut |_| ended()).unwrap_err().code, "ended");
     assert!(!run.is_made());
     drop(run);
     drop(store);
-    fs::create_dir(replica.join(format!("run-{}.begun", PromotionId(9)))).unwrap();
+    fs::create_dir(replica.join(format!("run-{}.begun", FailoverId(9)))).unwrap();
     let mut store = ReplicaStore::open(&replica, VM).unwrap();
     assert_eq!(store.runs(), [RUN]);
-    let run = store.begin_run(RUN, point, false).unwrap();
+    let run = store.begin_instance(RUN, point, false).unwrap();
     run.make(&|_| true, &mut |_| Ok(())).unwrap();
     let (target, data) = &primary.history[&1][0];
     assert!(fs::read(run.image(target, true)).unwrap() == *data);
-    assert!(!replica.join(format!("run-{}.begun", PromotionId(9))).exists());
+    assert!(!replica.join(format!("run-{}.begun", FailoverId(9))).exists());
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn completed_failover_keeps_only_the_recovery_point_the_vm_started_from() {
         primary.write();
         primary.replicate(&mut store).unwrap();
     }
-    let run = store.begin_run(RUN, name(&store, 2), false).unwrap();
+    let run = store.begin_instance(RUN, name(&store, 2), false).unwrap();
     run.make(&|_| false, &mut |_| Ok(())).unwrap();
     store.retain_only_and_from(2, u64::MAX).unwrap();
     store.retain_only_and_from(2, u64::MAX).unwrap();
@@ -175,7 +175,7 @@ fn relabelled_files_are_not_reverified_during_failover_but_modified_files_are() 
             fs::set_permissions(&base, fs::metadata(&base).unwrap().permissions()).unwrap();
         }
     };
-    drop(store.begin_run(RUN, name(&store, 2), true).unwrap());
+    drop(store.begin_instance(RUN, name(&store, 2), true).unwrap());
     relabel();
     assert!(cycle(&mut store).is_empty(), "at the start");
     relabel();
@@ -184,10 +184,10 @@ fn relabelled_files_are_not_reverified_during_failover_but_modified_files_are() 
     assert!(store.suspects().is_empty(), "while the agent was stopped");
     relabel();
     let host = Host { uses: Ok(Vec::new()), own_disks: &[] };
-    assert_eq!(store.close_run(RUN, &End::Test(landfall_proto::id::UnixMillis(0)), &host).unwrap(), None);
+    assert_eq!(store.close_instance(RUN, &End::Test(landfall_proto::id::UnixMillis(0)), &host).unwrap(), None);
     assert!(cycle(&mut store).is_empty(), "at the stop");
 
-    drop(store.begin_run(RUN, name(&store, 2), true).unwrap());
+    drop(store.begin_instance(RUN, name(&store, 2), true).unwrap());
     set_modified(&base, std::time::UNIX_EPOCH);
     assert!(cycle(&mut store).contains(&1));
 }

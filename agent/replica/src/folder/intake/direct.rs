@@ -112,7 +112,7 @@ impl DirectWrites {
             let base = open(&mut self.bases, layout, tail)?;
             let mut at = if tail.disk == place.disk { tail.start.max(place.offset) } else { tail.start };
             while at < tail.end() {
-                let run = base.run_at(at, tail.end() - at)?;
+                let run = base.span_at(at, tail.end() - at)?;
                 if !run.hole {
                     base.zero(at, run.length)?;
                 }
@@ -196,10 +196,10 @@ impl Readable for ZeroedFrom<'_> {
         self.content.bytes()
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         match self.start.saturating_sub(offset) {
             0 => Ok(Stretch { hole: true, length: max }),
-            left => self.content.run_at(offset, max.min(left)),
+            left => self.content.span_at(offset, max.min(left)),
         }
     }
 

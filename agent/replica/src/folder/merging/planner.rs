@@ -15,7 +15,7 @@ use crate::folder::chains::job::Job;
 use crate::folder::core::Core;
 use crate::folder::manifest::{LAYERS_MAX, PointEntry};
 use crate::image::durable::fault;
-use crate::image::room;
+use crate::image::space;
 
 /// Maximum number of backing files of a run's overlay.
 ///
@@ -54,7 +54,7 @@ pub(in crate::folder) struct ChainSurvey {
 pub(in crate::folder) enum FoldPurpose {
     Routine,
     /// An imminent failover needs disk space, so every listed point is folded unless its files are open.
-    Room,
+    Space,
 }
 
 impl ChainSurvey {
@@ -101,10 +101,10 @@ pub(in crate::folder) fn survey_chains(core: &Core, purpose: FoldPurpose) -> Res
         let is_listed = core.manifest.point(point.sequence).is_some();
         let is_in_use = match purpose {
             FoldPurpose::Routine => is_listed && core.shared.is_in_use(point.sequence),
-            FoldPurpose::Room => !is_listed || core.shared.is_open(point.sequence),
+            FoldPurpose::Space => !is_listed || core.shared.is_open(point.sequence),
         };
         let allowance = match purpose {
-            FoldPurpose::Room => u64::MAX,
+            FoldPurpose::Space => u64::MAX,
             // The next change set may remove the newest point from the manifest.
             FoldPurpose::Routine if index + 1 >= core.manifest.points.len() => 0,
             FoldPurpose::Routine => {
@@ -150,7 +150,7 @@ impl MergeQueue {
 
     /// Creates the next fold job that is due and writes at most `bytes_max` bytes.
     pub(super) fn next_fold(&self, core: &Core, survey: &ChainSurvey, bytes_max: u64) -> Result<Option<Job>, Refusal> {
-        let balance = room::balance(core.folder())?;
+        let balance = space::balance(core.folder())?;
         let free_space = balance.available().min(bytes_max);
         let spare = balance.leaving(core.shared.failover_reserve(balance.total)) / 2;
         let stack = |chain: &Chain| OverlayStack {

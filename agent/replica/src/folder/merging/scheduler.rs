@@ -37,7 +37,7 @@ pub enum Merges {
     /// The jobs are waiting for a reader, for a change set to be applied, or for a VM to start.
     Waiting,
     /// A merge is waiting for disk space.
-    NoRoom(Refusal),
+    NoSpace(Refusal),
 }
 
 impl MergeQueue {
@@ -74,7 +74,7 @@ impl MergeQueue {
             self.drop_outdated_jobs(branches, &survey);
             let Some(index) = self.choose_job(core, branches, &survey, &budget, &blocked_bases)? else {
                 let idle = if self.jobs.is_empty() { Merges::Done } else { Merges::Waiting };
-                return Ok(space_error.map_or(idle, Merges::NoRoom));
+                return Ok(space_error.map_or(idle, Merges::NoSpace));
             };
             if budget.0 == 0 || self.jobs[index].bytes > job_bytes_max {
                 return Ok(Merges::Unfinished);
@@ -86,8 +86,8 @@ impl MergeQueue {
             match job.advance(&mut budget)? {
                 Outcome::Unfinished => self.jobs.insert(index, job),
                 // Drop the fold, which deletes its temporary file and leaves that space to other writers.
-                Outcome::NoRoom(_) if !job.is_merge() => return Ok(Merges::Waiting),
-                Outcome::NoRoom(refusal) => {
+                Outcome::NoSpace(_) if !job.is_merge() => return Ok(Merges::Waiting),
+                Outcome::NoSpace(refusal) => {
                     blocked_bases.insert(job.backing.clone());
                     space_error = Some(refusal);
                     self.jobs.insert(index, job);
@@ -105,13 +105,13 @@ impl MergeQueue {
     }
 
     /// Completes one fold of up to `limit` bytes that frees disk space, and returns its size.
-    pub(in crate::folder) fn fold_for_room(
+    pub(in crate::folder) fn fold_for_space(
         &self,
         core: &Core,
         verifier: &mut Verifier,
         limit: u64,
     ) -> Result<Option<u64>, Refusal> {
-        let Some(mut job) = self.next_fold(core, &survey_chains(core, FoldPurpose::Room)?, limit)? else {
+        let Some(mut job) = self.next_fold(core, &survey_chains(core, FoldPurpose::Space)?, limit)? else {
             return Ok(None);
         };
         let Outcome::Complete(file) = job.advance(&mut Budget(u64::MAX))? else { return Ok(None) };
@@ -143,8 +143,8 @@ impl MergeQueue {
     ) -> Result<Option<usize>, Refusal> {
         // Merges change and rename base images. They wait while the replica's files are copied to another host, and
         // while a VM starts, because libvirt reads the file names some time before QEMU opens them.
-        let may_merge =
-            !core.shared.is_being_copied() && (core.shared.slice_bytes().is_none() || !branches.has_starting_run(core));
+        let may_merge = !core.shared.is_being_copied()
+            && (core.shared.slice_bytes().is_none() || !branches.has_starting_instance(core));
         let is_runnable = |job: &Job| match job.is_merge() {
             true => may_merge && !blocked_bases.contains(&job.backing),
             false => !survey.is_fixed(&job.layers[0]),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use landfall_kit::content::{random_bytes, with_qemu_img};
 use landfall_kit::{rounds, seed};
-use landfall_proto::model::{Hold, HoldReason, PointName, PromotionId};
+use landfall_proto::model::{FailoverId, Hold, HoldReason, PointName};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -31,13 +31,13 @@ impl Wants for Sliced {
     }
 }
 
-struct Holder {
+struct ReplicaHost {
     store: ReplicaStore,
     vm: Primary,
     root: tempfile::TempDir,
 }
 
-impl Holder {
+impl ReplicaHost {
     fn new(sizes: &[usize], points: u8, slice: Option<u64>, seed: u64) -> Self {
         let root = tempfile::tempdir().unwrap();
         let mut vm = Primary::new(&root.path().join("scratch"), sizes, seed);
@@ -142,46 +142,46 @@ fn base_image_grows_in_place_despite_failure_at_any_step() {
 
 #[test]
 fn merging_overlay_of_a_grown_disk_does_not_rewrite_the_base_image_data() {
-    let mut holder = Holder::new(&[16 << 20], 1, None, 1);
-    holder.vm.disks[0].1.resize(20 << 20, 0);
-    holder.cycle(4096);
-    let written = written_by(|| holder.store.set_recovery_points(0).unwrap());
-    assert!(written < 1 << 20 && holder.chain(2).len() == 1, "{written} bytes");
-    holder.check();
+    let mut host = ReplicaHost::new(&[16 << 20], 1, None, 1);
+    host.vm.disks[0].1.resize(20 << 20, 0);
+    host.cycle(4096);
+    let written = written_by(|| host.store.set_recovery_points(0).unwrap());
+    assert!(written < 1 << 20 && host.chain(2).len() == 1, "{written} bytes");
+    host.check();
 }
 
 #[test]
 fn pruning_recovery_points_newer_than_one_in_use_writes_only_their_changes() {
-    let mut holder = Holder::new(&[8 << 20], 2, None, 1);
-    let _start = holder.store.pin(None).unwrap();
-    holder.cycle(8 << 20);
-    let written = written_by(|| (0..12).for_each(|_| holder.cycle(4096)));
+    let mut host = ReplicaHost::new(&[8 << 20], 2, None, 1);
+    let _start = host.store.pin(None).unwrap();
+    host.cycle(8 << 20);
+    let written = written_by(|| (0..12).for_each(|_| host.cycle(4096)));
     assert!(written < 8 << 20, "{written} bytes");
-    assert_eq!(listed(&holder.store), [1, 12, 13, 14]);
-    holder.check();
+    assert_eq!(listed(&host.store), [1, 12, 13, 14]);
+    host.check();
 }
 
 #[test]
 fn backing_chain_stays_within_libvirt_limit_while_replica_is_being_copied() {
-    let mut holder = Holder::new(&[300_032], 24, None, 1);
-    holder.vm.stays_every = 2;
+    let mut host = ReplicaHost::new(&[300_032], 24, None, 1);
+    host.vm.stays_every = 2;
     let mut copy = None;
     for cycle in 0..200 {
-        holder.vm.write();
-        holder.cycle(4096);
+        host.vm.write();
+        host.cycle(4096);
         match cycle {
-            60 => copy = Some(holder.store.copy_source(false).unwrap()),
+            60 => copy = Some(host.store.copy_source(false).unwrap()),
             150 => drop(copy.take()),
             _ => {}
         }
-        let deepest = listed(&holder.store).into_iter().map(|point| holder.chain(point).len()).max().unwrap();
+        let deepest = listed(&host.store).into_iter().map(|point| host.chain(point).len()).max().unwrap();
         assert!(deepest <= BACKING_FILES_MAX, "{deepest} files in cycle {cycle}");
     }
-    assert_eq!(listed(&holder.store).len(), 25);
-    let files = open_check::list_folder(holder.store.layout()).unwrap();
+    assert_eq!(listed(&host.store).len(), 25);
+    let files = open_check::list_folder(host.store.layout()).unwrap();
     assert!(files.iter().filter(|name| name.ends_with(".qcow2")).count() < 40, "{files:?}");
-    holder.check();
-    holder.check_copy();
+    host.check();
+    host.check_copy();
 }
 
 /// Holds every point, on storage that has no space outside the failover reserve.
@@ -202,38 +202,38 @@ impl Wants for FullAndHeld {
 fn every_point_is_within_libvirt_limit_with_every_hold_taken_on_full_storage() {
     // Kept, labelled, replaced, after an unusual change, before an untracked change, journal bases, rewound, newest.
     let points = 24 + 8 + 4 + 4 + 12 + 12 + 4 + 1;
-    let mut holder = Holder::new(&[300_032], 24, None, 1);
-    holder.store = ReplicaStore::open(&holder.root.path().join("none"), VM).unwrap();
-    holder.store = ReplicaStore::open_wanted(&holder.root.path().join("r"), VM, Arc::new(FullAndHeld)).unwrap();
+    let mut host = ReplicaHost::new(&[300_032], 24, None, 1);
+    host.store = ReplicaStore::open(&host.root.path().join("none"), VM).unwrap();
+    host.store = ReplicaStore::open_wanted(&host.root.path().join("r"), VM, Arc::new(FullAndHeld)).unwrap();
     for _ in 1..points {
-        holder.vm.write();
-        holder.cycle(4096);
+        host.vm.write();
+        host.cycle(4096);
     }
-    assert_eq!(listed(&holder.store).len(), points);
-    let deepest = listed(&holder.store).into_iter().map(|point| holder.chain(point).len()).max().unwrap();
+    assert_eq!(listed(&host.store).len(), points);
+    let deepest = listed(&host.store).into_iter().map(|point| host.chain(point).len()).max().unwrap();
     assert!(deepest <= BACKING_FILES_MAX, "{deepest} files");
-    holder.check();
-    holder.check_copy();
+    host.check();
+    host.check_copy();
 }
 
 #[test]
 fn failover_during_a_merge_starts_without_copying_data() {
-    let mut holder = Holder::new(&[8 << 20], 1, Some(1 << 20), 1);
-    holder.cycle(8 << 20);
-    assert!(written_by(|| holder.cycle(4096)) < 1 << 20, "the commit has merged");
-    assert!(written_by(|| assert_eq!(holder.slice(), Merges::Unfinished)) < 3 << 20);
-    let run = holder.store.begin_run(PromotionId(1), holder.name(3), false).unwrap();
+    let mut host = ReplicaHost::new(&[8 << 20], 1, Some(1 << 20), 1);
+    host.cycle(8 << 20);
+    assert!(written_by(|| host.cycle(4096)) < 1 << 20, "the commit has merged");
+    assert!(written_by(|| assert_eq!(host.slice(), Merges::Unfinished)) < 3 << 20);
+    let run = host.store.begin_instance(FailoverId(1), host.name(3), false).unwrap();
     let written = written_by(|| {
         run.make(&|_| false, &mut |_| Ok(())).unwrap();
-        holder.store.fork(holder.name(3), 5).unwrap();
-        assert_eq!(holder.slice(), Merges::Waiting, "files change their names while libvirt opens them");
+        host.store.fork(host.name(3), 5).unwrap();
+        assert_eq!(host.slice(), Merges::Waiting, "files change their names while libvirt opens them");
     });
     assert!(written < 1 << 20, "{written} bytes");
-    assert!(!holder.store.is_touched(3), "the merge is mistaken for an external change");
+    assert!(!host.store.is_touched(3), "the merge is mistaken for an external change");
     run.record_start("boot").unwrap();
-    let rest = written_by(|| assert_eq!(holder.store.merge_some(&|| true).unwrap(), Merges::Done));
+    let rest = written_by(|| assert_eq!(host.store.merge_some(&|| true).unwrap(), Merges::Done));
     assert!(rest < 15 << 19, "the merge has restarted: {rest} bytes");
-    assert_eq!(holder.chain(3).len(), 1);
+    assert_eq!(host.chain(3).len(), 1);
     run.point().verify(&mut |_| Ok(())).unwrap();
 }
 
@@ -242,14 +242,14 @@ fn busy_host_queues_only_one_overlay_merge_per_replica_and_still_finishes_all_me
     let open_folds = |folds_of_others: usize| {
         let counter = FoldCounter::default();
         let mut others: Vec<_> = (0..folds_of_others).map(|_| counter.ticket()).collect();
-        let mut holder = Holder::new(&[1 << 20], 24, Some(4096), 1);
-        count_folds(&mut holder.store, counter.clone());
-        holder.vm.stays_every = 2;
-        (0..10).for_each(|_| holder.cycle(4096));
-        let folds = holder.store.merge_queue.jobs.iter().filter(|job| !job.is_merge()).count();
+        let mut host = ReplicaHost::new(&[1 << 20], 24, Some(4096), 1);
+        count_folds(&mut host.store, counter.clone());
+        host.vm.stays_every = 2;
+        (0..10).for_each(|_| host.cycle(4096));
+        let folds = host.store.merge_queue.jobs.iter().filter(|job| !job.is_merge()).count();
         assert!(counter.is_busy(), "the replica's folds are not counted");
-        assert_eq!(holder.store.merge_some(&|| true).unwrap(), Merges::Done);
-        holder.check();
+        assert_eq!(host.store.merge_some(&|| true).unwrap(), Merges::Done);
+        host.check();
         others.truncate(BUSY_FOLDS - 1);
         assert!(!counter.is_busy(), "a finished fold is still counted");
         folds
@@ -260,53 +260,53 @@ fn busy_host_queues_only_one_overlay_merge_per_replica_and_still_finishes_all_me
 fn history(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let points = [0, 2, 24][seed as usize % 3];
-    let mut holder = Holder::new(&[512 * 1200, 512 * 130], points, Some(random.random_range(1..300_000)), seed);
+    let mut host = ReplicaHost::new(&[512 * 1200, 512 * 130], points, Some(random.random_range(1..300_000)), seed);
     let mut readers = Vec::new();
     for step in 0..rounds(60, 120) as usize {
         let kind = random.random_range(0..20);
-        let point = *listed(&holder.store).choose(&mut random).unwrap();
-        println!("LANDFALL_SEED={seed}, step {step}: {kind} with {:?}", holder.store.merge_queue);
+        let point = *listed(&host.store).choose(&mut random).unwrap();
+        println!("LANDFALL_SEED={seed}, step {step}: {kind} with {:?}", host.store.merge_queue);
         match kind {
             0 => {
                 readers.clear();
-                holder.reopen();
+                host.reopen();
             }
             1 | 2 => {
-                let pinned = holder.store.pin(Some(point)).unwrap();
+                let pinned = host.store.pin(Some(point)).unwrap();
                 readers.push((pinned.open_disk(&pinned.entry().disks[0]).unwrap(), pinned));
             }
             3 => drop(readers.pop()),
-            4 => holder.vm.disks[step % 2].1.extend(vec![step as u8 % 3; 512 * random.random_range(1..300)]),
-            5 => drop(holder.store.remove_points(&[holder.name(point)])),
+            4 => host.vm.disks[step % 2].1.extend(vec![step as u8 % 3; 512 * random.random_range(1..300)]),
+            5 => drop(host.store.remove_points(&[host.name(point)])),
             6 => {
                 faults::fail_from(Some(random.random_range(0..20)), EIO);
-                drop(holder.store.merge_some(&|| true));
+                drop(host.store.merge_some(&|| true));
                 faults::fail_from(None, 0);
             }
-            7 if step % 3 == 0 => holder.check_copy(),
-            8 if step % 3 == 0 => holder.store.fold_superseded().unwrap(),
+            7 if step % 3 == 0 => host.check_copy(),
+            8 if step % 3 == 0 => host.store.fold_superseded().unwrap(),
             _ => {
-                holder.vm.stays_every = random.random_range(1..3);
-                holder.vm.write();
-                holder.cycle(512);
+                host.vm.stays_every = random.random_range(1..3);
+                host.vm.write();
+                host.cycle(512);
             }
         }
-        (0..random.random_range(0..8)).for_each(|_| drop(holder.slice()));
+        (0..random.random_range(0..8)).for_each(|_| drop(host.slice()));
         for (disk, pinned) in &readers {
             let mut content = vec![0; disk.bytes() as usize];
             disk.read_at(0, &mut content).unwrap();
-            assert!(content == holder.vm.history[&pinned.tip().sequence][0].1, "an open disk has changed");
+            assert!(content == host.vm.history[&pinned.tip().sequence][0].1, "an open disk has changed");
         }
         if step % 5 == 0 {
-            holder.check();
+            host.check();
         }
     }
     readers.clear();
-    holder.store.set_recovery_points(0).unwrap();
-    assert_eq!(holder.store.merge_some(&|| true).unwrap(), Merges::Done);
-    holder.check();
-    check_with_qemu(&holder.store);
-    let files = open_check::list_folder(holder.store.layout()).unwrap();
+    host.store.set_recovery_points(0).unwrap();
+    assert_eq!(host.store.merge_some(&|| true).unwrap(), Merges::Done);
+    host.check();
+    check_with_qemu(&host.store);
+    let files = open_check::list_folder(host.store.layout()).unwrap();
     assert_eq!(files.iter().filter(|name| name.contains(".qcow2")).count(), 2, "{files:?}");
 }
 

@@ -137,10 +137,10 @@ impl Readable for LeafReader<'_> {
         self.content.bytes()
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         Ok(self
             .content
-            .run_at(offset, max)
+            .span_at(offset, max)
             .unwrap_or(Stretch { hole: false, length: 1 })
             .align_to_nodes(LEAF_BYTES, max))
     }

@@ -1,5 +1,5 @@
 //! Keeps the copies of a replica consistent: exposes the staged change set, which may have been acknowledged, and
-//! reconciles a second copy with the holder (replica host).
+//! reconciles a second copy with the replica host.
 
 use std::path::PathBuf;
 

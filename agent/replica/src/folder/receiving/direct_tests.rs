@@ -65,8 +65,8 @@ fn finish_replication(primary: &mut Primary, store: &mut ReplicaStore, sender: &
 fn initial_replication_keeps_its_data_out_of_the_log_and_later_changes_do_not() {
     let (folder, mut primary, mut store) = setup(&[20 * MIB + 700, 300_000], 0);
     let mut sender = Sender::new(folder.path(), IndexForm::Leaves);
-    for room in [Some(3 << 20), Some(3 << 20), Some(3 << 20), None] {
-        let (set, extents) = sender.next(&mut primary, &mut store, room);
+    for space in [Some(3 << 20), Some(3 << 20), Some(3 << 20), None] {
+        let (set, extents) = sender.next(&mut primary, &mut store, space);
         stage(&mut store, &set, &extents).unwrap();
         assert!(logged_bytes(&store) < data_bytes(&extents) / 100, "{} bytes were logged", logged_bytes(&store));
         store.commit().unwrap();

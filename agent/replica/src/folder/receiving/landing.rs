@@ -30,11 +30,11 @@ use crate::codes;
 use crate::folder::chains::base::Base;
 use crate::folder::chains::chain::{self, Overlay};
 use crate::folder::intake::{DiskContent, Filling};
+use crate::folder::journal::recording::is_log_sufficient;
 use crate::folder::layout::{APPLYING, Layout, STAGED, leaves_name, point_name};
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::read_back::open_leaves;
 use crate::folder::store::ReplicaStore;
-use crate::folder::trail::recording::is_log_sufficient;
 use crate::image::change_set::ChangeSetReader;
 use crate::image::change_set::digest::Digest;
 use crate::image::index::HashIndex;
@@ -118,7 +118,7 @@ impl ReplicaStore {
             self.advance_index(&set, disk, &digest, before.as_ref())?;
         }
         if !set.tip.is_part() {
-            self.journal.record_rewind_point(&self.core, &set, predecessor, digest.data_bytes);
+            self.recorder.record_rewind_point(&self.core, &set, predecessor, digest.data_bytes);
         }
         self.core.remove_finished_parts()?;
         self.intake.direct.end(self.core.layout())?;

@@ -20,9 +20,9 @@ use crate::folder::reading::export::Progress;
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::extent::data_length;
 use crate::image::index::IndexWriter;
-use crate::image::room::Allowance;
 use crate::image::scan::{Baseline, ExtentSink, scan};
 use crate::image::source::Readable;
+use crate::image::space::Allowance;
 use crate::image::tree::{self, content_root_of};
 
 /// A local disk and a reader for its content.

@@ -51,7 +51,7 @@ impl ReplicaStore {
     ///
     /// Returns 0 during initial replication, when the parts are the replica's only data, and during a fold, which will
     /// free space when it ends.
-    pub fn room_of_parts(&self) -> u64 {
+    pub fn space_for_parts(&self) -> u64 {
         let may_drop = !self.core.manifest.points.is_empty() && !self.merge_queue.is_folding();
         let Some(last) = self.last_part().filter(|_| may_drop) else { return 0 };
         let files = |entry: &PointEntry| -> Vec<String> {

@@ -13,7 +13,7 @@ use crate::folder::ReplicaStore;
 use crate::folder::test_primary::{Primary, VM, check_points, epochs, listed, setup, stage};
 use crate::image::durable::faults;
 use crate::image::extent::Proof;
-use crate::image::index::align::{Alignment, Holder};
+use crate::image::index::align::{Alignment, ReplicaHost};
 use crate::image::test_disk::MemoryDisk;
 use crate::image::tree::content_root_of;
 use crate::image::{Blocks, Budget, Hash, IndexFolder, IndexForm, LEAF_BYTES, Proven, Question, scan_part};
@@ -23,7 +23,7 @@ pub(super) struct Asked<'a> {
     pub disk: &'a DiskTarget,
 }
 
-impl Holder for Asked<'_> {
+impl ReplicaHost for Asked<'_> {
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal> {
         questions.iter().map(|one| self.store.hashes(self.disk, one.node_bytes, one.first, one.count)).collect()
     }

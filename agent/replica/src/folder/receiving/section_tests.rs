@@ -109,8 +109,8 @@ impl Pair {
         self.store.admit(&epochs(), std::slice::from_ref(&self.spec), &[]).unwrap();
         let index = self.index();
         let mut update = self.indexes.begin_update(&self.spec.target, &index).unwrap();
-        let mut holder = Asked { store: &mut self.store, disk: &self.spec.target };
-        let mut alignment = Alignment::new(&mut holder);
+        let mut host = Asked { store: &mut self.store, disk: &self.spec.target };
+        let mut alignment = Alignment::new(&mut host);
         alignment.distrusts_prints = distrusts_prints;
         assert!(alignment.step(&mut update, u64::MAX).unwrap());
         self.written = alignment.differing;

@@ -3,11 +3,11 @@
 pub mod repair;
 
 use landfall_proto::id::{DiskTarget, UnixMillis};
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::{Class, Refusal};
 
 use self::repair::{LeafSource, WantedLeaf, apply_patch, fetch_valid_leaves, layers_of, recreate_broken_overlays};
-use super::branches::run::link_into_run;
+use super::branches::instance::link_into_instance;
 use super::chains::fold::Patch;
 use super::damage::Verifier;
 use super::damage::proofs::{Damage, Proof};
@@ -102,8 +102,8 @@ impl ReplicaStore {
     }
 
     /// Hard-links the overwritten file `name` into the images of failover `id`, so that a later branch includes it.
-    pub fn link_into_run(&self, id: PromotionId, target: &DiskTarget, name: &str) -> Result<(), Refusal> {
-        link_into_run(self.folder(), id, target, name)
+    pub fn link_into_instance(&self, id: FailoverId, target: &DiskTarget, name: &str) -> Result<(), Refusal> {
+        link_into_instance(self.folder(), id, target, name)
     }
 
     /// Takes the overwritten files back into the replica. Fails if `uses` shows that a VM still uses any. Each file is

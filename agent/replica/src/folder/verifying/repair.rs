@@ -101,9 +101,9 @@ pub(super) fn wanted_leaves(core: &Core, damage: &[Damage], limit: usize) -> Res
     for point in &core.manifest.points {
         for range in confirm_damage(core.layout(), point, damage)? {
             for_each_leaf(core, point, &range, &mut |leaf| {
-                let has_room = wanted.len() < limit;
-                wanted.extend((has_room && seen_hashes.insert(leaf.hash)).then_some(leaf));
-                has_room
+                let has_capacity = wanted.len() < limit;
+                wanted.extend((has_capacity && seen_hashes.insert(leaf.hash)).then_some(leaf));
+                has_capacity
             })?;
         }
     }

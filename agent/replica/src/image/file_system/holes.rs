@@ -66,7 +66,7 @@ pub(crate) fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
         let piece = &mut buffer[..(offset + length - at).min(COPY_BUFFER_BYTES as u64) as usize];
         let bytes_read = read_up_to(file, at, piece)?;
         // Writing zeroes over a hole would allocate it.
-        for run in data_runs(&piece[..bytes_read]) {
+        for run in data_ranges(&piece[..bytes_read]) {
             piece[run.clone()].fill(0);
             file.write_all_at(&piece[run.clone()], at + run.start as u64)?;
         }
@@ -76,11 +76,11 @@ pub(crate) fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
 
 /// Writes `data` at `offset` of a new file, and leaves holes where whole leaves (64 KiB) are zero.
 pub(crate) fn write_sparse(file: &File, data: &[u8], offset: u64) -> io::Result<()> {
-    data_runs(data).into_iter().try_for_each(|run| file.write_all_at(&data[run.clone()], offset + run.start as u64))
+    data_ranges(data).into_iter().try_for_each(|run| file.write_all_at(&data[run.clone()], offset + run.start as u64))
 }
 
 /// Returns the ranges of `data` that remain without its all-zero leaves.
-fn data_runs(data: &[u8]) -> Vec<Range<usize>> {
+fn data_ranges(data: &[u8]) -> Vec<Range<usize>> {
     let mut runs: Vec<Range<usize>> = Vec::new();
     let leaves = (0..).step_by(LEAF_BYTES as usize).zip(data.chunks(LEAF_BYTES as usize));
     for (start, leaf) in leaves.filter(|(_, leaf)| !is_zero(leaf)) {

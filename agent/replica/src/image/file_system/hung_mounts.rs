@@ -52,7 +52,7 @@ fn run_probe(path: &Path) {
 }
 
 /// Records a probe of `path` that the caller is about to run. Returns false if a probe is already running.
-fn claim_probe(path: &Path) -> bool {
+fn begin_probe(path: &Path) -> bool {
     let mut probes = PROBES.lock();
     !probes.contains_key(path) && probes.insert(path.to_owned(), Instant::now()).is_none()
 }
@@ -69,7 +69,7 @@ pub fn hung_paths<'a>(paths: impl IntoIterator<Item = &'a Path>) -> BTreeSet<&'a
     let list: Vec<PathBuf> = paths.iter().map(|path| stored_in(path).to_owned()).collect();
     let ((responded_tx, responded), (finished_tx, finished)) = (mpsc::channel(), mpsc::channel());
     _ = thread::Builder::new().spawn(move || {
-        for path in list.into_iter().filter(|path| claim_probe(path)) {
+        for path in list.into_iter().filter(|path| begin_probe(path)) {
             run_probe(&path);
             if responded_tx.send(path).is_err() {
                 return;

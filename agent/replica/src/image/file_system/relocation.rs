@@ -12,7 +12,7 @@ use landfall_proto::Refusal;
 use super::holes;
 use crate::image::durable::{self, fault, folder_of};
 use crate::image::links::identity;
-use crate::image::room::Allowance;
+use crate::image::space::Allowance;
 
 /// A directory and the location where its content should be stored.
 #[derive(Debug)]

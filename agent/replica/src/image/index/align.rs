@@ -23,14 +23,14 @@ const MAX_REQUESTS_IN_FLIGHT: usize = 64;
 const MISMATCH_HASH: Hash = [0xff; 32];
 
 /// The replica host, as the source of hashes during a resync.
-pub trait Holder {
+pub trait ReplicaHost {
     /// Returns the hashes for each of `questions`. A response is short if it reaches the end of the replica's disk.
     fn hashes(&mut self, questions: &[Question]) -> Result<Vec<Vec<Hash>>, Refusal>;
 }
 
 /// An incremental resync of one disk's hash index.
 pub struct Alignment<'a> {
-    holder: &'a mut dyn Holder,
+    host: &'a mut dyn ReplicaHost,
     /// The offset from which the replica host has no hashes.
     remote_end: u64,
     /// The next top-level node to compare.
@@ -44,8 +44,8 @@ pub struct Alignment<'a> {
 
 impl<'a> Alignment<'a> {
     /// Creates a resync that starts at offset 0.
-    pub fn new(holder: &'a mut dyn Holder) -> Self {
-        Self { holder, remote_end: u64::MAX, next_node: 0, differing: Blocks::default(), distrusts_prints: false }
+    pub fn new(host: &'a mut dyn ReplicaHost) -> Self {
+        Self { host, remote_end: u64::MAX, next_node: 0, differing: Blocks::default(), distrusts_prints: false }
     }
 
     /// Records the replica's hashes in `update`, keeping its log within about `max_log_bytes`. Returns true once the
@@ -117,7 +117,7 @@ impl<'a> Alignment<'a> {
         };
         let questions: Vec<_> =
             ranges.iter().filter(|range| range.start * node_bytes < self.remote_end).map(question).collect();
-        let mut answers = self.holder.hashes(&questions)?;
+        let mut answers = self.host.hashes(&questions)?;
         for (question, answer) in questions.iter().zip(&answers) {
             if answer.len() < question.count as usize {
                 self.remote_end = self.remote_end.min((question.first + answer.len() as u64) * node_bytes);

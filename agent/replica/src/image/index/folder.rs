@@ -158,7 +158,7 @@ impl IndexFolder {
     pub(crate) fn copy_from(&self, other: &Self, target: &DiskTarget, root: &Root) -> Result<(), Refusal> {
         let Some(index) = other.find(target, root)?.filter(|index| index.form() == self.form) else { return Ok(()) };
         let to = self.folder.join(index.path().file_name().unwrap_or_default());
-        let _reservation = crate::image::room::reserve(&self.folder, "an index", index.stored_bytes()?)?;
+        let _reservation = crate::image::space::reserve(&self.folder, "an index", index.stored_bytes()?)?;
         crate::image::file_system::holes::copy_sparse(index.path(), &durable::temporary(&to))?;
         durable::rename(&durable::temporary(&to), &to)?;
         durable::sync_folder(&self.folder)

@@ -157,7 +157,7 @@ pub(crate) fn data_end(index: &HashIndex, zero_from: u64) -> Result<u64, Refusal
 pub fn data_bytes(content: &dyn Readable) -> Result<u64, Refusal> {
     let (mut at, mut data) = (0, 0);
     while at < content.bytes() {
-        let run = content.run_at(at, content.bytes() - at)?;
+        let run = content.span_at(at, content.bytes() - at)?;
         let is_hole = run.hole && run.length >= REGION_BYTES;
         let length = if run.hole { (run.length / REGION_BYTES).max(1) } else { run.length.div_ceil(REGION_BYTES) };
         at += length * REGION_BYTES;

@@ -31,7 +31,7 @@ impl Readable for Thin {
         self.bytes
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let end = match self.piece(offset) {
             Some((start, data)) => start + data.len() as u64,
             None => self.data.range(offset..).next().map_or(self.bytes, |(start, _)| *start),

@@ -233,7 +233,7 @@ fn few_writes_to_large_disk_produce_small_redo_log_for_block_hash_index() {
         fn bytes(&self) -> u64 {
             BYTES
         }
-        fn run_at(&self, _: u64, max: u64) -> Result<Stretch, landfall_proto::Refusal> {
+        fn span_at(&self, _: u64, max: u64) -> Result<Stretch, landfall_proto::Refusal> {
             Ok(Stretch { hole: false, length: max })
         }
         fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), landfall_proto::Refusal> {

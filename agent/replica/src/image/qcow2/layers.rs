@@ -132,7 +132,7 @@ impl Readable for Layers {
         self.images.first().map_or(0, |image| image.layer.bytes)
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let Stretch { hole, mut length } = self.stretch_at(offset, max)?;
         while length < max && (hole || length < MAX_MERGED_BYTES) {
             // On error, end the stretch here. The next call starts at the damaged table and reports the error.

@@ -60,7 +60,7 @@ pub fn scan_part(
             && blocks.covers(range.end..range.end + 1)
         {
             let ahead =
-                content.run_at(range.start, (max_bytes * HOLE_LENGTH_FACTOR).min(content.bytes() - range.start))?;
+                content.span_at(range.start, (max_bytes * HOLE_LENGTH_FACTOR).min(content.bytes() - range.start))?;
             if ahead.hole && ahead.length > max_bytes {
                 batch = batch_from(next.start, ahead.length);
                 batch.truncate(1);

@@ -108,7 +108,7 @@ impl Readable for DirectFile {
         self.bytes
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         let file = self.open()?;
         if !file.metadata().is_ok_and(|stat| stat.is_file()) {
             return Ok(Stretch { hole: false, length: max });

@@ -55,7 +55,7 @@ pub trait Readable: Sync {
     fn bytes(&self) -> u64;
     /// Returns the stretch of data or hole at `offset`, limited to `max` bytes. `offset` must be within the disk, and
     /// `max` at least 1.
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal>;
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal>;
     /// Fills `buffer` with the bytes at `offset`. The whole range must be within the disk.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal>;
     /// Returns true if reads bypass the page cache. Without read-ahead, reads should be large and concurrent.
@@ -75,8 +75,8 @@ impl Readable for NodeAligned<'_> {
         self.content.bytes()
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
-        Ok(self.content.run_at(offset, max)?.align_to_nodes(self.node_bytes, max))
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+        Ok(self.content.span_at(offset, max)?.align_to_nodes(self.node_bytes, max))
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {
@@ -223,12 +223,12 @@ impl Readable for Source {
         self.bytes
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         match &self.backend {
             Backend::Raw { file, sparse: true } => holes::stretch_at(file, &self.path, offset, max),
             Backend::Raw { sparse: false, .. } => Ok(Stretch { hole: false, length: max }),
-            Backend::Qcow2(layers) => layers.run_at(offset, max),
-            Backend::View(view) | Backend::Served { view, .. } => view.run_at(offset, max),
+            Backend::Qcow2(layers) => layers.span_at(offset, max),
+            Backend::View(view) | Backend::Served { view, .. } => view.span_at(offset, max),
         }
         .map_err(|why| self.annotate_error(offset, why))
     }
@@ -268,9 +268,9 @@ mod tests {
         file.set_len(4 << 20).unwrap();
         file.write_all_at(&random_bytes(65_536, 1), 1 << 20).unwrap();
         let source = Source::open(&image(&path, ImageFormat::Raw, 4 << 20)).unwrap();
-        assert!(source.run_at(0, 4 << 20).unwrap().hole);
-        assert!(!source.run_at(1 << 20, 4 << 20).unwrap().hole);
-        assert_eq!(source.run_at(3 << 20, 1 << 20).unwrap(), Stretch { hole: true, length: 1 << 20 });
+        assert!(source.span_at(0, 4 << 20).unwrap().hole);
+        assert!(!source.span_at(1 << 20, 4 << 20).unwrap().hole);
+        assert_eq!(source.span_at(3 << 20, 1 << 20).unwrap(), Stretch { hole: true, length: 1 << 20 });
         assert_eq!(read_all(&source), std::fs::read(&path).unwrap());
     }
 
@@ -328,7 +328,7 @@ mod tests {
     fn scan_all(source: &Source) -> Result<(), Refusal> {
         let mut at = 0;
         while at < source.bytes() {
-            at += source.run_at(at, source.bytes() - at)?.length;
+            at += source.span_at(at, source.bytes() - at)?.length;
         }
         Ok(())
     }

@@ -295,7 +295,7 @@ impl<'a> PieceSplitter<'a> {
         }
         let (offset, range_left) = (self.offset, self.end - self.offset);
         if offset >= self.stretch_end {
-            let run = content.run_at(offset, range_left)?;
+            let run = content.span_at(offset, range_left)?;
             // Round holes down to whole blocks. A short block at the end of the disk counts as whole.
             let aligned = if run.length == range_left { range_left } else { run.length - run.length % BLOCK_BYTES };
             self.hole = run.hole && aligned > 0;
@@ -345,7 +345,7 @@ mod tests {
             self.bytes.len() as u64
         }
 
-        fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+        fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
             let (stripe, rest) = (offset >> 20, (1 << 20) - (offset & 0xf_ffff));
             Ok(Stretch { hole: stripe % 2 == 1, length: rest.min(max) })
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use landfall_api::shapes::run::{PIECE_MAX, TOO_MANY};
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::{ConnectionNews, ConnectionVerb};
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
@@ -53,7 +53,7 @@ impl TestNetworks {
     /// `random`.
     pub async fn handle_connection_request(
         &self,
-        drill: PromotionId,
+        drill: FailoverId,
         vm: VmId,
         verb: ConnectionVerb,
         random: u64,

@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::message::site::MemberRequest;
-use landfall_proto::model::{Addresses, Found, Goal, HostAddress, PromotionId, SiteRun};
+use landfall_proto::model::{Addresses, FailoverId, Found, Goal, HostAddress, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::cable;
@@ -30,7 +30,7 @@ use crate::codes;
 use crate::decide::failover::network::plan_for_replica;
 use crate::decide::failover::switch::{Adapter, Switch, SwitchOutput};
 use crate::decide::replica_host::former_replica::placeholder_replica;
-use crate::failover::hosts::runs::test_vm_id;
+use crate::failover::hosts::instances::test_vm_id;
 use crate::node::{Node, members::member_view, network::rpc};
 
 /// Maximum size of a frame forwarded to another host: a jumbo frame with its header.
@@ -46,7 +46,7 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This host's test networks, by drill.
 #[derive(Clone, Default)]
-pub struct TestNetworks(Arc<Mutex<BTreeMap<PromotionId, Arc<Mutex<Network>>>>>);
+pub struct TestNetworks(Arc<Mutex<BTreeMap<FailoverId, Arc<Mutex<Network>>>>>);
 
 struct Network {
     switch: Switch,
@@ -124,7 +124,7 @@ fn drill_adapters(state: &State, run: &SiteRun) -> Vec<Adapter> {
 
 impl TestNetworks {
     /// Connects the adapters of the test copy of `vm`. Returns false if `test` is not part of a drill.
-    pub(super) async fn connect_vm(&self, node: &Node, vm: VmId, test: PromotionId) -> Result<bool, Refusal> {
+    pub(super) async fn connect_vm(&self, node: &Node, vm: VmId, test: FailoverId) -> Result<bool, Refusal> {
         let state = node.state();
         let includes_test = |run: &SiteRun| run.row(vm).is_some_and(|row| row.progress.failover == Some(test));
         let drill = state.runs.active().find(|(_, run)| run.goal == Goal::Drill && includes_test(run));
@@ -168,7 +168,7 @@ impl TestNetworks {
     }
 
     /// Delivers frames that another host has forwarded.
-    pub fn deliver_frames(&self, drill: PromotionId, frames: &[(String, Vec<u8>)]) {
+    pub fn deliver_frames(&self, drill: FailoverId, frames: &[(String, Vec<u8>)]) {
         let Some(network) = self.0.lock().get(&drill).cloned() else { return };
         let mut network = network.lock();
         for (segment, frame) in frames {
@@ -179,7 +179,7 @@ impl TestNetworks {
 
     /// Returns the first of `ports` known to be open, and probes them again if there is none. The outer `None` means
     /// that the VM is not connected to the test network.
-    pub fn probe(&self, drill: PromotionId, vm: VmId, ports: &[u16]) -> Option<Option<u16>> {
+    pub fn probe(&self, drill: FailoverId, vm: VmId, ports: &[u16]) -> Option<Option<u16>> {
         let network = self.0.lock().get(&drill).cloned()?;
         let mut network = network.lock();
         network.plugged.get(&vm)?;
@@ -214,7 +214,7 @@ async fn relay_adapter(
     }
 }
 
-async fn forward_to_hosts(node: Node, drill: PromotionId, mut queued: mpsc::Receiver<(String, Vec<u8>)>) {
+async fn forward_to_hosts(node: Node, drill: FailoverId, mut queued: mpsc::Receiver<(String, Vec<u8>)>) {
     while let Some(first) = queued.recv().await {
         let (mut bytes, mut frames) = (first.1.len(), vec![first]);
         while let Some(next) = (bytes < BATCH_BYTES).then(|| queued.try_recv().ok()).flatten() {

@@ -8,7 +8,7 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::model::{FailoverId, PointName};
 use landfall_replica::home::restore::Recovering;
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::restore::RestoredDisk;
@@ -29,7 +29,7 @@ pub(super) const FIRST_PLAN_FILE: &str = "restore.json";
 
 #[derive(Deserialize)]
 struct FirstPlan {
-    token: PromotionId,
+    token: FailoverId,
     /// The recovery point to restore.
     to: PointName,
     disks: Vec<RestoredDisk>,
@@ -59,7 +59,7 @@ impl Restores {
     pub(super) async fn write_or_convert_first_format(
         &self,
         vm: VmId,
-        token: Option<PromotionId>,
+        token: Option<FailoverId>,
     ) -> Result<bool, Refusal> {
         let file = restore_dir(&self.node, vm).join(FIRST_PLAN_FILE);
         let read = move || {

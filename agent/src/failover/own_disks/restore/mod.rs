@@ -26,7 +26,7 @@ use landfall_api::shapes::values::Step;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rewind::Which;
-use landfall_proto::model::{Command, Label, PointName, Primary, Progress, PromotionId, RunChoices, SiteChange};
+use landfall_proto::model::{Command, FailoverId, Label, PointName, Primary, Progress, RunChoices, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::service::{VmReport, VmState};
@@ -48,7 +48,7 @@ use crate::send::senders::Senders;
 /// A snapshot of a restore's committed state, taken at the start of a step.
 pub(in crate::failover) struct Restore {
     number: u64,
-    token: PromotionId,
+    token: FailoverId,
     primary: Primary,
     progress: Progress,
     choices: RunChoices,

@@ -9,7 +9,7 @@ use landfall_proto::model::{DiskSpec, Primary, RunChoices};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::home::restore::Recovering;
 use landfall_replica::image::restore::RestoredDisk;
-use landfall_replica::image::{Image, ImageFormat, IndexForm, qemu, room};
+use landfall_replica::image::{Image, ImageFormat, IndexForm, qemu, space};
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
 use tokio::time::sleep;
@@ -132,7 +132,7 @@ impl Restores {
         let mut images = report.images.clone();
         images.retain(|image| primary.vm.disks.iter().any(|disk| disk.target == image.target));
         blocking(move || {
-            room::reserve(&folder, "indexing the VM's disks", images.iter().map(estimate_index_bytes).sum())
+            space::reserve(&folder, "indexing the VM's disks", images.iter().map(estimate_index_bytes).sum())
                 .map(drop)
                 .map_err(|why| why.remedy("free space on that file system or enlarge it, then repeat the restore"))
         })

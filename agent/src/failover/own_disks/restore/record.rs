@@ -7,7 +7,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Root, UnixMillis, VmId};
 use landfall_proto::message::rewind::RestoreRequest;
 use landfall_proto::message::rounds::OfferedPoint;
-use landfall_proto::model::{DiskSpec, PointName, PromotionId, Round, VmSpec};
+use landfall_proto::model::{DiskSpec, FailoverId, PointName, Round, VmSpec};
 use landfall_replica::folder::leftover;
 use landfall_replica::home::HomeDisks;
 use landfall_replica::image::durable::fault;
@@ -40,7 +40,7 @@ pub(super) const PEER_DEADLINE: Duration = Duration::from_secs(3);
 /// The plan of a restore.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct RestoreRecord {
-    pub(super) token: PromotionId,
+    pub(super) token: FailoverId,
     pub(super) target: PointName,
     /// The disks to write, in log order, each with its name in the target point.
     pub(super) disks: Vec<(DiskTarget, RestoredDisk)>,
@@ -56,7 +56,7 @@ pub(super) struct RestoreRecord {
 
 impl RestoreRecord {
     /// Returns the plan of a restore whose disks are not chosen yet.
-    pub(super) fn empty(token: PromotionId, target: PointName, damaged: Objections) -> Self {
+    pub(super) fn empty(token: FailoverId, target: PointName, damaged: Objections) -> Self {
         Self { token, target, disks: Vec::new(), relisted: None, undo: None, damaged, notes: Vec::new() }
     }
 

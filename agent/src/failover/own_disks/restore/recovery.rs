@@ -4,7 +4,7 @@ use std::path::Path;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{Command, PromotionId, RunStep, SiteChange};
+use landfall_proto::model::{Command, FailoverId, RunStep, SiteChange};
 use landfall_replica::folder::leftover;
 use landfall_replica::image::durable;
 use landfall_replica::image::restore::late_log;
@@ -30,7 +30,7 @@ pub(super) fn remove_restore_files(folder: &Path, log: &Path) -> Result<(), Refu
 
 impl Restores {
     /// Signals the restore to the guest through a new VM generation ID, and clears the half-written marker.
-    pub(super) async fn end_writing(&self, vm: VmId, token: PromotionId) -> Result<(), Refusal> {
+    pub(super) async fn end_writing(&self, vm: VmId, token: FailoverId) -> Result<(), Refusal> {
         let generation = uuid::Builder::from_random_bytes(token.0.to_be_bytes()).into_uuid();
         let service = self.node.vms.service()?;
         service.close_images(vm).await?;

@@ -5,12 +5,12 @@ use std::path::Path;
 use landfall_proto::id::VmId;
 use landfall_proto::message::rewind::RestoreRequest;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
-use landfall_proto::model::{DiskSpec, PromotionId};
+use landfall_proto::model::{DiskSpec, FailoverId};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, Data, Uses};
 use landfall_replica::folder::old_images::with_neighbours;
 use landfall_replica::home::restore::Recovering;
-use landfall_replica::home::{Holder, HomeDisks, Scope};
+use landfall_replica::home::{HomeDisks, ReplicaHost, Scope};
 use landfall_replica::image::file_system::hung_mounts::check_responds;
 use landfall_replica::image::restore::RestoredDisk;
 use landfall_replica::image::unchanged::Volumes;
@@ -44,7 +44,7 @@ struct OpenTarget {
 }
 
 /// Returns true while the restore `token` is active, or half-written images still need its data.
-pub(super) fn is_restore_needed(state: &State, vm: VmId, token: PromotionId) -> bool {
+pub(super) fn is_restore_needed(state: &State, vm: VmId, token: FailoverId) -> bool {
     state.runs.restore_of(vm).is_some_and(|(_, run, _)| run.token == token) || state.vm(vm).is_half_restored()
 }
 
@@ -322,7 +322,7 @@ impl Restores {
     }
 
     /// Writes the images as this host's saved plan says. If a `token` is given, the plan must be of that restore.
-    pub(super) async fn write_saved_plan(&self, vm: VmId, token: Option<PromotionId>) -> Result<(), Refusal> {
+    pub(super) async fn write_saved_plan(&self, vm: VmId, token: Option<FailoverId>) -> Result<(), Refusal> {
         if Box::pin(self.write_or_convert_first_format(vm, token)).await? {
             return Ok(());
         }

@@ -10,7 +10,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{IN_USE, Uses};
 use landfall_replica::home::{HomeDisk, HomeDisks, Scope};
 use landfall_replica::image::durable::{self, fault};
-use landfall_replica::image::{links, room};
+use landfall_replica::image::{links, space};
 use landfall_replica::pack::Packer;
 use landfall_vm::admission::{Candidate, FetchedDefinition, Freshness};
 use landfall_vm::launching::{MACHINE_DISK, is_disk_of_guest};
@@ -43,7 +43,7 @@ fn check_replacement_space(plan: &Plan, images: &[Image]) -> Result<(), Refusal>
         let DiskAction::New { path, bytes, why } = action else { continue };
         let folder = durable::folder_of(path);
         if images.iter().any(|image| image.target == *target && image.path.exists()) {
-            check_new_image_space(folder, room::available(folder)?, *bytes).map_err(|shortage| {
+            check_new_image_space(folder, space::available(folder)?, *bytes).map_err(|shortage| {
                 Refusal { message: format!("{why}, and {}", shortage.message), ..shortage }.remedy(
                     "free up disk space in that directory, or repair or delete the old image; then repeat \
                          the failback",

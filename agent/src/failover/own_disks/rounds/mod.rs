@@ -18,11 +18,11 @@ use landfall_api::shapes::values::Step;
 use landfall_proto::display::format_size;
 use landfall_proto::id::VmId;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest, UNSTORED};
-use landfall_proto::model::{Command, FailbackStep, HomeContent, HomeStep, PointName, PromotionId, RunStep};
+use landfall_proto::model::{Command, FailbackStep, FailoverId, HomeContent, HomeStep, PointName, RunStep};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
 use landfall_replica::home::restore::Recovering;
-use landfall_replica::home::{Holder, HomeDisks, Scope};
+use landfall_replica::home::{HomeDisks, ReplicaHost, Scope};
 use landfall_replica::image::durable::{self, fault};
 use landfall_replica::image::tree;
 use landfall_replica::image::unchanged::Volumes;
@@ -57,7 +57,7 @@ const FINAL_ROUND_DELAY: Duration = Duration::from_millis(300);
 pub(in crate::failover) struct FailbackDisks {
     vm: VmId,
     /// The ID of the failback's committed `Inbound` row.
-    id: PromotionId,
+    id: FailoverId,
     disks: Arc<Mutex<HomeDisks>>,
     /// The volumes of `disks`. They stay open after an error, because a released volume would have to be read again.
     volumes: Volumes,
@@ -97,7 +97,7 @@ struct ActiveRound {
 }
 
 /// Returns the name of the file in which this host records the disks of the failback `id`.
-pub(super) fn record_name(id: PromotionId) -> String {
+pub(super) fn record_name(id: FailoverId) -> String {
     format!("failback-{id}.json")
 }
 

@@ -28,7 +28,7 @@ impl Integrity {
         let state = self.node.state();
         for replica in state.vms.replicas.values() {
             // The old points may have reappeared. A failover must be able to use them, even if the primary is gone.
-            if replica.holder == self.node.me
+            if replica.host == self.node.me
                 && state.vm_records().is_rebuilding(replica)
                 && self.lists_points(replica).await
             {

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, StorageName, VmId};
-use landfall_proto::model::{Command, PromotionId, Proposal, SiteChange};
+use landfall_proto::model::{Command, FailoverId, Proposal, SiteChange};
 use landfall_proto::replica_record::{FoundFolder, FoundFolders, ImportReport, ImportRequest, ImportStep};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::Manifest;
-use landfall_replica::folder::foreign::{StoredRun, check_foreign_folder, stored_runs};
+use landfall_replica::folder::foreign::{StoredInstance, check_foreign_folder, stored_instances};
+use landfall_replica::folder::instance::{has_failovers, images_of};
+use landfall_replica::folder::journal::Journal;
 use landfall_replica::folder::layout::MANIFEST;
 use landfall_replica::folder::record::{read_former_name, read_record};
-use landfall_replica::folder::run::{has_failovers, images_of};
-use landfall_replica::folder::trail::Trail;
 use landfall_store::State;
 use landfall_vm::service::{VmReport, VmRole, VmState};
 
@@ -39,8 +39,8 @@ fn read_manifest(folder: &Path, vm: VmId) -> Result<Manifest, Refusal> {
 }
 
 /// Returns the time that a rewind journal covers, rounded up to whole hours.
-fn journal_seconds(trail: &Trail) -> Option<u64> {
-    let span_ms = trail.legs.last()?.last.at.0.saturating_sub(trail.legs.first()?.first.at.0);
+fn journal_seconds(journal: &Journal) -> Option<u64> {
+    let span_ms = journal.segments.last()?.last.at.0.saturating_sub(journal.segments.first()?.first.at.0);
     Some((span_ms / 3_600_000 + 1) * 3_600)
 }
 
@@ -64,9 +64,13 @@ fn summarize(state: &State, me: MemberId, storage: &StorageName, vm: VmId, folde
 
 /// Returns the run on whose images `vm` is defined on this host, and whether it is running. Fails if the VM uses other
 /// disks, because the replica would block or stop it. Performs blocking I/O.
-fn defined_run(vm: &VmReport, folder: &Path, runs: &[StoredRun]) -> Result<Option<(PromotionId, bool)>, Refusal> {
+fn defined_instance(
+    vm: &VmReport,
+    folder: &Path,
+    runs: &[StoredInstance],
+) -> Result<Option<(FailoverId, bool)>, Refusal> {
     let canonical = |path: PathBuf| path.canonicalize().unwrap_or(path);
-    let uses = |run: &&StoredRun| {
+    let uses = |run: &&StoredInstance| {
         let images = canonical(images_of(folder, run.id));
         vm.images.iter().any(|image| canonical(image.path.clone()).starts_with(&images))
     };
@@ -120,11 +124,11 @@ impl Inventory {
         if facts.defined.is_none_or(|(_, is_running)| !is_running) {
             vm_locations::refuse_running_elsewhere(node, vm, MAX_REPORT_AGE).await?;
         }
-        let (now, next_run) = (node.retention_clock.after(0), PromotionId(node.outside.random.u128()));
-        let surroundings = Surroundings { host: node.me, now, day_ms: node.config.testing.day_ms(), next_run };
+        let (now, next_instance) = (node.retention_clock.after(0), FailoverId(node.outside.random.u128()));
+        let surroundings = Surroundings { host: node.me, now, day_ms: node.config.testing.day_ms(), next_instance };
         let (import, notes) = plan_import(&request, &facts, surroundings)?;
         let (name, home) = (import.record.vm.name.clone(), import.record.home.clone());
-        let is_failed_over = import.record.failover.as_ref().is_some_and(|open| !open.promotion.state.is_over());
+        let is_failed_over = import.record.failover.as_ref().is_some_and(|open| !open.row.state.is_over());
         let report = ImportReport { is_failed_over, notes, settings: import.record.settings.clone() };
         let command = Command::Site(Box::new(SiteChange::Import(vm, ImportStep::Import(Box::new(import)))));
         if request.dry_run {
@@ -155,10 +159,10 @@ impl Inventory {
         let inspection = self.stores.while_closed(vm, move || {
             check_foreign_folder(&folder)?;
             let (manifest, record, runs) =
-                (read_manifest(&folder, vm)?, read_record(&folder, vm), stored_runs(&folder)?);
-            let defined = reports.first().map(|report| defined_run(report, &folder, &runs)).transpose()?.flatten();
+                (read_manifest(&folder, vm)?, read_record(&folder, vm), stored_instances(&folder)?);
+            let defined = reports.first().map(|report| defined_instance(report, &folder, &runs)).transpose()?.flatten();
             let standing = standing(&state, me, vm, record.as_ref().ok().and_then(Option::as_ref));
-            let (former_name, journal_seconds) = (read_former_name(&folder), journal_seconds(&Trail::of(&folder)?));
+            let (former_name, journal_seconds) = (read_former_name(&folder), journal_seconds(&Journal::of(&folder)?));
             Ok(FolderFacts { manifest, record, standing, former_name, journal_seconds, runs, defined })
         });
         inspection.await

@@ -14,8 +14,8 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::Replica;
 use landfall_proto::seam::Time;
 use landfall_replica::folder::branch::branches_in;
+use landfall_replica::folder::instance::has_failovers;
 use landfall_replica::folder::leftover::{REMOVED, clear, manifest_of, remove};
-use landfall_replica::folder::run::has_failovers;
 use landfall_replica::folder::{Manifest, settle_replacements};
 use landfall_vm::service::VmRole;
 
@@ -114,14 +114,14 @@ async fn delete_if_unused(stores: &Stores, vm: VmId, manifest: Manifest, has_bra
     let folder = stores.folder(&replica.storage, vm)?;
     let Some(trash) = stores.move_for_deletion(vm, folder, manifest).await? else { return Ok(false) };
     let bytes = blocking(move || remove(&trash)).await?;
-    let holder = state.cluster.members.get(&replica.holder).map_or_else(String::new, |member| member.node.to_string());
+    let host = state.cluster.members.get(&replica.host).map_or_else(String::new, |member| member.node.to_string());
     let hours = leftover::GRACE_PERIOD.as_secs() / 3600;
     let message = format!(
         "outdated replica files of {} were removed from this host ({points} points, {bytes} bytes, epoch \
-         {epoch}) after {hours} hours without changes; the current replica is on {holder} (epoch {})",
+         {epoch}) after {hours} hours without changes; the current replica is on {host} (epoch {})",
         replica.vm.name, replica.epoch
     );
     let event = Happening::info("replica_files_removed", message).vm(vm).node(&node.name).with("bytes", &bytes);
-    node.events.record(event.with("points", &points).with("epoch", &epoch).with("holder", &holder));
+    node.events.record(event.with("points", &points).with("epoch", &epoch).with("holder", &host));
     Ok(true)
 }

@@ -18,7 +18,7 @@ use super::Inventory;
 use crate::decide::replica_host::folder_origin::standing;
 use crate::node::workers::Wake;
 use crate::node::workers::blocking::blocking;
-use crate::replica_host::replicas::stored::{current_record, list_folders, needs_claim, refuse_foreign};
+use crate::replica_host::replicas::stored::{current_record, list_folders, must_take, refuse_foreign};
 
 /// How often a failed write is retried, if no commit comes first.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -88,7 +88,7 @@ impl Inventory {
             return Ok(());
         }
         let (folder, claim_state) = (wanted.0.clone(), Arc::clone(&state));
-        if blocking(move || Ok(needs_claim(&claim_state, &folder, vm))).await? {
+        if blocking(move || Ok(must_take(&claim_state, &folder, vm))).await? {
             // Opening claims the folder, or refuses it. The new record would hide that this is still to do.
             self.stores.store(replica).await?;
         }

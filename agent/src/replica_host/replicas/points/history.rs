@@ -118,7 +118,7 @@ impl Points {
     /// Pins the newest point for a failover and returns its number. Waits for a change set that is being applied.
     pub(crate) async fn pin_newest(&self, vm: VmId) -> Result<u64, Refusal> {
         let state = self.node.state();
-        let replica = state.vm(vm).replica().filter(|replica| replica.holder == self.node.me);
+        let replica = state.vm(vm).replica().filter(|replica| replica.host == self.node.me);
         let store = self.stores.store(replica.ok_or_else(|| no_replica_error(vm))?).await?;
         let store = store.lock().await;
         let mut points = store.points();

@@ -3,9 +3,9 @@
 pub mod difference;
 pub(crate) mod disk_identity;
 pub(super) mod history;
+pub(super) mod journals;
 pub(super) mod replay;
 pub(super) mod restore_targets;
-pub(super) mod trails;
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Materializes a rewind point (tick) as a recovery point by replaying the rewind journal.
+//! Materializes a rewind point as a recovery point by replaying the rewind journal.
 //!
 //! A replay can take minutes, so it runs in a background task while the client polls.
 
@@ -12,7 +12,7 @@ use landfall_proto::message::rewind::{RewindAnswer, Which};
 use landfall_proto::model::{PointName, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
-use landfall_replica::folder::trail::Replay;
+use landfall_replica::folder::journal::Replay;
 use landfall_vm::aside::wait;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -89,24 +89,27 @@ impl Points {
         let (vm, state, points) = (store.manifest().vm, self.node.state(), store.points());
         let point =
             arrival_times::newest_before(&state, vm, &points, Some(time), self.newest_arrived_by(vm, time).ok());
-        let tick = self.find_tick(replica, &store.trail()?, &store.sound_points(), time)?;
-        let is_chosen = |point: &&Point| tick.is_none_or(|tick| tick.tip.sequence <= point.sequence);
+        let rewind_point = self.find_rewind_point(replica, &store.journal()?, &store.sound_points(), time)?;
+        let is_chosen =
+            |point: &&Point| rewind_point.is_none_or(|rewind_point| rewind_point.tip.sequence <= point.sequence);
         if let Some(point) = point.filter(is_chosen) {
             arrival_times::check_not_undone(&state, vm, &points, time, point)?;
         }
-        point.map(|point| point.sequence).max(tick.map(|tick| tick.tip.sequence)).ok_or_else(|| {
-            let oldest = points.first().map(|point| format!("; the oldest is from {}", Utc(point.taken_at)));
-            let message =
-                format!("the VM has no recovery point from before {}{}", Utc(time), oldest.unwrap_or_default());
-            Refusal::new(Class::NotFound, codes::NO_POINT, message)
-                .field("before")
-                .remedy(format!("run `landfall point list {vm}` to see the available recovery points"))
-        })
+        point.map(|point| point.sequence).max(rewind_point.map(|rewind_point| rewind_point.tip.sequence)).ok_or_else(
+            || {
+                let oldest = points.first().map(|point| format!("; the oldest is from {}", Utc(point.taken_at)));
+                let message =
+                    format!("the VM has no recovery point from before {}{}", Utc(time), oldest.unwrap_or_default());
+                Refusal::new(Class::NotFound, codes::NO_POINT, message)
+                    .field("before")
+                    .remedy(format!("run `landfall point list {vm}` to see the available recovery points"))
+            },
+        )
     }
 
-    /// If `point` is a rewind point (tick), builds a recovery point from it here. Errors are ignored, and surface when
+    /// If `point` is a rewind point, builds a recovery point from it here. Errors are ignored, and surface when
     /// the point is used.
-    pub(crate) async fn materialize_if_tick(&self, vm: VmId, point: PointName) {
+    pub(crate) async fn materialize_if_needed(&self, vm: VmId, point: PointName) {
         if self.node.state().vm(vm).may_have_journal() {
             let which = Which::Number(point.sequence);
             drop(rewind::build_point(which, |_| self.materialize_point(vm, which)).await);

@@ -66,7 +66,7 @@ mod tests {
 
     const HOUR: u64 = 3_600_000;
 
-    /// The dates that the newest point gets, if one comes each hour and the holder's clock shows these `hours`.
+    /// The dates that the newest point gets, if one comes each hour and the replica host's clock shows these `hours`.
     fn dates(hours: &[u64]) -> Vec<Option<u64>> {
         let (sightings, vm) = (ArrivalTimes::default(), VmId(uuid::Uuid::nil()));
         let see = |(sequence, hour): (u64, &u64)| {

@@ -1,10 +1,10 @@
-//! Prunes rewind journals (trails) when disk space is short.
+//! Prunes rewind journals when disk space is short.
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{StorageName, VmId};
 use landfall_proto::model::Replica;
-use landfall_replica::folder::trail::{Leg, Trail};
+use landfall_replica::folder::journal::{Journal, Segment};
 
 use super::Space;
 use crate::decide::replica_host::quota::Limit;
@@ -22,14 +22,14 @@ pub(crate) enum IfTooSmall {
 impl Space {
     /// Returns the rewind journals at the storage locations that match `filter`, including those of former replicas.
     /// Performs blocking I/O.
-    pub(crate) fn scan_trails(&self, filter: impl Fn(&StorageName) -> bool) -> Vec<(VmId, Trail)> {
+    pub(crate) fn scan_journals(&self, filter: impl Fn(&StorageName) -> bool) -> Vec<(VmId, Journal)> {
         let locations = self.node.config.storage.iter().filter(|location| filter(&location.name));
         let folders = locations.flat_map(|location| std::fs::read_dir(&location.path)).flatten().flatten();
         let state = self.node.state();
         folders
             .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
             .filter(|(vm, folder)| state.vms.replicas.contains(vm) || is_own_folder(&state, folder, *vm))
-            .filter_map(|(vm, folder)| Some((vm, Trail::of(&folder).ok()?)))
+            .filter_map(|(vm, folder)| Some((vm, Journal::of(&folder).ok()?)))
             .collect()
     }
 
@@ -37,13 +37,7 @@ impl Space {
     /// I/O.
     ///
     /// Stops once running merges will free the rest. Merges lose no history, so replication waits for them instead.
-    pub(super) fn prune_trail_segments(
-        &self,
-        replica: &Replica,
-        limit: &Limit,
-        mut bytes: u64,
-        if_too_small: IfTooSmall,
-    ) {
+    pub(super) fn prune_segments(&self, replica: &Replica, limit: &Limit, mut bytes: u64, if_too_small: IfTooSmall) {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         let may_prune = |vm: VmId| {
             let is_of_primary = state.vm(vm).replica().is_some_and(|other| other.primary == replica.primary);
@@ -52,38 +46,41 @@ impl Space {
                 || self.stores.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.latest().is_none());
             (is_of_primary || matches!(limit, Limit::Reserve(_))) && !is_needed
         };
-        let trails = self.scan_trails(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));
-        let legs = trails.iter().filter(|(vm, _)| may_prune(*vm));
-        let mut legs: Vec<(VmId, &Leg)> =
-            legs.flat_map(|(vm, trail)| trail.legs_that_take_room().iter().map(|leg| (*vm, leg))).collect();
+        let journals = self.scan_journals(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));
+        let segments = journals.iter().filter(|(vm, _)| may_prune(*vm));
+        let mut segments: Vec<(VmId, &Segment)> = segments
+            .flat_map(|(vm, journal)| journal.segments_using_space().iter().map(|segment| (*vm, segment)))
+            .collect();
         // Prune rewind points from after a failover first. The earlier points may be the only clean history.
-        let is_after_failover = |vm: VmId, leg: &Leg| state.vm(vm).is_own_point(leg.base);
+        let is_after_failover = |vm: VmId, segment: &Segment| state.vm(vm).is_own_point(segment.base);
         if state.vm(replica.vm.id).makes_own_points() {
-            legs.retain(|(vm, leg)| is_after_failover(*vm, leg) || !state.vm(*vm).is_failed_over());
+            segments.retain(|(vm, segment)| is_after_failover(*vm, segment) || !state.vm(*vm).is_failed_over());
         }
-        if if_too_small == IfTooSmall::Spare && legs.iter().map(|(_, leg)| leg.stored_bytes()).sum::<u64>() < bytes {
+        if if_too_small == IfTooSmall::Spare
+            && segments.iter().map(|(_, segment)| segment.stored_bytes()).sum::<u64>() < bytes
+        {
             return;
         }
-        legs.sort_by_key(|(vm, leg)| (!is_after_failover(*vm, leg), leg.first.at));
+        segments.sort_by_key(|(vm, segment)| (!is_after_failover(*vm, segment), segment.first.at));
         let shares_limit = |other: &Replica| {
             (other.primary == replica.primary || matches!(limit, Limit::Reserve(_)))
                 && (other.storage == replica.storage || matches!(limit, Limit::Quota(_)))
         };
         // Count segment sizes instead of measuring free space, which some file systems update only later.
-        for (vm, leg) in legs {
+        for (vm, segment) in segments {
             if bytes <= self.bytes_being_merged(shares_limit) {
                 return;
             }
-            if let Err(refusal) = leg.give_way(now) {
+            if let Err(refusal) = segment.give_way(now) {
                 tracing::warn!(%vm, %refusal, "failed to prune a rewind journal to free disk space");
                 continue;
             }
-            bytes = bytes.saturating_sub(leg.stored_bytes());
+            bytes = bytes.saturating_sub(segment.stored_bytes());
             self.stores.retention.merge_queue.add_after_prune(vm);
             let message = format!(
                 "disk space is low, so the rewind points of {vm} up to {} were pruned early; add disk space or \
                  lower the `rewind` setting",
-                Utc(leg.last.at)
+                Utc(segment.last.at)
             );
             self.node.events.record(Happening::warning("trail_short", message).vm(vm).node(&self.node.name));
         }

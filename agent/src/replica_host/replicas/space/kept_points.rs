@@ -60,7 +60,7 @@ impl Space {
             let is_first =
                 measured.insert((&replica.primary, &replica.storage, state.vm(replica.vm.id).makes_own_points()));
             let limit = if self.is_merge_at_risk(replica) {
-                self.space_above_reserve(&state, replica).map(|room| room.limit)
+                self.space_above_reserve(&state, replica).map(|allowance| allowance.limit)
             } else if is_first || refused.is_some() {
                 self.nearly_reached_limit(replica, refused.unwrap_or(0))
             } else {
@@ -85,9 +85,9 @@ impl Space {
     /// I/O.
     fn nearly_reached_limit(&self, replica: &Replica, bytes: u64) -> Option<Limit> {
         let total = self.space_balance(replica)?.total;
-        let room = self.available_space(replica.vm.id, Some(bytes.saturating_add(headroom(total))))?;
-        let size = if let Limit::Quota(quota) = room.limit { quota.min(total) } else { total };
-        (room.bytes < bytes.saturating_add(headroom(size))).then_some(room.limit)
+        let allowance = self.available_space(replica.vm.id, Some(bytes.saturating_add(headroom(total))))?;
+        let size = if let Limit::Quota(quota) = allowance.limit { quota.min(total) } else { total };
+        (allowance.bytes < bytes.saturating_add(headroom(size))).then_some(allowance.limit)
     }
 
     /// Returns true if a merge of `replica` will soon no longer fit. From then on, pruning its points would free

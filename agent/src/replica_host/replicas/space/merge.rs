@@ -50,7 +50,7 @@ impl Space {
                 continue;
             }
             let status = self.try_merge(vm).await;
-            if let Ok(Merges::NoRoom(refusal)) | Err(refusal) = &status
+            if let Ok(Merges::NoSpace(refusal)) | Err(refusal) = &status
                 && warned_vms.insert(vm)
             {
                 let message = format!(
@@ -103,7 +103,7 @@ impl Space {
     /// while a failed-over VM runs on this host, because a guest cannot wait for a merge. Performs blocking I/O.
     pub(super) fn bytes_being_merged(&self, filter: impl Fn(&Replica) -> bool) -> u64 {
         let state = self.node.state();
-        if state.failovers().any(|vm| vm.failover().is_some_and(|promotion| promotion.holder == self.node.me)) {
+        if state.failovers().any(|vm| vm.failover().is_some_and(|failover| failover.host == self.node.me)) {
             return 0;
         }
         let now = self.node.retention_clock.now();

@@ -8,7 +8,7 @@ use landfall_proto::message::data::Extent;
 use landfall_proto::model::Replica;
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::extent::data_length;
-use landfall_replica::image::room::{self, Reservation};
+use landfall_replica::image::space::{self, Reservation};
 
 use super::Space;
 use super::journals::IfTooSmall;
@@ -115,10 +115,10 @@ impl SpaceMeter {
     fn reserve_step(&mut self, replica: &Replica, bytes: u64) -> Result<u64, Refusal> {
         let folder = self.space.stores.folder(&replica.storage, self.vm)?;
         let keep_free =
-            reserve::reserve_bytes(&self.space.node.state().resolved_settings(), room::balance(&folder)?.total);
+            reserve::reserve_bytes(&self.space.node.state().resolved_settings(), space::balance(&folder)?.total);
         let step = self.next_step_size(replica, bytes)?;
         let growth = self.growth();
-        let reservation = self.reservation.take().map_or_else(|| room::reserve(&folder, "a replica", 0), Ok)?;
+        let reservation = self.reservation.take().map_or_else(|| space::reserve(&folder, "a replica", 0), Ok)?;
         let reservation = self.reservation.insert(reservation);
         // This can fail if another writer took the space, or a resumed change set has not reserved its growth yet.
         if reservation.resize(growth + step, keep_free).is_ok() {
@@ -133,32 +133,34 @@ impl SpaceMeter {
     /// Returns the size of the next reservation step, pruning rewind journals if needed. Fails if `bytes` exceeds a
     /// limit.
     fn next_step_size(&self, replica: &Replica, bytes: u64) -> Result<u64, Refusal> {
-        let room = if self.is_copy {
+        let allowance = if self.is_copy {
             self.space.check_reserve(replica, bytes)?;
             self.space.space_above_reserve(&self.space.node.state(), replica)
         } else {
             match self.space.available_space(self.vm, None) {
-                Some(room) if room.bytes < bytes => {
-                    self.space.prune_trails(replica, IfTooSmall::Remove, |_| bytes);
+                Some(allowance) if allowance.bytes < bytes => {
+                    self.space.prune_journals(replica, IfTooSmall::Remove, |_| bytes);
                     self.space.available_space(self.vm, None)
                 }
                 enough => enough,
             }
         };
-        match room {
-            Some(room) if room.bytes < bytes && !self.is_copy => {
+        match allowance {
+            Some(allowance) if allowance.bytes < bytes && !self.is_copy => {
                 // Report the space that will be available once this change set is dropped.
                 let staged = self.staged + self.growth() + self.parts_bytes;
-                let room = SpaceAllowance {
-                    bytes: room.bytes + staged,
-                    used_bytes: room.used_bytes.saturating_sub(staged),
-                    ..room
+                let allowance = SpaceAllowance {
+                    bytes: allowance.bytes + staged,
+                    used_bytes: allowance.used_bytes.saturating_sub(staged),
+                    ..allowance
                 };
                 // Add a margin: dropping the log also frees its overhead, which must not look like newly added space.
-                let needed = (staged + bytes).max(room.bytes + room.bytes / STEP_DIVISOR);
-                Err(self.space.record_shortage(self.vm, needed, &room))
+                let needed = (staged + bytes).max(allowance.bytes + allowance.bytes / STEP_DIVISOR);
+                Err(self.space.record_shortage(self.vm, needed, &allowance))
             }
-            room => Ok(room.map_or(STEP_BYTES_MAX, |room| (room.bytes / STEP_DIVISOR).min(STEP_BYTES_MAX)).max(bytes)),
+            allowance => Ok(allowance
+                .map_or(STEP_BYTES_MAX, |allowance| (allowance.bytes / STEP_DIVISOR).min(STEP_BYTES_MAX))
+                .max(bytes)),
         }
     }
 

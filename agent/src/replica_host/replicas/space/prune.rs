@@ -60,7 +60,7 @@ impl Space {
     /// Returns the post-failover points of `vm` that may be pruned here. Returns `None` while a site operation or a
     /// restart may be about to use one of them.
     fn prunable_points(&self, state: &State, vm: VmId) -> Option<OwnPoints> {
-        let is_here = state.vm(vm).replica()?.holder == self.node.me && state.vm(vm).makes_own_points();
+        let is_here = state.vm(vm).replica()?.host == self.node.me && state.vm(vm).makes_own_points();
         // Pruning is allowed during failback rounds, which may take days and can restart from any point.
         let is_in_rounds = state.vm(vm).outbound().is_some() && state.vm(vm).stops_for_failback().is_none();
         let is_moving = (state.runs.run_of(vm).is_some() && !is_in_rounds) || state.vm(vm).planned_restart().is_some();
@@ -100,7 +100,7 @@ impl Space {
     ) -> Result<bool, Refusal> {
         let vm = replica.vm.id;
         // First prune rewind journals, then the batches of an unfinished transfer.
-        self.prune_trails(replica, IfTooSmall::Remove, |_| 1);
+        self.prune_journals(replica, IfTooSmall::Remove, |_| 1);
         if self.unmet_free_minimum(replica).is_some() {
             store.drop_parts()?;
         }

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
-use landfall_proto::message::site::StorageRoom;
+use landfall_proto::message::site::FreeSpace;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
-use landfall_replica::image::room::{self, Balance};
+use landfall_replica::image::space::{self, Balance};
 use landfall_store::State;
 use landfall_vm::config::StorageConfig;
 use parking_lot::MutexGuard;
@@ -46,7 +46,7 @@ impl Space {
         if let Some(replica) = state.vm(vm).replica().filter(|_| shortage.pruned_fork.is_none()) {
             // Journals were already pruned at the rejection. On a retry, prune newer segments only if that frees
             // enough.
-            self.prune_trails(replica, IfTooSmall::Spare, |_| shortage.needed);
+            self.prune_journals(replica, IfTooSmall::Spare, |_| shortage.needed);
         }
         let still_applies = match shortage.pruned_fork {
             Some(number) => state.vm(vm).fork().is_some_and(|fork| fork.number == number),
@@ -72,8 +72,8 @@ impl Space {
         self.shortages().contains_key(&vm)
     }
 
-    pub(super) fn record_shortage(&self, vm: VmId, needed: u64, room: &SpaceAllowance) -> Refusal {
-        let (since, refusal) = (self.node.outside.clock.now(), self.no_space_error(vm, needed, room));
+    pub(super) fn record_shortage(&self, vm: VmId, needed: u64, allowance: &SpaceAllowance) -> Refusal {
+        let (since, refusal) = (self.node.outside.clock.now(), self.no_space_error(vm, needed, allowance));
         self.shortages().insert(vm, Shortage { needed, since, refusal: refusal.clone(), pruned_fork: None });
         self.node.events.record(Happening::warning("replica_waits", refusal.to_string()).vm(vm).node(&self.node.name));
         refusal
@@ -86,10 +86,10 @@ impl Space {
         self.shortages().insert(vm, Shortage { needed, since, refusal, pruned_fork: Some(fork) });
     }
 
-    fn no_space_error(&self, vm: VmId, needed: u64, room: &SpaceAllowance) -> Refusal {
+    fn no_space_error(&self, vm: VmId, needed: u64, allowance: &SpaceAllowance) -> Refusal {
         let state = self.node.state();
         match state.vm(vm).replica().zip(state.cap()) {
-            Some((replica, site)) => quota::space_limit_error(replica, site.as_str(), needed, room),
+            Some((replica, site)) => quota::space_limit_error(replica, site.as_str(), needed, allowance),
             None => Refusal::not_found("replica", &vm.to_string()),
         }
     }
@@ -105,11 +105,11 @@ impl Space {
         }
         let limits =
             self.remaining_quota(&state, replica).into_iter().chain(self.remaining_fair_share(&state, replica, needed));
-        limits.chain(self.space_above_reserve(&state, replica)).min_by_key(|room| room.bytes)
+        limits.chain(self.space_above_reserve(&state, replica)).min_by_key(|allowance| allowance.bytes)
     }
 
     /// Prunes rewind journals until `replica` has `bytes_needed(limit)` bytes available under each of its limits.
-    pub(crate) fn prune_trails(
+    pub(crate) fn prune_journals(
         &self,
         replica: &Replica,
         if_too_small: IfTooSmall,
@@ -122,7 +122,7 @@ impl Space {
         let _guard = self.prune_lock.lock();
         let prune_for = |limit: Limit, space: u64, overdrawn: u64| {
             if let shortage @ 1.. = bytes_needed(&limit).saturating_sub(space) {
-                self.prune_trail_segments(replica, &limit, shortage.saturating_add(overdrawn), if_too_small);
+                self.prune_segments(replica, &limit, shortage.saturating_add(overdrawn), if_too_small);
             }
         };
         let quota_subject = (!state.vm(replica.vm.id).makes_own_points()).then_some(replica);
@@ -142,7 +142,7 @@ impl Space {
 
     /// Returns the total, free and reserved space of the file system that stores `replica`.
     pub(super) fn space_balance(&self, replica: &Replica) -> Option<Balance> {
-        room::balance(&self.stores.folder(&replica.storage, replica.vm.id).ok()?).ok()
+        space::balance(&self.stores.folder(&replica.storage, replica.vm.id).ok()?).ok()
     }
 
     /// Returns the space available without using the failover reserve.
@@ -159,27 +159,28 @@ impl Space {
 
     /// Fails if `bytes` more for a second copy would use the failover reserve, even after pruning rewind journals.
     pub(crate) fn check_reserve(&self, replica: &Replica, bytes: u64) -> Result<(), Refusal> {
-        let shortage = || self.space_above_reserve(&self.node.state(), replica).filter(|room| room.bytes < bytes);
+        let shortage =
+            || self.space_above_reserve(&self.node.state(), replica).filter(|allowance| allowance.bytes < bytes);
         if shortage().is_none() {
             return Ok(());
         }
-        self.prune_trails(
+        self.prune_journals(
             replica,
             IfTooSmall::Remove,
             |limit| if matches!(limit, Limit::Reserve(_)) { bytes } else { 0 },
         );
         let loan = self.borrowable_reserve(replica);
-        let fits = |room: &SpaceAllowance| matches!(room.limit, Limit::Reserve(keep_free) if self.space_balance(replica).is_some_and(|balance| balance.leaving(keep_free.saturating_sub(loan)) >= bytes));
+        let fits = |allowance: &SpaceAllowance| matches!(allowance.limit, Limit::Reserve(keep_free) if self.space_balance(replica).is_some_and(|balance| balance.leaving(keep_free.saturating_sub(loan)) >= bytes));
         shortage()
-            .filter(|room| !fits(room))
-            .map_or(Ok(()), |room| Err(self.no_space_error(replica.vm.id, bytes, &room)))
+            .filter(|allowance| !fits(allowance))
+            .map_or(Ok(()), |allowance| Err(self.no_space_error(replica.vm.id, bytes, &allowance)))
     }
 
     /// Returns the bytes of the failover reserve that a second copy may borrow until running merges free them. Unlike
     /// the replica host, a second copy cannot wait for merges, so it would otherwise have to delete rewind history.
     pub(super) fn borrowable_reserve(&self, replica: &Replica) -> u64 {
         let state = self.node.state();
-        let is_copy = replica.holder != self.node.me && state.site().rewind_span().is_some();
+        let is_copy = replica.host != self.node.me && state.site().rewind_span().is_some();
         let Some(balance) = is_copy.then(|| self.space_balance(replica)).flatten() else { return 0 };
         self.bytes_being_merged(|other| other.storage == replica.storage)
             .min(reserve::reserve_bytes(&state.resolved_settings(), balance.total) / 2)
@@ -191,8 +192,8 @@ impl Space {
         let state = self.node.state();
         let mut limits =
             self.remaining_quota(&state, replica).into_iter().chain(self.space_above_reserve(&state, replica));
-        let Some(room) = limits.find(|room| room.bytes < bytes) else { return Ok(()) };
-        let why = self.no_space_error(replica.vm.id, bytes, &room);
+        let Some(allowance) = limits.find(|allowance| allowance.bytes < bytes) else { return Ok(()) };
+        let why = self.no_space_error(replica.vm.id, bytes, &allowance);
         let message =
             format!("the unreplicated changes in the VM's old copy at the home site cannot be saved: {}", why.message);
         let discard = "to overwrite the old copy without saving it, run `landfall site failback --discard-old-copy`";
@@ -205,8 +206,7 @@ impl Space {
         // After a failover, neither batches nor a partly staged change set can become a recovery point.
         store.drop_parts()?;
         store.partly_staged_bytes().map_or(Ok(()), |_| store.drop_staged())?;
-        let is_near_reserve =
-            |room: SpaceAllowance| matches!(room.limit, Limit::Reserve(keep_free) if room.bytes < keep_free);
+        let is_near_reserve = |allowance: SpaceAllowance| matches!(allowance.limit, Limit::Reserve(keep_free) if allowance.bytes < keep_free);
         if self.space_above_reserve(&self.node.state(), replica).is_some_and(is_near_reserve)
             && let Err(refusal) = store.fold_superseded()
         {
@@ -216,11 +216,11 @@ impl Space {
     }
 
     /// Returns the free space and failover reserve of each storage location that can be measured.
-    pub(crate) fn storage_space(&self) -> Vec<StorageRoom> {
+    pub(crate) fn storage_space(&self) -> Vec<FreeSpace> {
         let state = self.node.state();
         let measure = |location: &StorageConfig| {
-            let Balance { free, total, .. } = room::balance(&location.path).ok().filter(|_| location.path.exists())?;
-            Some(StorageRoom {
+            let Balance { free, total, .. } = space::balance(&location.path).ok().filter(|_| location.path.exists())?;
+            Some(FreeSpace {
                 storage: location.name.clone(),
                 free,
                 reserve: reserve::reserve_bytes(&state.resolved_settings(), total),

@@ -11,7 +11,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::model::Replica;
 use landfall_replica::image::durable::{self, fault};
-use landfall_replica::image::room;
+use landfall_replica::image::space;
 
 use super::Space;
 use crate::node::workers::blocking::blocking;
@@ -58,7 +58,7 @@ impl Space {
 }
 
 fn write_probe(folder: &Path) -> Result<(), Refusal> {
-    let _reservation = room::reserve(folder, "a change set", PROBE_BYTES as u64)?;
+    let _reservation = space::reserve(folder, "a change set", PROBE_BYTES as u64)?;
     let path = durable::temporary(&folder.join(PROBE_FILE));
     let mut file = durable::create(&path)?;
     let written = file.write_all(&vec![0xa5; PROBE_BYTES]).map_err(|error| fault("write", &path, &error));

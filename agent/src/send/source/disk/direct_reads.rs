@@ -191,9 +191,9 @@ impl Readable for DirectReader {
         self.file.bytes()
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         self.wait_for_speed()?;
-        self.file.run_at(offset, max)
+        self.file.span_at(offset, max)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Refusal> {

@@ -184,11 +184,11 @@ impl Readable for DiskReader {
         }
     }
 
-    fn run_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
+    fn span_at(&self, offset: u64, max: u64) -> Result<Stretch, Refusal> {
         match self {
-            Self::Image(source) => source.run_at(offset, max),
-            Self::Slices(slices) => slices.read(&mut |source| source.run_at(offset, max)),
-            Self::Other(reader) => reader.run_at(offset, max),
+            Self::Image(source) => source.span_at(offset, max),
+            Self::Slices(slices) => slices.read(&mut |source| source.span_at(offset, max)),
+            Self::Other(reader) => reader.span_at(offset, max),
         }
     }
 

@@ -288,7 +288,7 @@ impl SourceReader {
         if !cursor.is_due(now) {
             return Ok(None);
         }
-        let length = self.queues.check_budget.claim(self.primary.vm.id, self.interval, self.node.outside.clock.now());
+        let length = self.queues.check_budget.take(self.primary.vm.id, self.interval, self.node.outside.clock.now());
         let slice = cursor.next_slice(&tracked, length, now);
         if slice.is_some() && !cursor.is_in_progress() {
             let why = "the weekly check reads part of the disks in each cycle to verify that change tracking has \

@@ -15,7 +15,7 @@ use landfall_proto::planted::Bug;
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Code, Refusal, planted};
 use landfall_replica::image::extent::Proof;
-use landfall_replica::image::room::{Reservation, available, reserve};
+use landfall_replica::image::space::{Reservation, available, reserve};
 use landfall_replica::image::{
     Baseline, Blocks, Budget, ChangeSetWriter, ExtentSink, FileStamp, HashIndex, LastScan, Proven, Source,
     cut_end_outside, extent, may_skip, scan, scan_part, search_range,

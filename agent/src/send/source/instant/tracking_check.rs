@@ -38,7 +38,7 @@ pub struct CheckBudget {
 
 impl CheckBudget {
     /// Renews the share of `vm`, and returns the bytes that it may check in a cycle of `interval`.
-    pub(super) fn claim(&self, vm: VmId, interval: Duration, now: Time) -> u64 {
+    pub(super) fn take(&self, vm: VmId, interval: Duration, now: Time) -> u64 {
         let mut shares = self.shares.lock();
         shares.retain(|_, expires_at| *expires_at > now);
         shares.insert(vm, now.after(interval * 2));
@@ -133,11 +133,11 @@ mod tests {
     #[test]
     fn change_tracking_verification_splits_one_read_rate_limit_among_the_vms_of_a_host() {
         let budget = CheckBudget::default();
-        let claim = |number: u128, seconds: u64| {
+        let take = |number: u128, seconds: u64| {
             let now = Time(Duration::from_secs(seconds));
-            budget.claim(VmId(uuid::Uuid::from_u128(number)), Duration::from_secs(30), now)
+            budget.take(VmId(uuid::Uuid::from_u128(number)), Duration::from_secs(30), now)
         };
-        let cycle = |vms: u128, seconds: u64| (0..vms).map(|number| claim(number, seconds)).collect::<Vec<_>>();
+        let cycle = |vms: u128, seconds: u64| (0..vms).map(|number| take(number, seconds)).collect::<Vec<_>>();
         assert_eq!(cycle(1, 0), [240 * MIB]);
         cycle(10, 30);
         assert_eq!(cycle(10, 60), [24 * MIB; 10]);

@@ -8,7 +8,7 @@ use crate::codes;
 use crate::decide::vms::next_step::lost_host_remedy;
 use crate::decide::vms::verb::no_failover_error;
 use crate::node::{members::member_view, network::connectivity};
-use crate::vms::actions::lost_runs::is_lost_and_off;
+use crate::vms::actions::lost_instances::is_lost_and_off;
 use crate::vms::census::{fetch_vm_stats, member_name};
 use crate::vms::context::AgentContext;
 use landfall_api::shapes::failover::FailoverPlan;
@@ -40,9 +40,9 @@ pub(crate) async fn prepare(
         );
         return Ok(());
     }
-    let promotion = state.vm(vm).failover().ok_or_else(|| no_failover_error(vm))?;
-    let node = member_name(state, promotion.holder);
-    let is_reachable = is_host_reachable(context, promotion.holder, vm).await;
+    let failover = state.vm(vm).failover().ok_or_else(|| no_failover_error(vm))?;
+    let node = member_name(state, failover.host);
+    let is_reachable = is_host_reachable(context, failover.host, vm).await;
     plan.node = Some(node.clone());
     if !force {
         plan.steps

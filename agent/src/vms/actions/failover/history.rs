@@ -3,7 +3,7 @@
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::PointState;
-use landfall_proto::model::{FailoverStep, HistoryStep, PromotionState, Replica, Rewind};
+use landfall_proto::model::{FailoverState, FailoverStep, HistoryStep, Replica, Rewind};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -26,7 +26,7 @@ pub(super) fn targets_older_point(state: &State, vm: VmId, request: &FailoverReq
         || state
             .vm(vm)
             .failover()
-            .is_none_or(|promotion| promotion.state != PromotionState::Running && promotion.point.sequence != point)
+            .is_none_or(|failover| failover.state != FailoverState::Running && failover.point.sequence != point)
 }
 
 pub(super) async fn prepare(
@@ -45,7 +45,7 @@ pub(super) async fn prepare(
     let point = listed.ok_or_else(|| point_not_found_error(&points, request.point))?;
     let (vm_name, number) = (&replica.vm.name, point.sequence);
     select_point(context, &replica, &points, point, prepared).await;
-    prepared.plan.node = Some(member_name(state, replica.holder));
+    prepared.plan.node = Some(member_name(state, replica.host));
     prepared.plan.steps = match request.action {
         FailoverAction::Test => vec![format!("start recovery point {number} as '{vm_name} - Test', without a network")],
         _ => vec![
@@ -89,13 +89,11 @@ pub(super) fn build_step(
     let replica = prepared.former_replica.as_ref().or(record.replica());
     let step = verb::failover_step(&record, replica, action, &prepared.choice)?;
     let history_step = match (&step, prepared.former_replica.clone()) {
-        (&FailoverStep::Test { id, point, .. }, Some(older)) => {
-            Some(HistoryStep::Test { id, point, node: older.holder })
-        }
-        (&FailoverStep::Promote { id, point, loss, .. }, Some(Replica { holder: node, storage, trust_group, .. })) => {
+        (&FailoverStep::Test { id, point, .. }, Some(older)) => Some(HistoryStep::Test { id, point, node: older.host }),
+        (&FailoverStep::Unplanned { id, point, loss, .. }, Some(Replica { host: node, storage, trust_group, .. })) => {
             Some(HistoryStep::Rewind(Box::new(Rewind { id, point, loss, node, storage, trust_group })))
         }
-        (FailoverStep::Promote { .. }, None) if prepared.is_recovery => {
+        (FailoverStep::Unplanned { .. }, None) if prepared.is_recovery => {
             Some(HistoryStep::Recover(Box::new(step.clone())))
         }
         (&FailoverStep::Depart { id }, _) if prepared.choice.force => Some(HistoryStep::DepartOvercommitted(id)),
@@ -114,13 +112,13 @@ pub(crate) async fn prepare_rewind(
     let state = context.node.state();
     let request = FailoverRequest { point: Some(number), force: true, ..FailoverAction::Unplanned.into() };
     let mut prepared = empty_plan(context, &state, vm, &request);
-    Box::pin(rewind_points::materialize_tick(context, vm, Some(number))).await?;
+    Box::pin(rewind_points::materialize_requested(context, vm, Some(number))).await?;
     prepare(context, &state, vm, &request, &mut prepared).await?;
     if let Some((point, member)) = prepared.chosen_point.as_ref().zip(prepared.verify_on).filter(|_| verify) {
         intact_point::ensure_intact(context, vm, member, point, &request).await?;
     }
     let FailoverParams { new_id: id, point, loss, .. } = prepared.choice;
-    let (point, Replica { holder: node, storage, trust_group, .. }) =
+    let (point, Replica { host: node, storage, trust_group, .. }) =
         point.zip(prepared.former_replica).ok_or_else(|| verb::no_replica_error(vm))?;
     Ok(Rewind { id, point, loss, node, storage, trust_group })
 }

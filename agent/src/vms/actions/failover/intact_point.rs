@@ -5,7 +5,7 @@
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::message::control::{HolderFigures, Point, PointState};
+use landfall_proto::message::control::{Point, PointState, ReplicaFigures};
 use landfall_proto::model::{Command, Replica};
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -42,7 +42,7 @@ pub(super) fn plan_verification(
             false => "verify the recovery point against its checksums".to_owned(),
         };
         prepared.plan.steps.insert(0, step);
-        prepared.verify_on = Some(replica.holder);
+        prepared.verify_on = Some(replica.host);
     }
 }
 
@@ -52,29 +52,29 @@ pub(super) async fn plan_repair(
     context: &AgentContext,
     state: &State,
     replica: &Replica,
-    holder_report: &HolderFigures,
+    replica_report: &ReplicaFigures,
     point: &Point,
     request: &FailoverRequest,
     prepared: &mut PreparedAction,
 ) {
     let reports: Vec<_> = copy_reports(context, replica).await;
     let intact = nodes_with_intact(point, reports.iter().map(|(member, figures)| (*member, figures.points.as_slice())));
-    let holder = member_name(state, replica.holder);
+    let host_figures = member_name(state, replica.host);
     if let Some(other) = intact.first() {
         let other = member_name(state, *other);
         let step = format!(
-            "repair the recovery point, which is damaged on {holder}, from the copy on {other}; if that fails, \
+            "repair the recovery point, which is damaged on {host_figures}, from the copy on {other}; if that fails, \
              {other} becomes the replica host"
         );
         prepared.plan.steps.insert(0, step);
-        prepared.verify_on = Some(replica.holder);
+        prepared.verify_on = Some(replica.host);
     } else if request.force && !copies_raw_images(replica) {
         prepared
             .plan
             .warnings
             .push("the recovery point is damaged, so the VM will start with corrupt data on its disks".to_owned());
     } else {
-        prepared.blockers.push(damaged_everywhere_error(replica, holder_report, point, request.action));
+        prepared.blockers.push(damaged_everywhere_error(replica, replica_report, point, request.action));
     }
 }
 
@@ -86,15 +86,15 @@ fn copies_raw_images(replica: &Replica) -> bool {
 /// Returns the error for a point that is damaged on every reachable node.
 fn damaged_everywhere_error(
     replica: &Replica,
-    holder_report: &HolderFigures,
+    replica_report: &ReplicaFigures,
     point: &Point,
     action: FailoverAction,
 ) -> Refusal {
     let (vm, damage) =
-        (replica.vm.id, holder_report.damage.as_deref().unwrap_or("run `landfall point list VM` for details"));
+        (replica.vm.id, replica_report.damage.as_deref().unwrap_or("run `landfall point list VM` for details"));
     let message =
         format!("recovery point {} is damaged on every reachable host that stores it: {damage}", point.sequence);
-    let intact = holder_report.points.iter().rev().find(|other| other.state == PointState::Listed);
+    let intact = replica_report.points.iter().rev().find(|other| other.state == PointState::Listed);
     let intact = intact.map_or_else(
         || "start the hosts that are down: one of them may have an intact copy".to_owned(),
         |intact| format!("add --point {} to use the newest intact recovery point", intact.sequence),
@@ -122,7 +122,7 @@ fn damaged_everywhere_error(
 pub(super) async fn ensure_intact(
     context: &AgentContext,
     vm: VmId,
-    holder: MemberId,
+    host: MemberId,
     point: &Point,
     request: &FailoverRequest,
 ) -> Result<(), Refusal> {
@@ -134,13 +134,13 @@ pub(super) async fn ensure_intact(
             member,
             point,
             request.wait_seconds,
-            start_early && member == holder,
+            start_early && member == host,
         )
     };
     let refusal = match request.skip_verify {
         // With `skip_verify`, only points with known damage get here.
         true => verification::damaged_point_error(point, "the damage was found when the point was last read back"),
-        false => match verify_on(holder).await {
+        false => match verify_on(host).await {
             Ok(()) => return Ok(()),
             Err(refusal) => refusal,
         },
@@ -167,7 +167,7 @@ pub(super) async fn ensure_intact(
         }
         let command = Command::Handover { vm, epoch: replica.epoch, to: Some(member) };
         context.node.proposer.commit(command).await?;
-        let (from, to) = (member_name(&state, holder), member_name(&state, member));
+        let (from, to) = (member_name(&state, host), member_name(&state, member));
         let message = format!(
             "{to} is now the replica host of {}, because the recovery point is damaged on {from}; \
              check the storage of {from}",

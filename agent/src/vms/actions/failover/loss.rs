@@ -40,8 +40,8 @@ pub(super) async fn select_point(
 async fn journal_bytes_after(context: &AgentContext, replica: &Replica, point: &Point) -> Option<u64> {
     context.node.state().vm(replica.vm.id).may_have_journal().then_some(())?;
     let window = Window { from: point.taken_at, to: UnixMillis(u64::MAX), rows: ROWS_MAX };
-    match rewind_points::send_to_member(context, replica.holder, replica.vm.id, RewindRequest::List(window)).await {
-        Ok(RewindAnswer::Listing(listing)) => bytes_after(&listing.trail, point),
+    match rewind_points::send_to_member(context, replica.host, replica.vm.id, RewindRequest::List(window)).await {
+        Ok(RewindAnswer::Listing(listing)) => bytes_after(&listing.journal, point),
         _ => None,
     }
 }

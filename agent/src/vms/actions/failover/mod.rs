@@ -6,7 +6,7 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPla
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::control::{Point, PointState};
-use landfall_proto::model::{Command, FailoverStep, HistoryStep, PromotionId, Replica};
+use landfall_proto::model::{Command, FailoverId, FailoverStep, HistoryStep, Replica};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -62,7 +62,7 @@ struct PreparedAction {
 impl PreparedAction {
     /// Returns the node that would start `vm`.
     fn start_node(&self, state: &State, vm: VmId) -> Option<MemberId> {
-        self.former_replica.as_ref().or(state.vm(vm).replica()).map(|replica| replica.holder)
+        self.former_replica.as_ref().or(state.vm(vm).replica()).map(|replica| replica.host)
     }
 }
 
@@ -136,10 +136,11 @@ async fn commit_action(
     if request.point.is_none() {
         crate::decide::failover::last_images::start_from_newer_images(&state, id, &mut step);
     }
-    if let (Some(branch), FailoverStep::Test { id: run, .. } | FailoverStep::Promote { id: run, .. }) = (branch, &step)
+    if let (Some(branch), FailoverStep::Test { id: run, .. } | FailoverStep::Unplanned { id: run, .. }) =
+        (branch, &step)
     {
         branch.ensure_stored_on(id, prepared.start_node(&state, id))?;
-        branch.use_for_run(context, id, *run).await?;
+        branch.use_for_instance(context, id, *run).await?;
     }
     if matches!(step, FailoverStep::Start { .. }) {
         split_brain::ask_primary_to_yield(context, &state, id).await?;
@@ -216,7 +217,7 @@ fn empty_plan(context: &AgentContext, state: &State, vm: VmId, request: &Failove
         warnings: Vec::new(),
         blockers: Vec::new(),
     };
-    let choice = FailoverParams::new(PromotionId(context.node.outside.random.u128()), request.keep, request.force);
+    let choice = FailoverParams::new(FailoverId(context.node.outside.random.u128()), request.keep, request.force);
     PreparedAction {
         plan,
         blockers: Vec::new(),
@@ -303,13 +304,15 @@ async fn prepare_replica(
     request: &FailoverRequest,
     prepared: &mut PreparedAction,
 ) {
-    prepared.blockers.extend(Box::pin(super::rewind_points::materialize_tick(context, vm, request.point)).await.err());
+    prepared
+        .blockers
+        .extend(Box::pin(super::rewind_points::materialize_requested(context, vm, request.point)).await.err());
     if history::targets_older_point(state, vm, request) {
         let result = history::prepare(context, state, vm, request, prepared).await;
         return prepared.blockers.extend(result.err());
     }
     let Some(replica) = state.vm(vm).replica() else { return prepared.blockers.push(no_replica_error(vm)) };
-    prepared.plan.node = Some(member_name(state, replica.holder));
+    prepared.plan.node = Some(member_name(state, replica.host));
     prepared.plan.command = Starter::of(&replica.vm.launch.command).shown();
     describe_start(replica, request.action, &mut prepared.plan);
     let (steps, warnings) = network::steps_and_warnings(state, replica);
@@ -320,24 +323,24 @@ async fn prepare_replica(
         prepared.blockers.extend(state.vm(vm).refuse_unknown().err());
     }
     match readable_report(context, state, replica).await {
-        Ok(holder) => {
-            let restored = preferred_point(state, vm, &holder.points, None);
+        Ok(host) => {
+            let restored = preferred_point(state, vm, &host.points, None);
             let chosen = match request.point {
-                Some(sequence) => holder.points.iter().find(|point| point.sequence == sequence),
-                None => restored.or(newest_reachable(&holder.points)),
+                Some(sequence) => host.points.iter().find(|point| point.sequence == sequence),
+                None => restored.or(newest_reachable(&host.points)),
             };
             match chosen.filter(|point| point.state != PointState::Unreachable) {
                 Some(point) => {
-                    select_point(context, replica, &holder.points, point, prepared).await;
-                    prepared.is_recovery |= ![restored, newest_reachable(&holder.points)].contains(&Some(point));
+                    select_point(context, replica, &host.points, point, prepared).await;
+                    prepared.is_recovery |= ![restored, newest_reachable(&host.points)].contains(&Some(point));
                     prepared.plan.warnings.extend(start_note(state, vm, point_name(point)));
                     if point.state == PointState::Damaged {
-                        intact_point::plan_repair(context, state, replica, &holder, point, request, prepared).await;
+                        intact_point::plan_repair(context, state, replica, &host, point, request, prepared).await;
                     } else {
                         plan_verification(replica, point, request, prepared);
                     }
                 }
-                None => prepared.blockers.push(point_not_found_error(&holder.points, request.point)),
+                None => prepared.blockers.push(point_not_found_error(&host.points, request.point)),
             }
         }
         Err(refusal) => prepared.blockers.push(refusal),

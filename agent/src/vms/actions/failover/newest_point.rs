@@ -27,15 +27,15 @@ pub(crate) async fn pin_newest_point(
     let primary_may_send = action == FailoverAction::Test || (action == FailoverAction::Unplanned && force);
     let state = context.node.state();
     let is_receiving = !state.vm(vm).is_pinned() || (action == FailoverAction::Test && state.vm(vm).makes_own_points());
-    let holder = state.vm(vm).replica().filter(|_| primary_may_send && is_receiving)?.holder;
+    let host = state.vm(vm).replica().filter(|_| primary_may_send && is_receiving)?.host;
     // The default is then the restore's target, which is pinned already.
     if is_restored(context, &state, vm).await {
         return None;
     }
-    if holder == context.node.me {
+    if host == context.node.me {
         return timeout(CHOOSE_DEADLINE, context.replicas.points.pin_newest(vm)).await.ok()?.ok();
     }
-    match rpc::member(MemberRequest::Choose(vm)).try_ask_member(&context.node, holder, CHOOSE_DEADLINE).await? {
+    match rpc::member(MemberRequest::Choose(vm)).try_ask_member(&context.node, host, CHOOSE_DEADLINE).await? {
         MemberAnswer::Chosen(sequence) => Some(sequence),
         _ => None,
     }
@@ -45,6 +45,6 @@ pub(crate) async fn pin_newest_point(
 async fn is_restored(context: &AgentContext, state: &State, vm: VmId) -> bool {
     let is_reported = state.vm(vm).reported_restore().is_some() || state.vm(vm).behind_report().is_some();
     let Some(replica) = state.vm(vm).replica().filter(|_| is_reported) else { return false };
-    let report = release::holder_report(context, state, replica).await;
-    report.is_ok_and(|holder| preferred_point(state, vm, &holder.points, None).is_some())
+    let report = release::replica_report(context, state, replica).await;
+    report.is_ok_and(|host| preferred_point(state, vm, &host.points, None).is_some())
 }

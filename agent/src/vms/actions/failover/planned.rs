@@ -120,7 +120,7 @@ pub(super) async fn check_target_host(
     let vm = state.vm(plan.uuid);
     let only_warns = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
     if let Some(replica) = vm.replica().filter(|_| only_warns && request.dry_run) {
-        let warnings = context.failover.admissions.cached_warnings(&[Start::on(replica.holder, vm.id)], false).await;
+        let warnings = context.failover.admissions.cached_warnings(&[Start::on(replica.host, vm.id)], false).await;
         plan.warnings.extend(warnings.into_iter().map(|(_, text)| text));
     }
     let is_planned = request.action == FailoverAction::Planned && vm.departure().is_none();

@@ -30,7 +30,7 @@ const ATTEMPT_PAUSE: Duration = Duration::from_secs(2);
 
 /// An unplanned failover of one VM or of a site.
 #[derive(Clone, Copy)]
-pub(crate) struct Failover<'a> {
+pub(crate) struct UnplannedFailover<'a> {
     /// The VMs' primary site.
     pub site: &'a Fqdn,
     /// The VMs that would start.
@@ -43,7 +43,7 @@ pub(crate) struct Failover<'a> {
     pub force: bool,
 }
 
-/// What the primary site adds to the plan of a [`Failover`].
+/// What the primary site adds to the plan of an [`UnplannedFailover`].
 pub(crate) enum PrimaryCheck {
     /// The site cannot be asked. There is a blocker if it is alive nevertheless.
     Silent { warning: String, blocker: Option<Refusal> },
@@ -51,7 +51,7 @@ pub(crate) enum PrimaryCheck {
     Answered(BTreeMap<VmId, Result<String, Refusal>>),
 }
 
-impl Failover<'_> {
+impl UnplannedFailover<'_> {
     /// Asks the primary site which of the VMs still run there.
     pub(crate) async fn check(self, context: &AgentContext) -> PrimaryCheck {
         let (Self { site, subject, force, .. }, node) = (self, &context.node);
@@ -153,7 +153,8 @@ pub(super) async fn check_primary_site(
     let (site, vm) = (&replica.primary, replica.vm.id);
     prepared.plan.warnings.extend(last_images_note(state, vm));
     prepared.plan.warnings.extend(namesake::failover_warning(state, vm));
-    let failover = Failover { site, vms: &[vm], subject: "the VM", move_command: "failover planned VM", force };
+    let failover =
+        UnplannedFailover { site, vms: &[vm], subject: "the VM", move_command: "failover planned VM", force };
     let verdict = match Box::pin(failover.check(context)).await {
         PrimaryCheck::Silent { blocker: Some(blocker), .. } => Err(blocker),
         PrimaryCheck::Silent { warning, .. } => {

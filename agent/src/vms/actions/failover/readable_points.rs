@@ -1,6 +1,6 @@
 //! Fetches the recovery points for a failover, and tells an unreadable replica from one that has no points.
 
-use landfall_proto::message::control::{HolderFigures, Point};
+use landfall_proto::message::control::{Point, ReplicaFigures};
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -15,8 +15,8 @@ pub(crate) async fn readable_report(
     context: &AgentContext,
     state: &State,
     replica: &Replica,
-) -> Result<HolderFigures, Refusal> {
-    let report = release::holder_report(context, state, replica).await?;
+) -> Result<ReplicaFigures, Refusal> {
+    let report = release::replica_report(context, state, replica).await?;
     // During the initial replication, there are no points to read.
     if replica.acknowledged {
         ensure_readable(context, state, replica, &report).await?;
@@ -29,7 +29,7 @@ pub(crate) async fn ensure_readable(
     context: &AgentContext,
     state: &State,
     replica: &Replica,
-    report: &HolderFigures,
+    report: &ReplicaFigures,
 ) -> Result<(), Refusal> {
     if report.points.is_empty() && report.fault.is_some() {
         return Err(unreadable_error(state, replica, points_of_copy(context, replica).await.is_some()));
@@ -47,6 +47,6 @@ pub(crate) async fn points_of_copy(context: &AgentContext, replica: &Replica) ->
 fn unreadable_error(state: &State, replica: &Replica, has_copy: bool) -> Refusal {
     let (class, code) =
         if has_copy { (Class::Unreachable, codes::HOLDER_UNREACHABLE) } else { (Class::Refused, codes::REPLICA_FAULT) };
-    Refusal::new(class, code, format!("{} cannot read the VM's replica", member_name(state, replica.holder)))
+    Refusal::new(class, code, format!("{} cannot read the VM's replica", member_name(state, replica.host)))
         .remedy("mount or repair that host's storage (see `landfall vm show VM`), then repeat this command")
 }

@@ -29,7 +29,7 @@ pub(crate) async fn prepare(
     };
     (choice.right, choice.point) = (right, select_start_point(context, state, vm, plan).await);
     plan.steps = plan_steps(state, vm, keep, &right).into_iter().map(str::to_owned).collect();
-    if state.vm(vm).unknown_right().is_some_and(|mark| mark.lost_run) && keep == Side::Here {
+    if state.vm(vm).unknown_right().is_some_and(|mark| mark.lost_instance) && keep == Side::Here {
         plan.warnings.push(
             "make sure that the VM's previous host is powered off, because the VM may still be running on it"
                 .to_owned(),
@@ -45,8 +45,8 @@ async fn select_start_point(
     plan: &mut FailoverPlan,
 ) -> Option<PointName> {
     let replica = state.vm(vm).replica()?;
-    plan.node = Some(member_name(state, replica.holder));
-    let report = release::holder_report(context, state, replica).await.ok()?;
+    plan.node = Some(member_name(state, replica.host));
+    let report = release::replica_report(context, state, replica).await.ok()?;
     let point = newest_reachable(&report.points)?;
     plan.point = Some(point.sequence);
     plan.taken_at = Some(point.taken_at.into());

@@ -3,7 +3,7 @@
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::SiteRequest;
-use landfall_proto::model::{FailoverStep, Peer, PointName, PromotionId, PromotionState, Side};
+use landfall_proto::model::{FailoverId, FailoverState, FailoverStep, Peer, PointName, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::ONLY_FROM_AWAY;
@@ -13,7 +13,7 @@ use crate::decide::vms::verb::missing_keep_error;
 use crate::failover::failed_over::takeover;
 use crate::failover::request_reverse_replica;
 use crate::node::network::{peers, rpc};
-use crate::vms::actions::lost_runs::ensure_run_intact;
+use crate::vms::actions::lost_instances::ensure_instance_intact;
 use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::plan_checks;
@@ -46,30 +46,33 @@ pub(crate) async fn prepare_reverse(
     plan: &mut FailoverPlan,
     blockers: &mut Vec<Refusal>,
 ) {
-    let (Some(promotion), Some(replica)) = (state.vm(vm).failover(), state.vm(vm).replica()) else {
+    let (Some(failover), Some(replica)) = (state.vm(vm).failover(), state.vm(vm).replica()) else {
         return blockers.push(not_failed_over_error(vm));
     };
-    plan.node = Some(member_name(state, promotion.holder));
-    plan.point = Some(promotion.point.sequence);
+    plan.node = Some(member_name(state, failover.host));
+    plan.point = Some(failover.point.sequence);
     (plan.loss_seconds, plan.loss_bytes) = (Some(0), Some(0));
     plan.steps = vec![
         format!("{} turns the VM's original disks into a replica", replica.primary),
         "the VM keeps running here, and this site becomes its primary site".to_owned(),
         "the disks are resynced, and only the differences are sent".to_owned(),
     ];
-    if promotion.order.is_none() {
+    if failover.order.is_none() {
         let message = format!(
             "changes that the VM's old copy made at {} after recovery point {} are saved at that site as a branch",
-            replica.primary, promotion.point.sequence
+            replica.primary, failover.point.sequence
         );
         plan.warnings.push(message);
     }
     plan.warnings.extend(
         state
             .vm(vm)
-            .live_chain()
-            .map(|chain| {
-                format!("{} gets no new recovery points until {} is the VM's primary site again", chain.far, chain.home)
+            .live_cascade()
+            .map(|cascade| {
+                format!(
+                    "{} gets no new recovery points until {} is the VM's primary site again",
+                    cascade.far, cascade.home
+                )
             })
             .filter(|_| !state.vm(vm).is_home()),
     );
@@ -77,13 +80,13 @@ pub(crate) async fn prepare_reverse(
         plan.warnings.extend(check.warnings);
         blockers.extend(check.blocker);
     }
-    if let Some(blocker) = landfall_store::state::not_final(promotion) {
+    if let Some(blocker) = landfall_store::state::not_final(failover) {
         blockers.push(blocker);
     }
-    if promotion.state == PromotionState::Reversing {
+    if failover.state == FailoverState::Reversing {
         plan.warnings.push("the VM's replication is already being reversed".to_owned());
     }
-    match request_reverse_replica(&context.node, state, vm, promotion, true).await {
+    match request_reverse_replica(&context.node, state, vm, failover, true).await {
         Ok(remote_blockers) => blockers.extend(
             remote_blockers
                 .into_iter()
@@ -124,12 +127,12 @@ pub(crate) async fn prepare_resolve(
                     Side::There => &["stop the VM at this site and block it from starting; its disks are kept"],
                 }
             }
-            (None, Some(promotion)) => {
-                plan.point = Some(promotion.point.sequence);
-                plan.node = Some(member_name(state, promotion.holder));
+            (None, Some(failover)) => {
+                plan.point = Some(failover.point.sequence);
+                plan.node = Some(member_name(state, failover.host));
                 if request.dry_run && keep == Side::Here && state.vm(vm).takeover_at_home().is_none() {
                     // The other site must answer, and must not have chosen to keep its own version.
-                    let blockers = request_reverse_replica(&context.node, state, vm, promotion, true).await?;
+                    let blockers = request_reverse_replica(&context.node, state, vm, failover, true).await?;
                     let is_fatal = |blocker: &Refusal| {
                         matches!(
                             blocker.code.as_str(),
@@ -186,10 +189,10 @@ pub(crate) async fn detach_step(
     state: &State,
     vm: VmId,
 ) -> Result<Option<FailoverStep>, Refusal> {
-    let (Some(promotion), Some(replica)) = (state.vm(vm).failover(), state.vm(vm).replica()) else {
+    let (Some(failover), Some(replica)) = (state.vm(vm).failover(), state.vm(vm).replica()) else {
         return Ok(None);
     };
-    if promotion.state != PromotionState::Completed {
+    if failover.state != FailoverState::Completed {
         return Ok(None);
     }
     if let Some(peer) = state.peers.get(&replica.primary)
@@ -201,17 +204,17 @@ pub(crate) async fn detach_step(
             .field("vm")
             .remedy("run `landfall failover reverse VM` to reverse the replication, then `landfall vm disable VM`"));
     }
-    ensure_run_intact(context, state, vm).await?;
-    Ok(Some(FailoverStep::Detach { id: promotion.id }))
+    ensure_instance_intact(context, state, vm).await?;
+    Ok(Some(FailoverStep::Detach { id: failover.id }))
 }
 
 /// If the failed-over version at this site is the one to keep, asks the primary site to commit that decision.
 pub(crate) async fn ask_primary_to_yield(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
-    let (Some(promotion), Some(replica)) = (state.vm(vm).failover(), state.vm(vm).replica()) else { return Ok(()) };
+    let (Some(failover), Some(replica)) = (state.vm(vm).failover(), state.vm(vm).replica()) else { return Ok(()) };
     let to = &replica.primary;
     let peer = state.peers.get(to).ok_or_else(|| Refusal::not_found("peer", to.as_str()))?;
 
-    let (id, parent, point) = (promotion.id, promotion.parent, promotion.point);
+    let (id, parent, point) = (failover.id, failover.parent, failover.point);
     match ask_peer_to_yield(context, peer, vm, (id, parent, point)).await {
         // The VM must be able to start here even if its home site has failed again. When that site returns, the
         // operator must choose again.
@@ -227,7 +230,7 @@ pub(crate) async fn ask_peer_to_yield(
     context: &AgentContext,
     peer: &Peer,
     vm: VmId,
-    (id, parent, point): (PromotionId, Option<PromotionId>, PointName),
+    (id, parent, point): (FailoverId, Option<FailoverId>, PointName),
 ) -> Result<(), Refusal> {
     peers::ask_peer(&context.node, peer, &rpc::branch(vm, id, parent, point)).await??;
     peers::ask_peer(&context.node, peer, &rpc::give_up(vm, id)).await??;

@@ -6,7 +6,7 @@ use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::values::{Step, WaitSeconds, timed_out};
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::model::{DepartureState, FailoverStep, PromotionId, Side};
+use landfall_proto::model::{DepartureState, FailoverId, FailoverStep, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, sleep};
@@ -57,8 +57,8 @@ pub(super) async fn wait_for_step(
             FailoverStep::Test { id, .. } if record.is_failed_over() || record.is_leaving_or_branched() => {
                 is_test_vm_ready(context, *id, is_runnable).await
             }
-            FailoverStep::Promote { .. } if state.vm(vm).rewinds_to().is_some() => false,
-            FailoverStep::Test { .. } | FailoverStep::Promote { .. } => {
+            FailoverStep::Unplanned { .. } if state.vm(vm).rewinds_to().is_some() => false,
+            FailoverStep::Test { .. } | FailoverStep::Unplanned { .. } => {
                 current_step == Some(if is_runnable { Step::Running } else { Step::Stopped })
             }
             FailoverStep::EndTest { id } => {
@@ -116,7 +116,7 @@ pub(super) async fn wait_for_step(
 }
 
 /// Returns whether the VM of the test `id` exists and is running, or is stopped if it is not runnable.
-async fn is_test_vm_ready(context: &AgentContext, id: PromotionId, is_runnable: bool) -> bool {
+async fn is_test_vm_ready(context: &AgentContext, id: FailoverId, is_runnable: bool) -> bool {
     collect_inventory(&context.node).await.vms.get(&test_vm_id(id)).is_some_and(|(_, test)| test.running == is_runnable)
 }
 
@@ -147,7 +147,7 @@ async fn departure_wait_reason(
     context: &AgentContext,
     state: &State,
     vm: VmId,
-    id: PromotionId,
+    id: FailoverId,
 ) -> Result<Option<String>, Refusal> {
     // Replication may already be reversed, which implies that the VM runs at the other site.
     let Some(primary) = state.vm(vm).primary() else { return Ok(None) };

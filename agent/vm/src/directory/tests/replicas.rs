@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::admission::Candidate;
 use landfall_proto::id::{Epoch, Revision};
-use landfall_proto::model::{Adapter, AdapterKind, DiskSpec, PromotionId, VmSpec};
+use landfall_proto::model::{Adapter, AdapterKind, DiskSpec, FailoverId, VmSpec};
 
 use super::*;
 use crate::admission::Freshness;
@@ -266,7 +266,7 @@ async fn failed_over_vm_becomes_primary_while_running_and_can_be_retired_only_on
     // Compare only the shell, because its children come and go.
     assert_eq!(alive_in(&folder).first(), processes.first(), "it runs on");
 
-    let id = PromotionId(9);
+    let id = FailoverId(9);
     assert_eq!(service.retire(vm_id(7), id).await.unwrap_err().code, "vm_runs");
     service.stop(vm_id(7)).await.unwrap();
     service.retire(vm_id(7), id).await.unwrap();

@@ -29,7 +29,7 @@ use crate::libvirt::host::Host;
 use crate::libvirt::machine::Definitions;
 use crate::libvirt::replicas::definition::tree::Element;
 use crate::libvirt::replicas::hook::{helper_id, is_helper};
-use crate::libvirt::replicas::trial;
+use crate::libvirt::replicas::preflight_domain;
 use crate::site::Opening;
 
 /// The name of the block node that QEMU opens without a lock.
@@ -168,7 +168,7 @@ fn remove_apparmor_profile(root: &Path, id: VmId) {
 /// Destroys the orphaned helpers among the `running` domains. A slow libvirt can start a helper after the call has
 /// timed out, and a writable helper's image lock would keep its VM from starting.
 pub(in crate::libvirt) fn destroy_orphaned_helpers(host: &Arc<Host>, running: &BTreeSet<VmId>) {
-    for id in running.iter().copied().filter(|id| is_helper(*id) && *id != trial::domain_id()) {
+    for id in running.iter().copied().filter(|id| is_helper(*id) && *id != preflight_domain::domain_id()) {
         let helper = Cleanup::Helper(id);
         if !host.guard.is_armed(&helper) && host.guard.arm(&helper).is_ok() {
             tokio::spawn(destroy(host.clone(), id));

@@ -73,7 +73,7 @@ impl BlockGraph {
     }
 
     /// Fails if a backup job on `disk` could exceed the limit of libvirt `version`. Performs blocking I/O.
-    pub(in crate::libvirt) fn check_room_for_job(
+    pub(in crate::libvirt) fn check_depth_for_job(
         &self,
         disk: &DiskImage,
         version: Option<(u32, u32)>,
@@ -167,7 +167,7 @@ mod tests {
             let xml = EXAMPLE.replace("<backingStore/>", &chain).replace("<driver name='qemu' type='qcow2'/>", top);
             let domain = parse(&xml);
             let disk = describe_qemu_only_disk(&domain.disks[0], 1).unwrap();
-            let check = |disk: &DiskImage, version| domain.graphs["vda"].check_room_for_job(disk, version).is_err();
+            let check = |disk: &DiskImage, version| domain.graphs["vda"].check_depth_for_job(disk, version).is_err();
             assert!(!check(&disk, Some((10, 7))) && !check(&DiskImage { read_only: true, ..disk.clone() }, None));
             assert_eq!(check(&disk, None), check(&disk, Some((11, 3))));
             check(&disk, None)

@@ -22,9 +22,9 @@ pub(super) mod merge;
 mod performance;
 mod platform;
 mod portable;
+pub(super) mod preflight_domain;
 pub(in crate::libvirt) mod running;
 pub mod tree;
-pub(super) mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

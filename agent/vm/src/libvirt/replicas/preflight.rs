@@ -18,8 +18,8 @@ use super::definition::tree::Element;
 use super::definition::{self, Layer, Wanted};
 use super::host::{Host, HostExtras};
 use super::machine_disk::{self, Machine};
+use super::preflight_domain::{self, Outcome, Preflight};
 use super::role::Role;
-use super::trial::{self, Outcome, Trial};
 use super::{Replicas, boot_disk, qemu_access, run_files, snapshots, uefi_variables};
 use crate::admission::{self, Candidate, FetchedDefinition, Freshness, Verdict};
 use crate::aside::blocking;
@@ -129,12 +129,12 @@ impl Replicas {
         if verdict.obstacle.is_some() {
             return Ok(verdict);
         }
-        let trial = self.prepare_trial(&domain, (&host, extras), machine, candidate, wanted).await?;
-        let blocked_dir = trial.inaccessible_dir.clone();
-        let remedy = if trial.tpm.is_empty() { general_remedy(vm) } else { tpm_remedy(vm) };
-        // The trial start uses normal pages, so a shortage says nothing about a VM that uses huge pages.
+        let preflight = self.prepare_preflight(&domain, (&host, extras), machine, candidate, wanted).await?;
+        let blocked_dir = preflight.inaccessible_dir.clone();
+        let remedy = if preflight.tpm.is_empty() { general_remedy(vm) } else { tpm_remedy(vm) };
+        // The preflight start uses normal pages, so a shortage says nothing about a VM that uses huge pages.
         let counts_shortage = candidate.freshness == Freshness::Now && verdict.demand.page_kib.is_none();
-        match self.trials.outcome(trial, &host, candidate.freshness).await {
+        match self.preflight_starts.outcome(preflight, &host, candidate.freshness).await {
             Some(Outcome::Starts) => {}
             Some(Outcome::Fails(message)) => {
                 let error = start_failed_error(&message, &remedy);
@@ -155,22 +155,22 @@ impl Replicas {
         Ok(verdict)
     }
 
-    /// Prepares the trial start for `domain`, which was derived for `wanted`.
-    async fn prepare_trial(
+    /// Prepares the preflight start for `domain`, which was derived for `wanted`.
+    async fn prepare_preflight(
         &self,
         domain: &Element,
         (host, extras): (&Host, HostExtras),
         machine: Machine,
         candidate: &Candidate,
         wanted: Wanted,
-    ) -> Result<Trial, Refusal> {
+    ) -> Result<Preflight, Refusal> {
         let vm = wanted.id;
-        let folder = candidate.folder.with_file_name(trial::NAME);
+        let folder = candidate.folder.with_file_name(preflight_domain::NAME);
         let disks: BTreeMap<_, _> =
-            wanted.disks.into_keys().zip((0..).map(|number| trial::disk_layers(&folder, number))).collect();
+            wanted.disks.into_keys().zip((0..).map(|number| preflight_domain::disk_layers(&folder, number))).collect();
         let wanted = Wanted {
-            name: trial::NAME.to_owned(),
-            id: trial::domain_id(),
+            name: preflight_domain::NAME.to_owned(),
+            id: preflight_domain::domain_id(),
             role: Role { part: VmRole::Test, ..wanted.role },
             disks: disks.clone(),
             variables: run_files::variables_path(&folder),
@@ -178,7 +178,8 @@ impl Replicas {
             ..wanted
         };
         let (test, machine) = self.derive_on((host.clone(), extras), machine, &candidate.terms, wanted).await?;
-        // The trial does not pass through the replica's directory, to which QEMU is admitted when the VM starts.
+        // The preflight start does not pass through the replica's directory, to which QEMU is admitted when the VM
+        // starts.
         let storage = folder_of(&folder).to_owned();
         let root = self.root.clone();
         let user = host.user;
@@ -186,8 +187,8 @@ impl Replicas {
             Ok((if test.keeps_variables { uefi_variables::point_flash(&machine)? } else { None }, machine.tpm))
         })
         .await?;
-        Ok(Trial {
-            xml: definition::trial::trial_domain(Element::domain(&test.xml)?, domain, host).to_string(),
+        Ok(Preflight {
+            xml: definition::preflight_domain::derive_domain(Element::domain(&test.xml)?, domain, host).to_string(),
             inaccessible_dir: blocking(move || Ok(qemu_access::inaccessible_dir(&root, &storage, user))).await?,
             variables,
             folder,

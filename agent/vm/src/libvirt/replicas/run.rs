@@ -24,7 +24,7 @@ use crate::libvirt::pacemaker;
 use crate::service::{Registration, Startup, Terms, VmRole};
 
 impl Replicas {
-    pub(super) async fn register_run(
+    pub(super) async fn register_instance(
         &self,
         registration: &Registration,
         run: &Startup,
@@ -111,9 +111,9 @@ impl Replicas {
             None => None,
         };
         let (mut host, extras) = self.query_host(&machine, terms).await?;
-        self.huge_pages.subtract_claims(vm, &mut host.offers.free_huge_pages);
+        self.huge_pages.subtract_reserved(vm, &mut host.offers.free_huge_pages);
         let (derived, machine) = self.derive_on((host, extras), machine, terms, wanted).await?;
-        self.huge_pages.claim(vm, memory_demand(&Element::domain(&derived.xml)?, self.default_page_kib));
+        self.huge_pages.reserve(vm, memory_demand(&Element::domain(&derived.xml)?, self.default_page_kib));
         Ok((derived, machine))
     }
 

@@ -2,8 +2,8 @@
 //! domain, although the data remains in the images. The metadata is restored when the VM returns to those images.
 //!
 //! ```text
-//!   snapshots/VM.PROMOTION/saved             the index; deleted when the VM is a primary again
-//!   snapshots/VM.PROMOTION/0001-snapshot.xml parents first; each is deleted once it is redefined
+//!   snapshots/VM.FAILOVER/saved             the index; deleted when the VM is a primary again
+//!   snapshots/VM.FAILOVER/0001-snapshot.xml parents first; each is deleted once it is redefined
 //! ```
 
 use std::fs;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::PromotionId;
+use landfall_proto::model::FailoverId;
 use landfall_proto::refusal::quoted;
 use landfall_replica::image::durable::remove;
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ struct SavedSnapshot {
 /// The directory of snapshot metadata that was saved for one VM and failover.
 struct SnapshotDir {
     vm: VmId,
-    promotion: PromotionId,
+    failover: FailoverId,
     folder: PathBuf,
     /// The index. `None` if the VM has returned and the remaining files were not restored.
     saved: Option<Vec<SavedSnapshot>>,
@@ -53,10 +53,10 @@ struct SnapshotDir {
 /// Lists all directories of saved snapshot metadata. Performs blocking I/O.
 fn list_snapshot_dirs(replicas: &Path) -> Vec<SnapshotDir> {
     let load_dir = |folder: PathBuf| {
-        let (vm, promotion) = folder.file_name()?.to_str()?.split_once('.')?;
-        let (vm, promotion) = (vm.parse().ok()?, PromotionId(u128::from_str_radix(promotion, 16).ok()?));
+        let (vm, failover) = folder.file_name()?.to_str()?.split_once('.')?;
+        let (vm, failover) = (vm.parse().ok()?, FailoverId(u128::from_str_radix(failover, 16).ok()?));
         let saved = fs::read(folder.join(INDEX_FILE)).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        Some(SnapshotDir { vm, promotion, folder, saved })
+        Some(SnapshotDir { vm, failover, folder, saved })
     };
     fs::read_dir(replicas.join(SNAPSHOTS_DIR))
         .into_iter()
@@ -116,7 +116,7 @@ pub(super) fn notes(replicas: &Path) -> Vec<Note> {
 
 impl Replicas {
     /// Saves the snapshot and checkpoint metadata of `vm`, before it is undefined for the failover `id`.
-    pub(super) async fn save_snapshots(&self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+    pub(super) async fn save_snapshots(&self, vm: VmId, id: FailoverId) -> Result<(), Refusal> {
         let (virsh, uuid) = (&self.domains.virsh, vm.to_string());
         let current = match virsh.run(ASK, &["snapshot-current", &uuid, "--name"]).await {
             Err(failure) if is_unreachable(&failure) => return Err(failure.into()),
@@ -155,8 +155,7 @@ impl Replicas {
         let (replicas, vm) = (self.folder.clone(), domain.id);
         let saved_dirs = blocking(move || {
             let vm_dirs = list_snapshot_dirs(&replicas).into_iter().filter(|dir| dir.vm == vm);
-            let retired =
-                |dir: &SnapshotDir| fs::read_to_string(retired::definition_path(&replicas, vm, dir.promotion));
+            let retired = |dir: &SnapshotDir| fs::read_to_string(retired::definition_path(&replicas, vm, dir.failover));
             Ok(vm_dirs.map(|dir| (retired(&dir).unwrap_or_default(), dir)).collect::<Vec<_>>())
         });
         for (retired, SnapshotDir { folder, saved, .. }) in saved_dirs.await? {

@@ -146,7 +146,7 @@ fn run(store: &mut ReplicaStore, id: u128, test: bool) -> Startup {
     let newest = store.manifest().newest().unwrap();
     let point = PointName { sequence: newest.sequence, root: newest.root };
     let made = on_blocking_thread(|| {
-        let made = store.begin_run(PromotionId(id), point, test).unwrap();
+        let made = store.begin_instance(FailoverId(id), point, test).unwrap();
         made.make(&|_| false, &mut |_| Ok(())).unwrap();
         made
     });
@@ -174,7 +174,7 @@ fn replica_operation_futures_are_send() {
     check(replicas.start(vm));
     check(replicas.stop(vm));
     check(replicas.adopt(vm));
-    check(replicas.retire(vm, PromotionId(1)));
+    check(replicas.retire(vm, FailoverId(1)));
     check(replicas.lock(vm, true));
     let candidate = Candidate::new(command.to_vec(), TERMS.clone(), PathBuf::new(), Freshness::Recent);
     check(replicas.admit(vm, &candidate));
@@ -290,7 +290,7 @@ async fn failover_starts_and_can_be_cancelled(site: &Site) {
     let (node, replicas, before) = (&site.node, &site.replicas, site.stamps());
     let run = site.registration(VM, "web & mail", Some(site.run(2, false)));
     // QEMU's user cannot get to the images.
-    let folder = site.replica.join(format!("run-{}", PromotionId(2)));
+    let folder = site.replica.join(format!("run-{}", FailoverId(2)));
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o700)).unwrap();
     replicas.register(&run, &TERMS).await.unwrap();
     let refusal = replicas.start(id(VM)).await.unwrap_err();
@@ -381,7 +381,7 @@ async fn lock_blocks_starts_by_virsh_and_landfall(site: &Site) {
 }
 
 async fn failed_over_vm_is_adopted_and_retired(site: &Site) {
-    let (node, replicas, promotion) = (&site.node, &site.replicas, PromotionId(7));
+    let (node, replicas, failover) = (&site.node, &site.replicas, FailoverId(7));
     for _ in 0..2 {
         replicas.adopt(id(VM)).await.unwrap();
     }
@@ -395,15 +395,15 @@ async fn failed_over_vm_is_adopted_and_retired(site: &Site) {
             .any(|line| line.starts_with("Autostart:") && line.ends_with("enable"))
     );
     replicas.unregister(id(VM)).await.unwrap();
-    assert_eq!(replicas.retire(id(VM), promotion).await.unwrap_err().code, "vm_runs");
+    assert_eq!(replicas.retire(id(VM), failover).await.unwrap_err().code, "vm_runs");
     replicas.stop(id(VM)).await.unwrap();
     for _ in 0..2 {
-        replicas.retire(id(VM), promotion).await.unwrap();
+        replicas.retire(id(VM), failover).await.unwrap();
     }
     assert_eq!(node.run(&["domstate", VM]).await.unwrap_err().trouble, Trouble::NoDomain);
-    assert!(site.replica.join(format!("run-{}/images/vda.qcow2", PromotionId(3))).exists());
+    assert!(site.replica.join(format!("run-{}/images/vda.qcow2", FailoverId(3))).exists());
     // The retired definition can be restored by hand, and the VM can be registered as a replica.
-    let aside = node.folder.path().join(format!("service/retired/{VM}.{promotion}.xml"));
+    let aside = node.folder.path().join(format!("service/retired/{VM}.{failover}.xml"));
     node.run(&["define", aside.to_str().unwrap()]).await.unwrap();
     node.run(&["undefine", VM]).await.unwrap();
     replicas.register(&site.registration(VM, "web & mail", None), &TERMS).await.unwrap();

@@ -24,7 +24,7 @@
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Epoch, Position, UnixMillis, VmId};
-use landfall_proto::model::{Answer, DiskId, ImageName, KnownDisk, Outcome, PromotionId, SeenDisk, StayStep, TakenIn};
+use landfall_proto::model::{Answer, DiskId, FailoverId, ImageName, KnownDisk, Outcome, SeenDisk, StayStep, TakenIn};
 
 use crate::limits;
 use crate::state::introduced;
@@ -53,8 +53,8 @@ pub fn append_excluded_disks(seen: &mut Vec<SeenDisk>, images: impl IntoIterator
         let target = format!("{EXCLUDED_PREFIX}{number}").parse().ok()?;
         Some(SeenDisk { target, image: Some(image), keeps_data: false })
     };
-    let room = limits::DISKS.saturating_sub(seen.len());
-    seen.extend(images.into_iter().take(room).enumerate().filter_map(placeholder));
+    let free_slots = limits::DISKS.saturating_sub(seen.len());
+    seen.extend(images.into_iter().take(free_slots).enumerate().filter_map(placeholder));
 }
 
 /// Returns true if `disk` was recorded by [`append_excluded_disks`].
@@ -135,7 +135,7 @@ impl<'a> VmRecord<'a> {
 
     /// Returns true if the failed-over VM is currently replicated into its replica at this site.
     pub fn makes_own_points(self) -> bool {
-        let is_open = self.failover().is_some_and(|promotion| !promotion.state.is_over());
+        let is_open = self.failover().is_some_and(|failover| !failover.state.is_over());
         is_open && self.has_forked() && (self.moves_in_as().is_none() || self.site.level >= introduced::SENDING_AHEAD)
     }
 
@@ -253,7 +253,7 @@ impl VmEditor<'_> {
     }
 
     /// Ends the stay of `vm` once the replica host has imported the disks left by failover `id` as a recovery point.
-    pub(crate) fn finish_disk_import(&mut self, vm: VmId, id: PromotionId, import: &TakenIn) -> Answer {
+    pub(crate) fn finish_disk_import(&mut self, vm: VmId, id: FailoverId, import: &TakenIn) -> Answer {
         if self.vms.returns.get(&vm).is_some_and(|back| back.id == id) {
             self.end_stay(vm, import);
         }
@@ -287,7 +287,7 @@ impl VmEditor<'_> {
             StayStep::Restart { epoch, id, to } => self.restart_on_host(vm, epoch, id, to)?,
             StayStep::RestartFrom(id, point) => self.set_restart_point(vm, id, point)?,
             StayStep::Change(run, ref change) => self.apply_stay_change(vm, run, change)?,
-            StayStep::Vacated(run, ref host) => self.record_run_stopped(vm, run, host),
+            StayStep::Vacated(run, ref host) => self.record_instance_stopped(vm, run, host),
             _ => return Err(Refusal::invalid("step", "unknown", "upgrade Landfall on this host")),
         }
         Ok(Outcome::Done)
@@ -360,7 +360,7 @@ impl VmEditor<'_> {
 
     pub(crate) fn record_primary_disks(&mut self, vm: VmId, point: u64, seen: &[SeenDisk]) -> Result<(), Refusal> {
         self.vm(vm).require_replica()?;
-        self.vm(vm).refuse_promoted()?;
+        self.vm(vm).refuse_failed_over()?;
         self.vm(vm).refuse_returning()?;
         if seen.len() > limits::DISKS || point == 0 {
             return Err(Refusal::invalid("disks", &seen.len().to_string(), "name at most 128 disks of a point"));

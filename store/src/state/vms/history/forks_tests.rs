@@ -9,7 +9,7 @@ use landfall_proto::model::{
 
 use crate::state::fixture::Bench;
 use crate::state::vms::operation::reversal_tests::{POINT, VM, id, step, vm_id};
-use crate::state::vms::values::RunEnd;
+use crate::state::vms::values::InstanceEnd;
 
 fn point(sequence: u64) -> PointName {
     PointName { sequence, ..POINT }
@@ -25,7 +25,7 @@ fn failed_over() -> (Bench, [MemberId; 3]) {
     site.state.cluster.level = Level(6);
     let epoch = site.acknowledged(VM, hosts[0], &[hosts[1]]);
     let (loss, if_died) = (Loss::default(), Default::default());
-    site.ok(step(FailoverStep::Promote { epoch, id: id(1), point: point(4), loss, if_died }));
+    site.ok(step(FailoverStep::Unplanned { epoch, id: id(1), point: point(4), loss, if_died }));
     (site, hosts)
 }
 
@@ -64,8 +64,8 @@ fn restarting_failed_over_vm_after_host_loss_marks_lost_host_stale_and_keeps_fai
     let epoch = site.replica(VM).epoch;
     site.ok(restart(&site, second));
     assert!(site.replica(VM).epoch > epoch && !site.replica(VM).in_sync.contains(&lost));
-    let promotion = site.state.vm(vm_id()).failover().unwrap();
-    assert_eq!((promotion.id, promotion.point, promotion.holder), (id(1), point(4), second));
+    let failover = site.state.vm(vm_id()).failover().unwrap();
+    assert_eq!((failover.id, failover.point, failover.host), (id(1), point(4), second));
 
     assert_eq!(site.state.vm(vm_id()).runs_from(), None, "its new host knows the newest point");
     site.ok(stay(StayStep::RestartFrom(id(2), point(11))));
@@ -160,7 +160,7 @@ fn timed_replication_pause_expires_during_failover_that_is_later_cancelled() {
     let epoch = site.acknowledged(VM, hosts[0], &[]);
     site.ok(Command::Site(Box::new(SiteChange::PauseFor(vm_id(), 0))));
     let (loss, if_died) = (Loss::default(), Default::default());
-    site.ok(step(FailoverStep::Promote { epoch, id: id(1), point: point(4), loss, if_died }));
+    site.ok(step(FailoverStep::Unplanned { epoch, id: id(1), point: point(4), loss, if_died }));
     site.ok(Command::Site(Box::new(SiteChange::EndPause(vm_id()))));
     site.ok(step(FailoverStep::Withdraw { id: id(1) }));
     site.ok(step(FailoverStep::Withdrawn { id: id(1) }));
@@ -184,7 +184,7 @@ fn vm_handover_to_another_host_can_be_rolled_back_only_once_and_only_after_it_ha
     site.ok(change(&site, StayChange::HandOver(id(2))));
     assert!(!site.state.vm(vm_id()).stays_off(), "it was off, but nobody has stopped it");
     site.ok(give_back(&site));
-    assert!(site.replica(VM).holder == first && site.replica(VM).in_sync.contains(&second));
+    assert!(site.replica(VM).host == first && site.replica(VM).in_sync.contains(&second));
     assert_eq!(site.refused(give_back(&site)), "run_moved_on");
 }
 
@@ -195,9 +195,9 @@ fn vm_instance_on_lost_host_is_remembered_across_cluster_recovery_until_host_con
     site.ok(restart(&site, second));
     site.recover(site.state.clone(), second, &[vm_id()]);
     site.ok(stay(StayStep::Vacated(id(9), host.clone())));
-    assert_eq!(site.state.vm(vm_id()).ended_run(&host).unwrap().end, RunEnd::Lost);
+    assert_eq!(site.state.vm(vm_id()).ended_instance(&host).unwrap().end, InstanceEnd::Lost);
     site.ok(stay(StayStep::Vacated(id(1), host.clone())));
-    assert_eq!(site.state.vm(vm_id()).ended_run(&host), None);
+    assert_eq!(site.state.vm(vm_id()).ended_instance(&host), None);
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn cluster_recovery_marks_vm_instance_on_dropped_host_as_lost_only_after_operato
     let (mut site, [left_behind, second, _]) = upgraded();
     let host = site.state.cluster.members.get(&left_behind).unwrap().node.clone();
     site.recover(site.state.clone(), second, &[vm_id()]);
-    assert_eq!(site.state.vm(vm_id()).ended_run(&host), None);
+    assert_eq!(site.state.vm(vm_id()).ended_instance(&host), None);
     site.ok(step(FailoverStep::Decide { keep: Side::Here, right: Right::Unknown, begin: None }));
-    assert_eq!(site.state.vm(vm_id()).ended_run(&host).unwrap().end, RunEnd::Lost);
+    assert_eq!(site.state.vm(vm_id()).ended_instance(&host).unwrap().end, InstanceEnd::Lost);
 }

@@ -12,9 +12,9 @@ const SOON: UnixMillis = UnixMillis(2 * HOUR);
 const LATER: UnixMillis = UnixMillis(100 * HOUR);
 
 fn replica_site() -> Bench {
-    let (mut bench, [holder, ..]) = Bench::ready();
+    let (mut bench, [host, ..]) = Bench::ready();
     bench.state.cluster.level = introduced::RECOVERY;
-    bench.acknowledged(1, holder, &[]);
+    bench.acknowledged(1, host, &[]);
     bench
 }
 

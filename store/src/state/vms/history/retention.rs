@@ -23,7 +23,7 @@ const MAX_OPERATOR_LABELS: usize = 5;
 
 /// Fails if `labels` has reached its limit. Labels are never evicted, because each may be the only way to roll back.
 /// `undoes` means that the new label is for undoing a restore, so the lower limit for operators does not apply.
-pub fn check_room_for_label(vm: VmId, labels: &[Label], undoes: bool) -> Result<(), Refusal> {
+pub fn check_label_limit(vm: VmId, labels: &[Label], undoes: bool) -> Result<(), Refusal> {
     let labels: Vec<&Label> = labels.iter().filter(|label| !is_reserved(label)).collect();
     let operator_labels = || labels.iter().filter(|label| !label.undoes);
     let (count, first) = match labels.len() {
@@ -127,8 +127,8 @@ impl Vms {
 impl VmEditor<'_> {
     /// Records arrival times, never overwriting one. A report from a former replica host is ignored, so that it does
     /// not fail the rest of the batch.
-    pub(crate) fn record_point_dates(&mut self, holder: MemberId, Dating { vm, epoch, add, drop }: &Dating) {
-        if !self.vms.replicas.get(vm).is_some_and(|replica| replica.holder == holder && replica.epoch == *epoch) {
+    pub(crate) fn record_point_dates(&mut self, host: MemberId, Dating { vm, epoch, add, drop }: &Dating) {
+        if !self.vms.replicas.get(vm).is_some_and(|replica| replica.host == host && replica.epoch == *epoch) {
             return;
         }
         let mut dates = self.vm(*vm).dates().unwrap_or_default().to_vec();
@@ -186,7 +186,7 @@ impl VmEditor<'_> {
                 "choose a different label; this one is reserved for restores",
             ));
         }
-        check_room_for_label(vm, &labels, label.undoes)?;
+        check_label_limit(vm, &labels, label.undoes)?;
         labels.push(Label { until, ..label.clone() });
         self.vms.labels.put(vm, labels);
         Ok(())

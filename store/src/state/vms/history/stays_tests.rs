@@ -10,7 +10,7 @@ use crate::state::vms::operation::reversal_tests::{POINT, VM, id, replica, retur
 fn fail_over(site: &mut Bench, number: u128, sequence: u64) {
     let epoch = site.replica(VM).epoch;
     let point = PointName { sequence, ..POINT };
-    site.ok(step(FailoverStep::Promote {
+    site.ok(step(FailoverStep::Unplanned {
         epoch,
         id: id(number),
         point,

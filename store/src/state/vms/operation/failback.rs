@@ -15,8 +15,8 @@
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::rounds::UNSTORED;
 use landfall_proto::model::{
-    Answer, Consent, FailbackStep, Goal, HomeContent, HomeStep, Outcome, PointName, Progress, PromotionId,
-    PromotionState, RunStep, Side, SiteRun, UnknownRight, VmSpec,
+    Answer, Consent, FailbackStep, FailoverId, FailoverState, Goal, HomeContent, HomeStep, Outcome, PointName,
+    Progress, RunStep, Side, SiteRun, UnknownRight, VmSpec,
 };
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -28,7 +28,7 @@ use crate::state::vms::errors::{failover_changed_error, vm_error};
 use crate::state::vms::facts::Lifetime;
 use crate::state::vms::record::{VmEditor, VmRecord, VmRecords};
 use crate::state::vms::spec::check_vm;
-use crate::state::vms::values::{Inbound, InboundStage, LastImages, Outbound, RunEnd};
+use crate::state::vms::values::{Inbound, InboundStage, InstanceEnd, LastImages, Outbound};
 
 impl VmRecord<'_> {
     /// Returns the host whose disks a failback in rounds would write, if the VM is a primary here and this is its home.
@@ -110,7 +110,7 @@ impl VmRecord<'_> {
 
     /// Returns true if the failed-over VM can fail back in rounds to the site that it came from.
     pub fn may_leave_in_rounds(self) -> bool {
-        let is_open = self.failover().is_some_and(|promotion| promotion.state != PromotionState::Reversing);
+        let is_open = self.failover().is_some_and(|failover| failover.state != FailoverState::Reversing);
         let is_bound_home = (is_open && self.destination().is_none()) || self.third_destination().is_some();
         is_bound_home
             && self.home() == self.peer()
@@ -167,27 +167,27 @@ impl VmRecord<'_> {
 
     /// Returns the last images of the VM if a failover should start from them instead of the replica's `newest` point.
     pub fn images_to_resume(self, newest: u64) -> Option<LastImages> {
-        let holder = self.replica()?.holder;
-        self.last_images().filter(|images| images.host == holder && newest <= images.newer_than)
+        let host = self.replica()?.host;
+        self.last_images().filter(|images| images.host == host && newest <= images.newer_than)
     }
 
     /// Returns true if a failback would move the VM, which is failed over to its home, into its original images.
     pub fn may_move_in(self) -> bool {
-        let Some(promotion) = self.failover() else { return false };
-        let is_open = matches!(promotion.state, PromotionState::Running | PromotionState::Completed);
-        let has_moved_in = |run: &SiteRun| departure_in(run, self.id) == promotion.id;
+        let Some(failover) = self.failover() else { return false };
+        let is_open = matches!(failover.state, FailoverState::Running | FailoverState::Completed);
+        let has_moved_in = |run: &SiteRun| departure_in(run, self.id) == failover.id;
         self.site.level >= introduced::MOVING_IN
             && is_open
-            && promotion.order.is_none()
+            && failover.order.is_none()
             && !self.runs.values().any(has_moved_in)
     }
 
     /// Returns the ID of the next failover of the VM, while a site run waits for it to stop and switch images.
-    pub fn moves_in_as(self) -> Option<PromotionId> {
+    pub fn moves_in_as(self) -> Option<FailoverId> {
         let (run, row) = self.runs.run_of(self.id).filter(|(run, row)| run.is_moving_in(row))?;
-        let promotion = self.failover().filter(|promotion| promotion.order.is_none())?;
-        let is_open = matches!(promotion.state, PromotionState::Running | PromotionState::Completed);
-        let is_due = row.progress.step == RunStep::Stopping && row.progress.failover == Some(promotion.id);
+        let failover = self.failover().filter(|failover| failover.order.is_none())?;
+        let is_open = matches!(failover.state, FailoverState::Running | FailoverState::Completed);
+        let is_due = row.progress.step == RunStep::Stopping && row.progress.failover == Some(failover.id);
         (is_open && is_due).then(|| departure_in(run, self.id))
     }
 
@@ -247,7 +247,7 @@ impl VmEditor<'_> {
         if self.vms.departures.take(&vm).is_some() || self.vm(vm).is_right_unknown() {
             self.vms
                 .unknown_rights
-                .put(vm, UnknownRight { since: self.entry.wall, lost_run: false, decided: Some(Side::Here) });
+                .put(vm, UnknownRight { since: self.entry.wall, lost_instance: false, decided: Some(Side::Here) });
         }
     }
 
@@ -310,7 +310,7 @@ impl VmEditor<'_> {
         Ok(())
     }
 
-    pub(crate) fn begin_outbound(&mut self, vm: VmId, token: PromotionId) {
+    pub(crate) fn begin_outbound(&mut self, vm: VmId, token: FailoverId) {
         let run = self.vm(vm).running().map_or(token, |running| running.id);
         self.vms.outbound.put(vm, Outbound { token, run, point: None, is_last: false });
         self.resume_failed_over(vm);
@@ -349,7 +349,7 @@ impl VmEditor<'_> {
             replica.vm = sending.vm;
         }
         self.record_last_images(vm);
-        self.end_run_on_host(vm, RunEnd::HandedOver, self.entry.wall);
+        self.end_instance(vm, InstanceEnd::HandedOver, self.entry.wall);
         if !planted::is(Bug::HandBackForksBack) {
             self.vms.forks.take(&vm);
         }
@@ -359,7 +359,7 @@ impl VmEditor<'_> {
         self.remove_failed_over(vm);
     }
 
-    pub(crate) fn serve_disks(&mut self, vm: VmId, token: PromotionId, newest: u64) -> Result<(), Refusal> {
+    pub(crate) fn serve_disks(&mut self, vm: VmId, token: FailoverId, newest: u64) -> Result<(), Refusal> {
         self.vm(vm)
             .outbound()
             .filter(|outbound| outbound.token == token && !outbound.is_last)
@@ -374,13 +374,13 @@ impl VmEditor<'_> {
         let served = self.vms.served_disks.take(&vm).map(|served| *served).filter(|(served, _)| Some(*served) == token);
         self.vms.last_images.take(&vm);
         if let Some(((_, newer_than), run)) = served.zip(self.vm(vm).running())
-            && let Some((base, promotion)) = run.point.zip(self.vms.failovers.get(&vm))
+            && let Some((base, failover)) = run.point.zip(self.vms.failovers.get(&vm))
         {
             self.vms.last_images.put(
                 vm,
                 LastImages {
                     branch: run.id,
-                    host: promotion.holder,
+                    host: failover.host,
                     base,
                     newer_than,
                     at: self.entry.wall,
@@ -390,13 +390,13 @@ impl VmEditor<'_> {
         }
     }
 
-    pub(crate) fn forget_last_images(&mut self, vm: VmId, branch: PromotionId) {
+    pub(crate) fn forget_last_images(&mut self, vm: VmId, branch: FailoverId) {
         self.vms.last_images.take_if(&vm, |images| images.branch == branch);
     }
 
     /// Returns the start point for failover `id`. This is `chosen`, unless the failover wants the newest state and the
     /// last images are newer: then it claims those images and starts from their base point.
-    pub(crate) fn resume_last_images(&mut self, vm: VmId, id: PromotionId, chosen: PointName) -> PointName {
+    pub(crate) fn resume_last_images(&mut self, vm: VmId, id: FailoverId, chosen: PointName) -> PointName {
         let is_newest = chosen.sequence == UNSTORED
             || self.runs.run_of(vm).is_some_and(|(run, _)| run.goal == Goal::Failover && run.options.before.is_none());
         let images =
@@ -418,10 +418,10 @@ impl VmEditor<'_> {
         // The new failover starts the VM.
         self.vms.pending_starts.take(&vm);
         self.forget_restarts(vm);
-        if let Some(promotion) = self.vms.failovers.edit(&vm) {
+        if let Some(failover) = self.vms.failovers.edit(&vm) {
             // Make the failover final: the VM's writes are now in `point`, and a cancel would not save them as a
             // branch.
-            (promotion.id, promotion.point, promotion.state) = (id, point, PromotionState::Completed);
+            (failover.id, failover.point, failover.state) = (id, point, FailoverState::Completed);
         }
         let number = self.runs.active().find(|(_, run)| departure_in(run, vm) == id).map(|(number, _)| number);
         let rows = number.and_then(|number| self.runs.by_number.edit(&number)).into_iter().flat_map(|run| &mut run.vms);

@@ -9,7 +9,7 @@
 //! host's removal and `cluster recover`.
 
 use landfall_proto::id::{Epoch, MemberId, NodeName, SenderEpoch, UnixMillis, VmId};
-use landfall_proto::model::{FailoverKind, PointName, Primary, Promotion, PromotionId, PromotionState, StayChange};
+use landfall_proto::model::{Failover, FailoverId, FailoverKind, FailoverState, PointName, Primary, StayChange};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
@@ -19,13 +19,13 @@ use crate::state::vms::facts::Lifetime;
 use crate::state::vms::outgoing::primary::new_primary;
 use crate::state::vms::record::{VmEditor, VmRecord, Vms};
 use crate::state::vms::spec::check_vm;
-use crate::state::vms::values::{EndedRun, FailedOver, PlannedRestart, RunEnd, Running};
+use crate::state::vms::values::{EndedInstance, FailedOver, Instance, InstanceEnd, PlannedRestart};
 use crate::{codes, limits};
 
 impl Vms {
     /// Returns the VM of each ended run. A VM may appear more than once.
-    pub fn vms_with_ended_runs(&self) -> impl Iterator<Item = VmId> {
-        self.ended_runs.keys().map(|(vm, _)| *vm)
+    pub fn vms_with_ended_instances(&self) -> impl Iterator<Item = VmId> {
+        self.ended_instances.keys().map(|(vm, _)| *vm)
     }
 }
 
@@ -35,7 +35,7 @@ impl<'a> VmRecord<'a> {
         let Some(replica) = self.replica() else { return self.primary().cloned() };
         let recorded = self.failed_over_record()?.sending;
         Some(Primary {
-            sender: self.makes_own_points().then_some(replica.holder),
+            sender: self.makes_own_points().then_some(replica.host),
             sender_epoch: SenderEpoch(replica.epoch.0),
             created_at: self.fork().map_or(recorded.created_at, |fork| fork.at),
             ..recorded
@@ -54,7 +54,7 @@ impl<'a> VmRecord<'a> {
 
     /// Returns the stored record of the failed-over VM, or builds the initial one from its replica.
     pub(crate) fn failed_over_record(self) -> Option<FailedOver> {
-        let promotion = self.failover()?;
+        let failover = self.failover()?;
         if let Some(record) = self.failed_over() {
             return Some(record.clone());
         }
@@ -62,10 +62,10 @@ impl<'a> VmRecord<'a> {
         let schedule = (replica.frequency, replica.recovery_points);
         let sending = Primary {
             // A pause from before the failover applied only to the primary.
-            paused: replica.paused.filter(|since| *since > promotion.started_at),
+            paused: replica.paused.filter(|since| *since > failover.started_at),
             limit: self.send_options().and_then(|options| options.limit.clone()),
             excluded: self.excluded().to_vec(),
-            ..new_primary(replica.vm.clone(), self.site.cap()?.clone(), schedule, promotion.started_at)
+            ..new_primary(replica.vm.clone(), self.site.cap()?.clone(), schedule, failover.started_at)
         };
         Some(FailedOver {
             sending,
@@ -77,9 +77,9 @@ impl<'a> VmRecord<'a> {
     }
 
     /// Returns the current run of the VM, if it is failed over.
-    pub fn running(self) -> Option<Running> {
-        let Promotion { id, point, .. } = *self.failover()?;
-        let first = Running { id, point: Some(point), handed_over_by: None, stays_off: false };
+    pub fn running(self) -> Option<Instance> {
+        let Failover { id, point, .. } = *self.failover()?;
+        let first = Instance { id, point: Some(point), handed_over_by: None, stays_off: false };
         Some(self.restart().copied().unwrap_or(first))
     }
 
@@ -96,9 +96,9 @@ impl<'a> VmRecord<'a> {
     /// Returns true if the failed-over VM can be handed to host `to`. Below level 7, a host that failed to start the
     /// VM can only return it to the previous host.
     fn may_hand_over(self, to: MemberId) -> bool {
-        let is_open = self.failover().is_some_and(|promotion| !promotion.state.is_over());
+        let is_open = self.failover().is_some_and(|failover| !failover.state.is_over());
         let came_from = self.running().and_then(|running| running.handed_over_by);
-        let may_pass_on = came_from == Some(to) || self.site.level >= introduced::ENDED_RUNS;
+        let may_pass_on = came_from == Some(to) || self.site.level >= introduced::ENDED_INSTANCES;
         self.makes_own_points() || (is_open && !self.has_forked() && may_pass_on)
     }
 
@@ -106,13 +106,13 @@ impl<'a> VmRecord<'a> {
     fn check_restart(self, to: MemberId, is_planned: bool) -> Result<(), Refusal> {
         let vm = self.id;
         let replica = self.require_replica()?;
-        let promotion = self.failover().ok_or_else(|| failover_changed_error(vm))?;
-        self.check_may_start(promotion.id)?;
+        let failover = self.failover().ok_or_else(|| failover_changed_error(vm))?;
+        self.check_may_start(failover.id)?;
         self.refuse_unknown()?;
         self.site.cluster.require_host(to)?;
         // A host that has lost only the images of the run still has the points.
-        let may_stay = !is_planned && self.site.level >= introduced::ENDED_RUNS;
-        if (to != promotion.holder || may_stay) && (replica.in_sync.contains(&to) || !is_planned) {
+        let may_stay = !is_planned && self.site.level >= introduced::ENDED_INSTANCES;
+        if (to != failover.host || may_stay) && (replica.in_sync.contains(&to) || !is_planned) {
             return Ok(());
         }
         let message =
@@ -123,22 +123,25 @@ impl<'a> VmRecord<'a> {
     }
 
     /// Returns the run of the VM that `host` still has to stop.
-    pub fn ended_run(self, host: &NodeName) -> Option<EndedRun> {
-        self.vms.ended_runs.get(&(self.id, host.clone())).copied().filter(|run| run.end != RunEnd::Undecided)
+    pub fn ended_instance(self, host: &NodeName) -> Option<EndedInstance> {
+        self.vms.ended_instances.get(&(self.id, host.clone())).copied().filter(|run| run.end != InstanceEnd::Undecided)
     }
 
     /// Returns the host that ran the VM before `cluster recover`, until an operator decides about that run.
     pub fn left_behind_on(self) -> Option<&'a NodeName> {
-        self.unknown_right().filter(|unknown_right| unknown_right.lost_run)?;
-        let undecided =
-            self.vms.ended_runs.iter().filter(|((row_vm, _), run)| *row_vm == self.id && run.end == RunEnd::Undecided);
+        self.unknown_right().filter(|unknown_right| unknown_right.lost_instance)?;
+        let undecided = self
+            .vms
+            .ended_instances
+            .iter()
+            .filter(|((row_vm, _), run)| *row_vm == self.id && run.end == InstanceEnd::Undecided);
         undecided.max_by_key(|(_, run)| run.since).map(|((_, host), _)| host)
     }
 
     /// Returns true if the move of the failed-over VM can be rolled back without loss, provided that it never
     /// started.
     pub fn may_give_back(self) -> bool {
-        let Some(promotion) = self.failover().filter(|promotion| !promotion.state.is_over()) else {
+        let Some(failover) = self.failover().filter(|failover| !failover.state.is_over()) else {
             return false;
         };
         let has_origin = match self.restart() {
@@ -148,11 +151,11 @@ impl<'a> VmRecord<'a> {
                 run.handed_over_by.is_some_and(has_copy) && self.given_back().is_none()
             }
             None => {
-                let was_taken = promotion.kind == FailoverKind::Planned && promotion.order.is_some();
-                was_taken && promotion.state == PromotionState::Running
+                let was_taken = failover.kind == FailoverKind::Planned && failover.order.is_some();
+                was_taken && failover.state == FailoverState::Running
             }
         };
-        self.site.level >= introduced::ENDED_RUNS && has_origin && !self.has_forked() && !self.is_right_unknown()
+        self.site.level >= introduced::ENDED_INSTANCES && has_origin && !self.has_forked() && !self.is_right_unknown()
     }
 }
 
@@ -180,7 +183,7 @@ impl VmEditor<'_> {
         sending.ok_or_else(|| unreplicated_error(vm))
     }
 
-    pub(crate) fn apply_stay_change(&mut self, vm: VmId, run: PromotionId, change: &StayChange) -> Result<(), Refusal> {
+    pub(crate) fn apply_stay_change(&mut self, vm: VmId, run: FailoverId, change: &StayChange) -> Result<(), Refusal> {
         self.vm(vm).running().filter(|running| running.id == run).ok_or_else(|| failover_changed_error(vm))?;
         match change {
             StayChange::Describe(spec) if spec.id == vm => {
@@ -229,7 +232,7 @@ impl VmEditor<'_> {
         self.vms.forget(vm, Lifetime::Outage);
     }
 
-    pub(crate) fn plan_restart(&mut self, vm: VmId, id: PromotionId, to: MemberId) -> Result<(), Refusal> {
+    pub(crate) fn plan_restart(&mut self, vm: VmId, id: FailoverId, to: MemberId) -> Result<(), Refusal> {
         self.vm(vm).check_restart(to, true)?;
         self.vm(vm).refuse_tested()?;
         if self.runs.run_of(vm).is_some() || !self.vm(vm).may_hand_over(to) {
@@ -247,7 +250,7 @@ impl VmEditor<'_> {
         Ok(())
     }
 
-    pub(crate) fn cancel_restart(&mut self, vm: VmId, id: PromotionId) {
+    pub(crate) fn cancel_restart(&mut self, vm: VmId, id: FailoverId) {
         self.vms.planned_restarts.take_if(&vm, |planned| planned.id == id);
     }
 
@@ -255,7 +258,7 @@ impl VmEditor<'_> {
         &mut self,
         vm: VmId,
         epoch: Epoch,
-        id: PromotionId,
+        id: FailoverId,
         to: MemberId,
     ) -> Result<(), Refusal> {
         if self.vm(vm).running().is_some_and(|running| running.id == id) {
@@ -267,35 +270,35 @@ impl VmEditor<'_> {
         if is_planned && self.vm(vm).planned_restart() != Some(PlannedRestart { id, to }) {
             return Err(failover_changed_error(vm));
         }
-        self.move_run(vm, id, to, is_planned)
+        self.move_instance(vm, id, to, is_planned)
     }
 
     /// Moves `vm` to host `to` as run `id`. Unless `is_planned`, the current run is marked as lost.
-    pub(crate) fn move_run(
+    pub(crate) fn move_instance(
         &mut self,
         vm: VmId,
-        id: PromotionId,
+        id: FailoverId,
         to: MemberId,
         is_planned: bool,
     ) -> Result<(), Refusal> {
         self.vm(vm).check_restart(to, is_planned)?;
-        let from = self.vm(vm).require_replica()?.holder;
+        let from = self.vm(vm).require_replica()?.host;
         self.cancel_failback(vm);
-        self.end_run_on_host(vm, if is_planned { RunEnd::HandedOver } else { RunEnd::Lost }, self.entry.wall);
-        self.begin_next_run(vm, id, is_planned.then_some(from));
-        if let Some(promotion) = self.vms.failovers.edit(&vm) {
-            promotion.holder = to;
+        self.end_instance(vm, if is_planned { InstanceEnd::HandedOver } else { InstanceEnd::Lost }, self.entry.wall);
+        self.begin_next_instance(vm, id, is_planned.then_some(from));
+        if let Some(failover) = self.vms.failovers.edit(&vm) {
+            failover.host = to;
         }
-        self.forget_undecided_run(vm);
+        self.forget_undecided_instance(vm);
         if let Some(replica) = self.vms.replicas.edit(&vm) {
-            replica.holder = to;
+            replica.host = to;
             replica.joiner = None;
             replica.epoch = Epoch(self.entry.position);
             replica.in_sync.retain(|host| is_planned || *host != from || from == to);
             if !replica.in_sync.contains(&to) {
                 replica.in_sync = [to].into();
                 // `cluster recover` clears this flag if the survivor has no points.
-                replica.acknowledged |= self.site.level >= introduced::ENDED_RUNS;
+                replica.acknowledged |= self.site.level >= introduced::ENDED_INSTANCES;
             }
         }
         self.vms.tests.take_if(&vm, |test| test.node == from);
@@ -303,7 +306,7 @@ impl VmEditor<'_> {
     }
 
     /// Replaces the current run of `vm`, whose host no longer has the VM, with run `id`.
-    pub(crate) fn begin_next_run(&mut self, vm: VmId, id: PromotionId, handed_over_by: Option<MemberId>) {
+    pub(crate) fn begin_next_instance(&mut self, vm: VmId, id: FailoverId, handed_over_by: Option<MemberId>) {
         // Until the replica has forked, keep the start point: the newest may be one that the failover has abandoned.
         let point =
             self.vm(vm).runs_from().filter(|_| !self.vm(vm).has_forked() || planted::is(Bug::RestartedFromOldPoint));
@@ -317,10 +320,10 @@ impl VmEditor<'_> {
         self.reset_failed_over(vm, is_on_purpose);
         let stays_off = is_on_purpose || (handed_over_by.is_some() && was_off);
         self.vms.planned_restarts.take(&vm);
-        self.vms.restarts.put(vm, Running { id, point, handed_over_by, stays_off });
+        self.vms.restarts.put(vm, Instance { id, point, handed_over_by, stays_off });
     }
 
-    pub(crate) fn set_restart_point(&mut self, vm: VmId, id: PromotionId, point: PointName) -> Result<(), Refusal> {
+    pub(crate) fn set_restart_point(&mut self, vm: VmId, id: FailoverId, point: PointName) -> Result<(), Refusal> {
         let running =
             self.vms.restarts.edit(&vm).filter(|running| running.id == id).ok_or_else(|| failover_changed_error(vm))?;
         running.point.get_or_insert(point);
@@ -334,43 +337,47 @@ impl VmEditor<'_> {
     }
 
     /// Records that the host of the current run of `vm` must stop that run.
-    pub(crate) fn end_run_on_host(&mut self, vm: VmId, end: RunEnd, since: UnixMillis) {
-        let host = self.vms.failovers.get(&vm).and_then(|promotion| self.site.cluster.members.get(&promotion.holder));
+    pub(crate) fn end_instance(&mut self, vm: VmId, end: InstanceEnd, since: UnixMillis) {
+        let host = self.vms.failovers.get(&vm).and_then(|failover| self.site.cluster.members.get(&failover.host));
         let Some(host) = host.map(|member| member.node.clone()) else { return };
-        let is_supported = self.site.level >= introduced::ENDED_RUNS && !planted::is(Bug::LostRunForgotten);
+        let is_supported = self.site.level >= introduced::ENDED_INSTANCES && !planted::is(Bug::LostRunForgotten);
         let Some(running) = self.vm(vm).running().filter(|_| is_supported) else { return };
         // Keep `Lost`: the host still has writes from an earlier run that are in no recovery point.
-        let end = self.vm(vm).ended_run(&host).map(|run| run.end).filter(|end| *end == RunEnd::Lost).unwrap_or(end);
-        let rows = &mut self.vms.ended_runs;
+        let end =
+            self.vm(vm).ended_instance(&host).map(|run| run.end).filter(|end| *end == InstanceEnd::Lost).unwrap_or(end);
+        let rows = &mut self.vms.ended_instances;
         // Evict the oldest row, so that hosts that never return cannot fill the table.
-        if rows.len() >= limits::ENDED_RUNS
+        if rows.len() >= limits::ENDED_INSTANCES
             && let Some(oldest) = rows.iter().min_by_key(|(_, run)| run.since).map(|(key, _)| key.clone())
         {
             rows.take(&oldest);
         }
-        rows.put((vm, host), EndedRun { id: running.id, end, since });
+        rows.put((vm, host), EndedInstance { id: running.id, end, since });
     }
 
     /// Marks the undecided runs of `vm` as lost, after an operator chose to continue without their hosts.
-    pub(crate) fn mark_undecided_runs_lost(&mut self, vm: VmId) {
-        for run in self.vms.ended_runs.edit_where(|(row_vm, _), run| *row_vm == vm && run.end == RunEnd::Undecided) {
-            run.end = RunEnd::Lost;
+    pub(crate) fn mark_undecided_lost(&mut self, vm: VmId) {
+        for run in
+            self.vms.ended_instances.edit_where(|(row_vm, _), run| *row_vm == vm && run.end == InstanceEnd::Undecided)
+        {
+            run.end = InstanceEnd::Lost;
         }
     }
 
     /// Records that `host` has stopped run `id` of `vm`. Ignores a late report about an earlier run.
-    pub(crate) fn record_run_stopped(&mut self, vm: VmId, id: PromotionId, host: &NodeName) {
-        if self.vm(vm).ended_run(host).is_some_and(|run| run.id == id) {
-            self.vms.ended_runs.take(&(vm, host.clone()));
+    pub(crate) fn record_instance_stopped(&mut self, vm: VmId, id: FailoverId, host: &NodeName) {
+        if self.vm(vm).ended_instance(host).is_some_and(|run| run.id == id) {
+            self.vms.ended_instances.take(&(vm, host.clone()));
         }
     }
 
     /// Deletes any undecided run on the host where `vm` is starting, so that it cannot later stop the new run.
-    pub(crate) fn forget_undecided_run(&mut self, vm: VmId) {
-        let host = self.vms.failovers.get(&vm).and_then(|promotion| self.site.cluster.members.get(&promotion.holder));
-        if let Some(host) = host.map(|member| member.node.clone()).filter(|host| self.vm(vm).ended_run(host).is_none())
+    pub(crate) fn forget_undecided_instance(&mut self, vm: VmId) {
+        let host = self.vms.failovers.get(&vm).and_then(|failover| self.site.cluster.members.get(&failover.host));
+        if let Some(host) =
+            host.map(|member| member.node.clone()).filter(|host| self.vm(vm).ended_instance(host).is_none())
         {
-            self.vms.ended_runs.take(&(vm, host));
+            self.vms.ended_instances.take(&(vm, host));
         }
     }
 
@@ -379,11 +386,11 @@ impl VmEditor<'_> {
             self.vm(vm).running().filter(|_| self.vm(vm).may_give_back()).ok_or_else(|| failover_changed_error(vm))?;
         let Some(former_host) = running.handed_over_by else {
             self.runs.fail_in_site_run(self.entry, vm, why);
-            return self.set_promotion(vm, PromotionState::Withdrawing).map(drop);
+            return self.set_failover_state(vm, FailoverState::Withdrawing).map(drop);
         };
         // The ID only has to differ from those of the VM's earlier runs.
-        let next_run = PromotionId(running.id.0.rotate_left(64).wrapping_add(1));
-        self.move_run(vm, next_run, former_host, true)?;
+        let next_instance = FailoverId(running.id.0.rotate_left(64).wrapping_add(1));
+        self.move_instance(vm, next_instance, former_host, true)?;
         if let Some(record) = self.edit_failed_over(vm) {
             record.given_back = Some(why.clone());
         }

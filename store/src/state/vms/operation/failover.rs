@@ -1,6 +1,6 @@
 //! The failover state machine, which tracks the site that has the right to run each VM.
 //!
-//! The replica site records a [`Promotion`], during which the replica stays on the VM's host and receives nothing from
+//! The replica site records a [`Failover`], during which the replica stays on the VM's host and receives nothing from
 //! its primary. For a planned failover the primary site records a [`Departure`], and may not run the VM after releasing
 //! it. The replica site stores the position of the last release that it answered (the *floor*), so a release that was
 //! declined or rolled back is never accepted later.
@@ -11,8 +11,8 @@
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, Position, VmId};
 use landfall_proto::model::{
-    Answer, Departure, DepartureState, FailoverKind, FailoverStep, HandOff, Loss, Outcome, PointName, Promotion,
-    PromotionId, PromotionState, Replica, RunStep, TestRun,
+    Answer, Departure, DepartureState, Failover, FailoverId, FailoverKind, FailoverState, FailoverStep, HandOff, Loss,
+    Outcome, PointName, Replica, RunStep, TestFailover,
 };
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
@@ -21,7 +21,7 @@ use crate::state::table::check_limit;
 use crate::state::vms::errors::{reassigned_error, unreplicated_error, vm_error};
 use crate::state::vms::facts::Lifetime;
 use crate::state::vms::record::{VmEditor, VmRecord, Vms};
-use crate::state::vms::values::{Debt, RunEnd};
+use crate::state::vms::values::{InstanceEnd, PendingStart};
 use crate::{codes, limits};
 
 /// The advice shown when a replica is unavailable because it is being rebuilt.
@@ -33,10 +33,10 @@ pub const KEEP_OR_CANCEL: &str = "at the site where the VM runs, run `landfall s
      site adopt` to keep it there permanently, or `landfall failover cancel VM` to stop it and set its changes \
      aside";
 
-/// The parameters of a new promotion.
+/// The parameters of a new failover.
 #[derive(Clone, Copy)]
-pub(crate) struct NewPromotion {
-    pub(crate) id: PromotionId,
+pub(crate) struct NewFailover {
+    pub(crate) id: FailoverId,
     pub(crate) kind: FailoverKind,
     pub(crate) point: PointName,
     pub(crate) order: Option<Position>,
@@ -46,14 +46,14 @@ pub(crate) struct NewPromotion {
 impl Vms {
     /// Returns a VM that is failed over to `member`, if any.
     pub(crate) fn failed_over_vm_on(&self, member: MemberId) -> Option<VmId> {
-        self.failovers.iter().find(|(_, promotion)| promotion.holder == member).map(|(vm, _)| *vm)
+        self.failovers.iter().find(|(_, failover)| failover.host == member).map(|(vm, _)| *vm)
     }
 }
 
 impl<'a> VmRecord<'a> {
     /// Returns the outcome of handover `id`, which site `from` committed at position `order` of its own log.
-    pub fn hand_off(self, from: &Fqdn, id: PromotionId, order: Position) -> HandOff {
-        if self.failover().is_some_and(|promotion| promotion.id == id) {
+    pub fn hand_off(self, from: &Fqdn, id: FailoverId, order: Position) -> HandOff {
+        if self.failover().is_some_and(|failover| failover.id == id) {
             HandOff::Taken
         } else if self.vms.hand_off_floors.get(&(self.id, from.clone())).is_some_and(|floor| order <= *floor)
             && !planted::is(Bug::DeclinedIsTaken)
@@ -65,13 +65,13 @@ impl<'a> VmRecord<'a> {
     }
 
     /// Fails if the VM is failed over here, or is about to be by a rewind.
-    pub(crate) fn refuse_promoted(self) -> Result<(), Refusal> {
+    pub(crate) fn refuse_failed_over(self) -> Result<(), Refusal> {
         let vm = self.id;
-        let rewinding = self.rewinds_to().and(self.replica()).map(|replica| replica.holder);
-        match self.failover().map(|promotion| promotion.holder).or(rewinding) {
+        let rewinding = self.rewinds_to().and(self.replica()).map(|replica| replica.host);
+        match self.failover().map(|failover| failover.host).or(rewinding) {
             None => Ok(()),
-            Some(holder) => {
-                let node = self.site.cluster.node_name(holder);
+            Some(host) => {
+                let node = self.site.cluster.node_name(host);
                 let message = format!("VM {vm} is failed over to {node}, so its replica cannot be changed");
                 Err(Refusal::new(Class::Refused, Code::FailedOver.word(), message).field("vm").remedy(KEEP_OR_CANCEL))
             }
@@ -80,7 +80,7 @@ impl<'a> VmRecord<'a> {
 
     /// Fails if the VM is failed over and does not create recovery points yet. Once it does, they need second copies.
     pub(crate) fn refuse_unforked(self) -> Result<(), Refusal> {
-        if self.has_forked() { Ok(()) } else { self.refuse_promoted() }
+        if self.has_forked() { Ok(()) } else { self.refuse_failed_over() }
     }
 
     /// Fails if the VM is in a planned failover away from this site, or is being restored.
@@ -133,20 +133,20 @@ impl<'a> VmRecord<'a> {
             .remedy("stop the test first with `landfall failover test VM --stop`"))
     }
 
-    pub(crate) fn require_promotion(self, id: PromotionId) -> Result<&'a Promotion, Refusal> {
+    pub(crate) fn require_failover(self, id: FailoverId) -> Result<&'a Failover, Refusal> {
         let vm = self.id;
-        self.failover().filter(|promotion| promotion.id == id).ok_or_else(|| {
+        self.failover().filter(|failover| failover.id == id).ok_or_else(|| {
             Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no failover {id} of VM {vm}"))
                 .field("vm")
                 .remedy(format!("run `landfall failover status {vm}` to see the VM's current failover"))
         })
     }
 
-    pub(crate) fn check_may_start(self, id: PromotionId) -> Answer {
+    pub(crate) fn check_may_start(self, id: FailoverId) -> Answer {
         let vm = self.id;
-        match self.require_promotion(id)?.state {
-            PromotionState::Running | PromotionState::Completed | PromotionState::Reversing => Ok(Outcome::Done),
-            PromotionState::Withdrawing | PromotionState::Abandoning => Err(Refusal::new(
+        match self.require_failover(id)?.state {
+            FailoverState::Running | FailoverState::Completed | FailoverState::Reversing => Ok(Outcome::Done),
+            FailoverState::Withdrawing | FailoverState::Abandoning => Err(Refusal::new(
                 Class::Refused,
                 codes::WITHDRAWN,
                 format!("the failover of VM {vm} is being cancelled"),
@@ -161,7 +161,7 @@ impl<'a> VmRecord<'a> {
         check_limit(self.vms.hand_off_floors.len(), limits::HAND_OFF_FLOORS, "records of planned failovers")
     }
 
-    fn require_departure(self, id: PromotionId) -> Result<&'a Departure, Refusal> {
+    fn require_departure(self, id: FailoverId) -> Result<&'a Departure, Refusal> {
         let vm = self.id;
         self.departure().filter(|departure| departure.id == id).ok_or_else(|| {
             Refusal::new(Class::NotFound, codes::NO_FAILOVER, format!("there is no planned failover {id} of VM {vm}"))
@@ -171,7 +171,7 @@ impl<'a> VmRecord<'a> {
     }
 
     /// Returns the move, failback or restore that is waiting for the VM to shut down and can still be cancelled.
-    pub fn awaits_shutdown(self) -> Option<PromotionId> {
+    pub fn awaits_shutdown(self) -> Option<FailoverId> {
         let departure = self.departure().filter(|departure| departure.state == DepartureState::Preparing);
         let restore = self.runs.restore_of(self.id).filter(|(.., row)| row.progress.step == RunStep::Stopping);
         departure
@@ -197,10 +197,10 @@ impl VmEditor<'_> {
         match step {
             FailoverStep::Test { epoch, id, point } => self.begin_test(vm, *epoch, *id, *point),
             FailoverStep::EndTest { id } => self.end_test(vm, *id),
-            FailoverStep::Promote { epoch, id, point, loss, if_died } => {
+            FailoverStep::Unplanned { epoch, id, point, loss, if_died } => {
                 let new =
-                    NewPromotion { id: *id, kind: FailoverKind::Unplanned, point: *point, order: None, loss: *loss };
-                self.promote(vm, *epoch, new)?;
+                    NewFailover { id: *id, kind: FailoverKind::Unplanned, point: *point, order: None, loss: *loss };
+                self.fail_over(vm, *epoch, new)?;
                 if let Some(loss) = if_died.0 {
                     self.vms.losses_if_died.put(vm, loss);
                 }
@@ -218,7 +218,7 @@ impl VmEditor<'_> {
             FailoverStep::Take { epoch, id, order, from, point } => {
                 let loss = Loss::default();
                 let new =
-                    NewPromotion { id: *id, kind: FailoverKind::Planned, point: *point, order: Some(*order), loss };
+                    NewFailover { id: *id, kind: FailoverKind::Planned, point: *point, order: Some(*order), loss };
                 self.accept_handover(vm, *epoch, from, new)
             }
             FailoverStep::Decline { id, order, from } => self.decline_handover(vm, *id, *order, from),
@@ -239,77 +239,77 @@ impl VmEditor<'_> {
         }
     }
 
-    fn begin_test(&mut self, vm: VmId, epoch: Epoch, id: PromotionId, point: PointName) -> Answer {
+    fn begin_test(&mut self, vm: VmId, epoch: Epoch, id: FailoverId, point: PointName) -> Answer {
         if self.vms.tests.get(&vm).is_some_and(|test| test.id == id) {
             return Ok(Outcome::Done);
         }
-        let node = self.vm(vm).require_startable(epoch)?.holder;
-        self.vm(vm).refuse_promoted()?;
+        let node = self.vm(vm).require_startable(epoch)?.host;
+        self.vm(vm).refuse_failed_over()?;
         self.vm(vm).refuse_tested()?;
-        self.vms.tests.put(vm, TestRun { id, point, node, started_at: self.entry.wall });
+        self.vms.tests.put(vm, TestFailover { id, point, node, started_at: self.entry.wall });
         self.edit_replica(vm)?.tested_at = Some(self.entry.wall);
         Ok(Outcome::Done)
     }
 
-    fn end_test(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn end_test(&mut self, vm: VmId, id: FailoverId) -> Answer {
         self.vms.tests.take_if(&vm, |test| test.id == id);
         Ok(Outcome::Done)
     }
 
-    pub(crate) fn promote(&mut self, vm: VmId, epoch: Epoch, new: NewPromotion) -> Result<(), Refusal> {
+    pub(crate) fn fail_over(&mut self, vm: VmId, epoch: Epoch, new: NewFailover) -> Result<(), Refusal> {
         if self.vms.failovers.get(&vm).is_some_and(|existing| existing.id == new.id) {
             return Ok(());
         }
-        self.vm(vm).refuse_promoted()?;
-        let holder = self.vm(vm).require_startable(epoch)?.holder;
-        let NewPromotion { id, kind, point, order, loss } = new;
+        self.vm(vm).refuse_failed_over()?;
+        let host = self.vm(vm).require_startable(epoch)?.host;
+        let NewFailover { id, kind, point, order, loss } = new;
         let point = self.resume_last_images(vm, id, point);
         if order.is_some() {
             self.vms.rewinds.take(&vm);
         }
         // The right to run a VM that was rewound has never left this site.
         let order = order.or(self.vm(vm).rewound_under().map(|_| self.entry.position));
-        let (parent, state) = (self.vm(vm).lineage(), PromotionState::Running);
-        let promotion = Promotion { id, parent, kind, point, holder, order, state, started_at: self.entry.wall, loss };
-        self.vms.failovers.put(vm, promotion);
+        let (parent, state) = (self.vm(vm).lineage(), FailoverState::Running);
+        let failover = Failover { id, parent, kind, point, host, order, state, started_at: self.entry.wall, loss };
+        self.vms.failovers.put(vm, failover);
         self.note_failover(vm, id);
         self.begin_stay(vm, point.sequence);
         self.reset_failed_over(vm, false);
-        self.forget_undecided_run(vm);
+        self.forget_undecided_instance(vm);
         Ok(())
     }
 
     /// Deletes the records of a cancelled failover.
-    fn drop_promotion(&mut self, vm: VmId) {
+    fn drop_failover(&mut self, vm: VmId) {
         self.vms.forget(vm, Lifetime::Failover);
         self.cancel_stay(vm);
         self.vms.pending_starts.take(&vm);
     }
 
-    pub(crate) fn set_promotion(&mut self, vm: VmId, state: PromotionState) -> Answer {
-        if let Some(promotion) = self.vms.failovers.edit(&vm) {
-            promotion.state = state;
+    pub(crate) fn set_failover_state(&mut self, vm: VmId, state: FailoverState) -> Answer {
+        if let Some(failover) = self.vms.failovers.edit(&vm) {
+            failover.state = state;
         }
         Ok(Outcome::Done)
     }
 
-    fn complete_failover(&mut self, vm: VmId, id: PromotionId) -> Answer {
-        match self.vm(vm).require_promotion(id)?.state {
-            PromotionState::Running | PromotionState::Completed => self.set_promotion(vm, PromotionState::Completed),
+    fn complete_failover(&mut self, vm: VmId, id: FailoverId) -> Answer {
+        match self.vm(vm).require_failover(id)?.state {
+            FailoverState::Running | FailoverState::Completed => self.set_failover_state(vm, FailoverState::Completed),
             // A failover that is being reversed is already final.
-            PromotionState::Reversing => Ok(Outcome::Done),
-            PromotionState::Withdrawing | PromotionState::Abandoning => self.vm(vm).check_may_start(id),
+            FailoverState::Reversing => Ok(Outcome::Done),
+            FailoverState::Withdrawing | FailoverState::Abandoning => self.vm(vm).check_may_start(id),
         }
     }
 
-    fn begin_withdrawal(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn begin_withdrawal(&mut self, vm: VmId, id: FailoverId) -> Answer {
         self.vm(vm).refuse_overwritten()?;
-        match self.vm(vm).require_promotion(id)?.state {
-            PromotionState::Running | PromotionState::Withdrawing => {
-                self.set_promotion(vm, PromotionState::Withdrawing)
+        match self.vm(vm).require_failover(id)?.state {
+            FailoverState::Running | FailoverState::Withdrawing => {
+                self.set_failover_state(vm, FailoverState::Withdrawing)
             }
-            PromotionState::Abandoning => Ok(Outcome::Done),
-            PromotionState::Reversing => Err(Refusal::new(
+            FailoverState::Abandoning => Ok(Outcome::Done),
+            FailoverState::Reversing => Err(Refusal::new(
                 Class::Refused,
                 codes::REVERSING,
                 format!("the replication of VM {vm} is being reversed"),
@@ -319,7 +319,7 @@ impl VmEditor<'_> {
                 "wait for the reversal to finish; then, to move the VM back, run `landfall failover planned VM` \
                  at the site where it is running",
             )),
-            PromotionState::Completed => Err(Refusal::new(
+            FailoverState::Completed => Err(Refusal::new(
                 Class::Refused,
                 codes::COMPLETED,
                 format!("the failover of VM {vm} is complete and can no longer be cancelled"),
@@ -332,32 +332,32 @@ impl VmEditor<'_> {
         }
     }
 
-    fn finish_withdrawal(&mut self, vm: VmId, id: PromotionId) -> Answer {
-        let Some(promotion) = self.vms.failovers.get(&vm).filter(|promotion| promotion.id == id) else {
+    fn finish_withdrawal(&mut self, vm: VmId, id: FailoverId) -> Answer {
+        let Some(failover) = self.vms.failovers.get(&vm).filter(|failover| failover.id == id) else {
             return Ok(Outcome::Done);
         };
-        if !promotion.state.is_over() {
+        if !failover.state.is_over() {
             let message = format!("the failover of VM {vm} is not being cancelled");
             return Err(Refusal::new(Class::Refused, codes::NOT_WITHDRAWING, message).field("vm"));
         }
-        self.drop_promotion(vm);
+        self.drop_failover(vm);
         self.resume_rewind(vm);
         self.remove_failed_over(vm);
         Ok(Outcome::Done)
     }
 
     /// Ends a failover in any state, when no host is left to report that the VM has stopped.
-    fn force_end_failover(&mut self, vm: VmId, id: PromotionId) -> Answer {
-        if self.vms.failovers.get(&vm).is_some_and(|promotion| promotion.id == id) {
-            self.end_run_on_host(vm, RunEnd::Lost, self.entry.wall);
-            self.drop_promotion(vm);
+    fn force_end_failover(&mut self, vm: VmId, id: FailoverId) -> Answer {
+        if self.vms.failovers.get(&vm).is_some_and(|failover| failover.id == id) {
+            self.end_instance(vm, InstanceEnd::Lost, self.entry.wall);
+            self.drop_failover(vm);
             self.drop_rewind(vm);
             self.remove_failed_over(vm);
         }
         Ok(Outcome::Done)
     }
 
-    fn accept_handover(&mut self, vm: VmId, epoch: Epoch, from: &Fqdn, new: NewPromotion) -> Answer {
+    fn accept_handover(&mut self, vm: VmId, epoch: Epoch, from: &Fqdn, new: NewFailover) -> Answer {
         let order = new.order.unwrap_or_default();
         match self.vm(vm).hand_off(from, new.id, order) {
             HandOff::Open => {}
@@ -369,12 +369,12 @@ impl VmEditor<'_> {
             return Err(Refusal::new(Class::Refused, codes::WRONG_PRIMARY, message).field("vm"));
         }
         self.vm(vm).check_handover_record_limit(from)?;
-        self.promote(vm, epoch, new)?;
+        self.fail_over(vm, epoch, new)?;
         self.vms.hand_off_floors.put((vm, from.clone()), order);
         Ok(Outcome::HandOff(HandOff::Taken))
     }
 
-    fn decline_handover(&mut self, vm: VmId, id: PromotionId, order: Position, from: &Fqdn) -> Answer {
+    fn decline_handover(&mut self, vm: VmId, id: FailoverId, order: Position, from: &Fqdn) -> Answer {
         match self.vm(vm).hand_off(from, id, order) {
             HandOff::Open => {
                 self.vm(vm).check_handover_record_limit(from)?;
@@ -385,7 +385,7 @@ impl VmEditor<'_> {
         }
     }
 
-    fn begin_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn begin_departure(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if self.vms.departures.get(&vm).is_some_and(|departure| departure.id == id) {
             return Ok(Outcome::Done);
         }
@@ -413,7 +413,7 @@ impl VmEditor<'_> {
         Ok(Outcome::Done)
     }
 
-    fn release_departure(&mut self, vm: VmId, id: PromotionId, point: PointName) -> Answer {
+    fn release_departure(&mut self, vm: VmId, id: FailoverId, point: PointName) -> Answer {
         match self.vm(vm).require_departure(id)?.state {
             DepartureState::Preparing => self.set_departure(vm, DepartureState::Released(point)),
             // A retry after a lost response. The departure may have advanced since.
@@ -421,7 +421,7 @@ impl VmEditor<'_> {
         }
     }
 
-    fn recall_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn recall_departure(&mut self, vm: VmId, id: FailoverId) -> Answer {
         match self.vm(vm).require_departure(id)?.state {
             DepartureState::Preparing => {
                 self.vms.departures.take(&vm);
@@ -443,7 +443,7 @@ impl VmEditor<'_> {
         }
     }
 
-    fn confirm_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn confirm_departure(&mut self, vm: VmId, id: FailoverId) -> Answer {
         match self.vm(vm).require_departure(id)?.state.released() {
             Some(point) => self.set_departure(vm, DepartureState::Departed(point)),
             None => Err(Refusal::new(
@@ -455,27 +455,27 @@ impl VmEditor<'_> {
         }
     }
 
-    fn remove_departure(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    fn remove_departure(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if self.vms.departures.take_if(&vm, |departure| departure.id == id).is_some() {
             self.vms.consents.take(&vm);
         }
         Ok(Outcome::Done)
     }
 
-    pub(crate) fn record_pending_start(&mut self, host: MemberId, vm: VmId, by: PromotionId) -> Result<(), Refusal> {
+    pub(crate) fn record_pending_start(&mut self, host: MemberId, vm: VmId, by: FailoverId) -> Result<(), Refusal> {
         if self.vm(vm).awaits_shutdown() != Some(by) {
             let message = format!("no move, failback or restore is waiting for VM {vm} to shut down");
             return Err(Refusal::new(Class::Refused, codes::RUN_MOVED_ON, message)
                 .remedy("run `landfall site status` to see whether the operation finished or was cancelled"));
         }
-        if self.vms.pending_starts.get(&vm).is_none_or(|debt| debt.by != by) {
-            self.vms.pending_starts.put(vm, Debt { by, host, since: self.entry.wall });
+        if self.vms.pending_starts.get(&vm).is_none_or(|pending| pending.by != by) {
+            self.vms.pending_starts.put(vm, PendingStart { by, host, since: self.entry.wall });
         }
         Ok(())
     }
 
     /// Clears the pending start of `vm` if it belongs to operation `by`, so a late report cannot clear a newer one.
-    pub(crate) fn clear_pending_start(&mut self, vm: VmId, by: PromotionId) {
-        self.vms.pending_starts.take_if(&vm, |debt| debt.by == by);
+    pub(crate) fn clear_pending_start(&mut self, vm: VmId, by: FailoverId) {
+        self.vms.pending_starts.take_if(&vm, |pending| pending.by == by);
     }
 }

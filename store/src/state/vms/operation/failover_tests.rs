@@ -2,7 +2,7 @@
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, Position, Root, VmId};
 use landfall_proto::model::{
-    Command, DepartureState, FailoverStep, HandOff, Loss, Outcome, PointName, PromotionId, PromotionState,
+    Command, DepartureState, FailoverId, FailoverState, FailoverStep, HandOff, Loss, Outcome, PointName,
 };
 use proptest::prelude::*;
 
@@ -12,16 +12,16 @@ use crate::state::fixture::{Bench, R1, cap, vm};
 const VM: u128 = 7;
 const POINT: PointName = PointName { sequence: 3, root: Root([9; 32]) };
 
-fn id(number: u128) -> PromotionId {
-    PromotionId(number)
+fn id(number: u128) -> FailoverId {
+    FailoverId(number)
 }
 
 fn step(step: FailoverStep) -> Command {
     Command::Failover { vm: vm(VM).id, step: Box::new(step) }
 }
 
-fn promote(epoch: Epoch, number: u128) -> Command {
-    step(FailoverStep::Promote {
+fn fail_over(epoch: Epoch, number: u128) -> Command {
+    step(FailoverStep::Unplanned {
         epoch,
         id: id(number),
         point: POINT,
@@ -39,26 +39,26 @@ fn replicated() -> (Bench, [MemberId; 3], Epoch) {
 #[test]
 fn failover_requires_complete_replica_that_is_not_moving_or_seeding() {
     let (mut bench, [_, r2, r3]) = Bench::ready();
-    assert_eq!(bench.refused(promote(Epoch::default(), 1)), "not_found");
+    assert_eq!(bench.refused(fail_over(Epoch::default(), 1)), "not_found");
     let epoch = bench.place(VM, r2);
-    assert_eq!(bench.refused(promote(epoch, 1)), "no_point");
+    assert_eq!(bench.refused(fail_over(epoch, 1)), "no_point");
     bench.ok(Command::Acknowledged { vm: vm(VM).id, epoch });
-    assert_eq!(bench.refused(promote(Epoch::default(), 1)), "stale_epoch");
+    assert_eq!(bench.refused(fail_over(Epoch::default(), 1)), "stale_epoch");
     bench.ok(Command::Handover { vm: vm(VM).id, epoch, to: Some(r3) });
-    assert_eq!(bench.refused(promote(epoch, 1)), "moving");
+    assert_eq!(bench.refused(fail_over(epoch, 1)), "moving");
     bench.ok(Command::Handover { vm: vm(VM).id, epoch, to: None });
     let Outcome::Epoch(epoch) = bench.ok(Command::Seed { vm: vm(VM).id, epoch, to: r3 }) else { panic!() };
-    assert_eq!(bench.refused(promote(epoch, 1)), "seeding");
+    assert_eq!(bench.refused(fail_over(epoch, 1)), "seeding");
     bench.ok(Command::Seeded { vm: vm(VM).id, epoch });
-    bench.ok(promote(epoch, 1));
-    bench.ok(promote(epoch, 1));
-    assert_eq!(bench.refused(promote(epoch, 2)), "failed_over");
+    bench.ok(fail_over(epoch, 1));
+    bench.ok(fail_over(epoch, 1));
+    assert_eq!(bench.refused(fail_over(epoch, 2)), "failed_over");
 }
 
 #[test]
 fn failed_over_replica_cannot_be_moved_changed_or_removed() {
     let (mut bench, [_, r2, r3], epoch) = replicated();
-    bench.ok(promote(epoch, 1));
+    bench.ok(fail_over(epoch, 1));
     let id = vm(VM).id;
     for command in [
         Command::Assign { vm: id, epoch, to: r3 },
@@ -71,7 +71,7 @@ fn failed_over_replica_cannot_be_moved_changed_or_removed() {
     ] {
         assert_eq!(bench.refused(command.clone()), "failed_over", "{command:?}");
     }
-    assert_eq!(bench.replica(VM).holder, r2);
+    assert_eq!(bench.replica(VM).host, r2);
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn failover_on_permanently_lost_host_can_be_abandoned_in_any_state() {
     };
     for before in steps(id(1)) {
         let (mut bench, [_, r2, r3], epoch) = replicated();
-        bench.ok(promote(epoch, 1));
+        bench.ok(fail_over(epoch, 1));
         before.into_iter().for_each(|one| drop(bench.ok(step(one))));
         bench.ok(step(FailoverStep::GiveUp { id: id(2) }));
         let refusal = bench.run(Command::Remove(r2)).unwrap_err();
@@ -93,14 +93,14 @@ fn failover_on_permanently_lost_host_can_be_abandoned_in_any_state() {
         bench.ok(step(FailoverStep::GiveUp { id: id(1) }));
         // The other host that has the points becomes the replica host.
         bench.ok(Command::Remove(r2));
-        assert_eq!((bench.replica(VM).holder, bench.replica(VM).acknowledged), (r3, true));
+        assert_eq!((bench.replica(VM).host, bench.replica(VM).acknowledged), (r3, true));
     }
 }
 
 #[test]
 fn failover_can_be_cancelled_until_completed() {
     let (mut bench, _, epoch) = replicated();
-    bench.ok(promote(epoch, 1));
+    bench.ok(fail_over(epoch, 1));
     assert_eq!(bench.refused(step(FailoverStep::Withdrawn { id: id(1) })), "not_withdrawing");
     bench.ok(step(FailoverStep::Start { id: id(1) }));
     bench.ok(step(FailoverStep::Withdraw { id: id(1) }));
@@ -109,10 +109,10 @@ fn failover_can_be_cancelled_until_completed() {
     bench.ok(step(FailoverStep::Withdrawn { id: id(1) }));
     bench.ok(step(FailoverStep::Withdrawn { id: id(1) }));
     assert!(bench.state.vms.failovers.is_empty());
-    bench.ok(promote(epoch, 2));
+    bench.ok(fail_over(epoch, 2));
     bench.ok(step(FailoverStep::Complete { id: id(2) }));
     assert_eq!(bench.refused(step(FailoverStep::Withdraw { id: id(2) })), "completed");
-    assert_eq!(bench.state.vm(vm(VM).id).failover().unwrap().state, PromotionState::Completed);
+    assert_eq!(bench.state.vm(vm(VM).id).failover().unwrap().state, FailoverState::Completed);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn test_failover_blocks_second_test_and_replica_move() {
     bench.ok(step(FailoverStep::EndTest { id: id(1) }));
     assert!(bench.state.vms.tests.is_empty());
     assert!(bench.state.vm(vm(VM).id).replica().unwrap().tested_at.is_some(), "when it was tested last stays known");
-    bench.ok(promote(epoch, 3));
+    bench.ok(fail_over(epoch, 3));
     assert_eq!(bench.refused(step(FailoverStep::Test { epoch, id: id(4), point: POINT })), "failed_over");
 }
 
@@ -173,7 +173,7 @@ fn replication_can_be_disabled_mid_failover_once_vms_host_is_removed() {
 /// A handover request in flight from the primary site to the replica site.
 #[derive(Clone, Copy, Debug)]
 struct HandOffMessage {
-    id: PromotionId,
+    id: FailoverId,
     order: Position,
     point: PointName,
     take: bool,
@@ -186,7 +186,7 @@ struct Sites {
     r: Bench,
     epoch: Epoch,
     requests: Vec<HandOffMessage>,
-    answers: Vec<(PromotionId, HandOff)>,
+    answers: Vec<(FailoverId, HandOff)>,
     departures: u128,
 }
 
@@ -229,7 +229,7 @@ impl Sites {
         }
     }
 
-    fn learn(&mut self, (id, answer): (PromotionId, HandOff)) {
+    fn learn(&mut self, (id, answer): (FailoverId, HandOff)) {
         match answer {
             HandOff::Taken => drop(self.p.run(step(FailoverStep::Departed { id }))),
             HandOff::Declined => drop(self.p.run(step(FailoverStep::Reinstate { id }))),
@@ -237,12 +237,12 @@ impl Sites {
         }
     }
 
-    fn current(&self) -> PromotionId {
+    fn current(&self) -> FailoverId {
         self.p.state.vm(Self::vm()).departure().map_or(id(0), |departure| departure.id)
     }
 
-    fn promoted(&self) -> PromotionId {
-        self.r.state.vm(Self::vm()).failover().map_or(id(0), |promotion| promotion.id)
+    fn failed_over(&self) -> FailoverId {
+        self.r.state.vm(Self::vm()).failover().map_or(id(0), |failover| failover.id)
     }
 
     fn act(&mut self, kind: u8, at: usize, keep: bool) {
@@ -265,12 +265,12 @@ impl Sites {
                 let answer = if keep { self.answers[at] } else { self.answers.swap_remove(at) };
                 self.learn(answer);
             }
-            15 => drop(self.r.run(step(FailoverStep::Withdraw { id: self.promoted() }))),
-            16 => drop(self.r.run(step(FailoverStep::Withdrawn { id: self.promoted() }))),
-            17 => drop(self.r.run(step(FailoverStep::Complete { id: self.promoted() }))),
-            18 => drop(self.r.run(promote(self.epoch, 1 << 100))),
+            15 => drop(self.r.run(step(FailoverStep::Withdraw { id: self.failed_over() }))),
+            16 => drop(self.r.run(step(FailoverStep::Withdrawn { id: self.failed_over() }))),
+            17 => drop(self.r.run(step(FailoverStep::Complete { id: self.failed_over() }))),
+            18 => drop(self.r.run(fail_over(self.epoch, 1 << 100))),
             19 if !self.requests.is_empty() => drop(self.requests.swap_remove(at % self.requests.len())),
-            20 => drop(self.r.run(step(FailoverStep::GiveUp { id: self.promoted() }))),
+            20 => drop(self.r.run(step(FailoverStep::GiveUp { id: self.failed_over() }))),
             _ => {}
         }
     }

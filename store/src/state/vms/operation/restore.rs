@@ -13,8 +13,8 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, MemberId, VmId};
 use landfall_proto::model::{
-    Answer, FailoverKind, FailoverStep, Goal, HistoryStep, LaunchImage, Outcome, PointName, Progress, PromotionId,
-    PromotionState, Return, Rewind, RunChoices, RunStep, RunVm, Side, TestRun,
+    Answer, FailoverId, FailoverKind, FailoverState, FailoverStep, Goal, HistoryStep, LaunchImage, Outcome, PointName,
+    Progress, Return, Rewind, RunChoices, RunStep, RunVm, Side, TestFailover,
 };
 use landfall_proto::planted::{self, Bug};
 
@@ -23,7 +23,7 @@ use crate::state::runs::stale_run_error;
 use crate::state::site::Permit;
 use crate::state::table::check_limit;
 use crate::state::vms::errors::{unreplicated_error, vm_error};
-use crate::state::vms::operation::failover::NewPromotion;
+use crate::state::vms::operation::failover::NewFailover;
 use crate::state::vms::record::{VmEditor, VmRecord, Vms};
 use crate::state::vms::replica::placement::new_replica;
 use crate::state::vms::values::{PendingRewind, VolumeBar};
@@ -113,10 +113,10 @@ impl VmRecord<'_> {
         if (self.runs.run_of(vm).is_some() && self.failback_run().is_none()) || self.rewinds_to().is_some() {
             return refused(codes::SITE_RUN, IN_SITE_RUN, SITE_RUN_REMEDY);
         }
-        let Some(promotion) = self.failover() else { return self.refuse_branched() };
-        self.check_may_start(promotion.id)?;
+        let Some(failover) = self.failover() else { return self.refuse_branched() };
+        self.check_may_start(failover.id)?;
         // The previous site would mistake the end of this failover for a cancel, and start the VM again.
-        if promotion.order.is_some() && self.rewound_under().is_none() {
+        if failover.order.is_some() && self.rewound_under().is_none() {
             let remedy = format!(
                 "run `landfall failover reverse {vm} --wait` first; if the home site has no disk space for a \
                  replica, run `landfall site failback {vm}` and restore the VM at that site"
@@ -138,7 +138,7 @@ impl VmRecord<'_> {
     }
 
     /// Returns the failover ID (lineage) under which the other site stores its replica, if the VM was rewound here.
-    pub fn rewound_under(self) -> Option<PromotionId> {
+    pub fn rewound_under(self) -> Option<FailoverId> {
         self.pending_rewind()?.under
     }
 }
@@ -212,8 +212,8 @@ impl VmEditor<'_> {
             HistoryStep::Redirect(to) => self.redirect_replication(vm, to, false),
             HistoryStep::Rehome(to) => self.redirect_replication(vm, to, true),
             HistoryStep::Adopt => self.adopt_vm(vm),
-            HistoryStep::ReturnEmpty { back, parent, from, holder } => {
-                self.demote_without_disks(vm, from, (*back, *parent), *holder)
+            HistoryStep::ReturnEmpty { back, parent, from, host } => {
+                self.demote_without_disks(vm, from, (*back, *parent), *host)
             }
             HistoryStep::MoveIn(point) => self.move_to_original_images(vm, *point),
             HistoryStep::TakenIn(id, taken) => self.finish_disk_import(vm, *id, taken),
@@ -223,22 +223,22 @@ impl VmEditor<'_> {
         }
     }
 
-    pub(crate) fn begin_test_on_host(&mut self, vm: VmId, id: PromotionId, point: PointName, node: MemberId) -> Answer {
+    pub(crate) fn begin_test_on_host(&mut self, vm: VmId, id: FailoverId, point: PointName, node: MemberId) -> Answer {
         self.vm(vm).spec().ok_or_else(|| unreplicated_error(vm))?;
         self.site.cluster.require_host(node)?;
         self.vm(vm).refuse_tested()?;
-        self.vms.tests.put(vm, TestRun { id, point, node, started_at: self.entry.wall });
+        self.vms.tests.put(vm, TestFailover { id, point, node, started_at: self.entry.wall });
         Ok(Outcome::Done)
     }
 
     pub(crate) fn begin_rewind(&mut self, vm: VmId, rewind: &Rewind) -> Answer {
         self.vm(vm).refuse_unknown()?;
         self.vm(vm).refuse_tested()?;
-        let under = match self.vms.failovers.get(&vm).map(|promotion| (promotion.id, promotion.state)) {
+        let under = match self.vms.failovers.get(&vm).map(|failover| (failover.id, failover.state)) {
             Some((id, state)) => {
-                let is_agreed = state == PromotionState::Reversing && self.vm(vm).third_destination().is_none();
+                let is_agreed = state == FailoverState::Reversing && self.vm(vm).third_destination().is_none();
                 self.cancel_failback(vm);
-                self.set_promotion(vm, PromotionState::Abandoning)?;
+                self.set_failover_state(vm, FailoverState::Abandoning)?;
                 // If `is_agreed`, the other site has agreed to store the replica under failover `id`, and may have.
                 self.vm(vm).rewound_under().or(is_agreed.then_some(id))
             }
@@ -249,7 +249,7 @@ impl VmEditor<'_> {
     }
 
     /// Converts the primary `vm` to a replica, whose host stops the VM and imports its disks. Returns the lineage.
-    fn demote_for_rewind(&mut self, vm: VmId, rewind: &Rewind) -> Result<PromotionId, Refusal> {
+    fn demote_for_rewind(&mut self, vm: VmId, rewind: &Rewind) -> Result<FailoverId, Refusal> {
         let primary = self.vm(vm).require_primary()?.clone();
         let (name, export) =
             (&primary.vm.name, format!("run `landfall point export {vm} DIR --point N` to export the disks"));
@@ -295,9 +295,9 @@ impl VmEditor<'_> {
             self.vms.rewinds.take(&vm);
         }
         let epoch = self.vms.replicas.get(&vm).map(|replica| replica.epoch).unwrap_or_default();
-        // If the promotion fails, the VM remains a replica and can be failed over normally.
-        let new = NewPromotion { id, kind: FailoverKind::Unplanned, point, order: None, loss };
-        if self.promote(vm, epoch, new).is_ok() {
+        // If the failover fails, the VM remains a replica and can be failed over normally.
+        let new = NewFailover { id, kind: FailoverKind::Unplanned, point, order: None, loss };
+        if self.fail_over(vm, epoch, new).is_ok() {
             self.vms.recovered.put(vm, id);
         }
     }
@@ -309,8 +309,8 @@ impl VmEditor<'_> {
         }
     }
 
-    /// Finishes any rewind when promotion `id` becomes a primary. Returns the primary's lineage.
-    pub(crate) fn end_rewind(&mut self, vm: VmId, id: PromotionId) -> PromotionId {
+    /// Finishes any rewind when failover `id` becomes a primary. Returns the primary's lineage.
+    pub(crate) fn end_rewind(&mut self, vm: VmId, id: FailoverId) -> FailoverId {
         let Some(under) = self.vms.rewinds.take(&vm).and_then(|pending| pending.under) else { return id };
         self.vms.recovered.put(vm, under);
         under
@@ -344,7 +344,7 @@ impl VmEditor<'_> {
 
     pub(crate) fn bar_volumes(
         &mut self,
-        (by, vm, left_by): (MemberId, VmId, PromotionId),
+        (by, vm, left_by): (MemberId, VmId, FailoverId),
         volumes: &[LaunchImage],
     ) -> Result<(), Refusal> {
         if volumes.is_empty() {

@@ -1,7 +1,7 @@
 use landfall_proto::id::{Root, SenderEpoch, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::model::{
-    Boot, Command, FailoverStep, Goal, Label, PointName, Progress, PromotionId, RunStep, RunVm, SiteChange,
+    Boot, Command, FailoverId, FailoverStep, Goal, Label, PointName, Progress, RunStep, RunVm, SiteChange,
 };
 
 use crate::state::fixture::{Bench, site_run, vm};
@@ -12,7 +12,7 @@ fn site(change: SiteChange) -> Command {
 
 fn begin(goal: Goal, token: u128, number: u128, progress: &Progress) -> Command {
     let row = RunVm { vm: vm(number).id, name: vm(number).name, boot: Boot::default(), progress: progress.clone() };
-    site(SiteChange::Begin(Box::new(site_run(goal, PromotionId(token), row))))
+    site(SiteChange::Begin(Box::new(site_run(goal, FailoverId(token), row))))
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn restore_is_cancellable_until_the_first_disk_write_and_a_half_restored_vm_cann
     assert!(bench.state.vm(id).is_locked() && !bench.state.vm(id).is_being_restored());
     bench.ok(step(sender, 2, Stopping, Released));
     assert_eq!(bench.refused(site(SiteChange::Cancel(2, None))), "released");
-    let leave = Command::Failover { vm: id, step: Box::new(FailoverStep::Depart { id: PromotionId(7) }) };
+    let leave = Command::Failover { vm: id, step: Box::new(FailoverStep::Depart { id: FailoverId(7) }) };
     for command in [leave, Command::Disable(id), begin(Goal::Move, 3, 1, &first), begin(Goal::Restore, 4, 1, &first)] {
         assert_eq!(bench.refused(command), "site_run");
     }
@@ -55,9 +55,9 @@ fn restore_is_cancellable_until_the_first_disk_write_and_a_half_restored_vm_cann
 
 #[test]
 fn user_labelled_and_undo_recovery_points_have_separate_limits_and_are_never_evicted() {
-    let ((mut bench, [holder, ..]), id) = (Bench::ready(), vm(1).id);
+    let ((mut bench, [host, ..]), id) = (Bench::ready(), vm(1).id);
     bench.state.cluster.level = Level(5);
-    bench.acknowledged(1, holder, &[]);
+    bench.acknowledged(1, host, &[]);
     let (now, point) =
         (bench.replica(1).created_at, |sequence| PointName { sequence, root: Root([sequence as u8; 32]) });
     let label = |sequence, days: u64, undoes| {

@@ -2,12 +2,12 @@
 //!
 //! A reversal takes three commits. The recovery site, where the VM runs, records its intent. The primary site converts
 //! its record to a replica ([`FailoverStep::Return`]), but only once it has no right to run the VM. Finally the
-//! recovery site becomes the primary. Each step is idempotent and names the promotion, so late messages from an earlier
+//! recovery site becomes the primary. Each step is idempotent and names the failover, so late messages from an earlier
 //! failover have no effect.
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
 use landfall_proto::model::{
-    Answer, FailoverStep, Goal, Outcome, Primary, Promotion, PromotionId, PromotionState, Return, Side,
+    Answer, Failover, FailoverId, FailoverState, FailoverStep, Goal, Outcome, Primary, Return, Side,
 };
 use landfall_proto::{Class, Code, Refusal, feature};
 
@@ -30,18 +30,18 @@ pub fn keep_what_runs_at(from: &Fqdn) -> String {
     )
 }
 
-/// Returns the reason `promotion` cannot be reversed yet, if any.
-pub fn not_final(promotion: &Promotion) -> Option<Refusal> {
-    match promotion.state {
-        PromotionState::Reversing | PromotionState::Completed => None,
+/// Returns the reason `failover` cannot be reversed yet, if any.
+pub fn not_final(failover: &Failover) -> Option<Refusal> {
+    match failover.state {
+        FailoverState::Reversing | FailoverState::Completed => None,
         // After a planned failover, no other site has a claim to the VM.
-        PromotionState::Running if promotion.order.is_some() => None,
-        PromotionState::Running => Some(vm_error(
+        FailoverState::Running if failover.order.is_some() => None,
+        FailoverState::Running => Some(vm_error(
             codes::NOT_COMPLETED,
             "the failover is not completed, so a different recovery point could still be chosen",
             "run `landfall failover complete VM` first",
         )),
-        PromotionState::Withdrawing | PromotionState::Abandoning => Some(vm_error(
+        FailoverState::Withdrawing | FailoverState::Abandoning => Some(vm_error(
             codes::WITHDRAWN,
             "the failover is being cancelled",
             "wait until replication resumes in the original direction",
@@ -73,7 +73,7 @@ impl VmRecord<'_> {
             && self.runs.run_of(self.id).is_some_and(|(run, _)| run.goal == Goal::Failback)
     }
 
-    fn is_reversed(self, id: PromotionId) -> bool {
+    fn is_reversed(self, id: FailoverId) -> bool {
         self.primary().is_some() && self.lineage() == Some(id)
     }
 
@@ -84,19 +84,19 @@ impl VmRecord<'_> {
 
     /// Returns true if failover `id` of a local replica has ended. Peers learn only of committed failovers, so
     /// a missing one was cancelled, provided that this state is at least as new as the peer's request.
-    pub fn is_failover_over(self, id: PromotionId) -> bool {
-        self.replica().is_some() && self.failover().is_none_or(|promotion| promotion.id != id)
+    pub fn is_failover_over(self, id: FailoverId) -> bool {
+        self.replica().is_some() && self.failover().is_none_or(|failover| failover.id != id)
     }
 
     /// Returns every reason why this site cannot become the replica site of the VM, which `from` runs as failover `id`.
     /// `parent` is the earlier failover from which that version descends, if any.
-    pub fn return_blockers(self, id: PromotionId, parent: Option<PromotionId>, from: &Fqdn) -> Vec<Refusal> {
+    pub fn return_blockers(self, id: FailoverId, parent: Option<FailoverId>, from: &Fqdn) -> Vec<Refusal> {
         let vm = self.id;
         let mut blockers: Vec<Refusal> = self.site.permit(from).err().into_iter().collect();
         // These errors are shown at the other site, so they name this site.
         let here = self.site.name();
-        if let Some(promotion) = self.failover() {
-            blockers.push(self.double_failover_error(promotion));
+        if let Some(failover) = self.failover() {
+            blockers.push(self.double_failover_error(failover));
             return blockers;
         }
         let Some(primary) = self.primary() else {
@@ -137,11 +137,11 @@ impl VmRecord<'_> {
     }
 
     /// Returns the error for a VM that this site has rewound while the other site has also failed it over.
-    fn double_failover_error(self, promotion: &Promotion) -> Refusal {
+    fn double_failover_error(self, failover: &Failover) -> Refusal {
         let vm = self.id;
         let here = self.site.name();
-        let command = match promotion.state {
-            PromotionState::Running => format!("landfall failover complete {vm}"),
+        let command = match failover.state {
+            FailoverState::Running => format!("landfall failover complete {vm}"),
             _ => format!("landfall failover reverse {vm} --wait"),
         };
         let remedy =
@@ -154,7 +154,7 @@ impl VmRecord<'_> {
     }
 
     /// Fails unless this site has given up the right to run the VM in favour of failover `id`.
-    fn check_right_given_up(self, id: PromotionId, name: &str, from: &Fqdn) -> Result<(), Refusal> {
+    fn check_right_given_up(self, id: FailoverId, name: &str, from: &Fqdn) -> Result<(), Refusal> {
         let vm = self.id;
         if let Some(departure) = self.departure() {
             if departure.id == id && departure.state.released().is_some() {
@@ -183,7 +183,7 @@ impl VmRecord<'_> {
     }
 
     /// Like [`Self::return_blockers`], for a VM whose old copy is on no host and so need not be stopped.
-    pub fn empty_return_blockers(self, id: PromotionId, parent: Option<PromotionId>, from: &Fqdn) -> Vec<Refusal> {
+    pub fn empty_return_blockers(self, id: FailoverId, parent: Option<FailoverId>, from: &Fqdn) -> Vec<Refusal> {
         let mut blockers = self.return_blockers(id, parent, from);
         if blockers.iter().any(|blocker| blocker.code == codes::NO_DISKS) {
             blockers.retain(|blocker| blocker.code != codes::NO_DISKS && Code::of(blocker) != Some(Code::NotYielded));
@@ -214,25 +214,25 @@ impl VmEditor<'_> {
     }
 
     /// Begins reversing the replication of `vm`. Applied at the recovery site.
-    pub(crate) fn begin_reversal(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(crate) fn begin_reversal(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if self.vm(vm).is_reversed(id) {
             return Ok(Outcome::Done);
         }
-        let promotion = self.vm(vm).require_promotion(id)?;
-        let is_failback = promotion.state == PromotionState::Running && self.vm(vm).keeps_earlier_points();
-        if let Some(blocker) = not_final(promotion).filter(|_| !is_failback) {
+        let failover = self.vm(vm).require_failover(id)?;
+        let is_failback = failover.state == FailoverState::Running && self.vm(vm).keeps_earlier_points();
+        if let Some(blocker) = not_final(failover).filter(|_| !is_failback) {
             return Err(blocker);
         }
         self.resume_failed_over(vm);
-        self.set_promotion(vm, PromotionState::Reversing)
+        self.set_failover_state(vm, FailoverState::Reversing)
     }
 
     /// Makes `vm` a primary at the recovery site, once the other site has created its replica.
-    pub(crate) fn finish_reversal(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(crate) fn finish_reversal(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if self.vm(vm).is_reversed(id) {
             return Ok(Outcome::Done);
         }
-        if self.vm(vm).require_promotion(id)?.state != PromotionState::Reversing {
+        if self.vm(vm).require_failover(id)?.state != FailoverState::Reversing {
             let message = format!("the replication of VM {vm} is not being reversed");
             return Err(vm_error(codes::NOT_REVERSING, message, "see `landfall failover status VM`"));
         }
@@ -264,7 +264,7 @@ impl VmEditor<'_> {
         self.vms.replicas.take(&vm);
         self.remove_failed_over(vm);
         self.forget_lineage(vm);
-        self.deactivate_chain(vm);
+        self.deactivate_cascade(vm);
         self.vms.primaries.put(vm, primary);
         self.vms.consents.take(&vm);
         self.record_return(vm);
@@ -276,11 +276,11 @@ impl VmEditor<'_> {
 
     /// Ends the replication and keeps the failed-over `vm` at this site. The lineage remains, so that the other site
     /// cannot place a replica of the VM here if it returns.
-    pub(crate) fn detach_vm(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(crate) fn detach_vm(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if self.vm(vm).is_detached() && self.vm(vm).lineage() == Some(id) {
             return Ok(Outcome::Done);
         }
-        if self.vm(vm).require_promotion(id)?.state != PromotionState::Completed {
+        if self.vm(vm).require_failover(id)?.state != FailoverState::Completed {
             let message = format!("the failover of VM {vm} has not been made final");
             return Err(vm_error(codes::NOT_COMPLETED, message, "run `landfall failover complete VM` first"));
         }
@@ -296,19 +296,13 @@ impl VmEditor<'_> {
         self.remove_failed_over(vm);
         self.forget_lineage(vm);
         self.vms.lineages.put(vm, id);
-        self.leave_chain(vm);
+        self.leave_cascade(vm);
         self.clean_up_unreplicated(vm);
         Ok(Outcome::Done)
     }
 
     /// Converts the primary `vm` into a replica on the host that has its disks.
-    pub(crate) fn begin_demotion(
-        &mut self,
-        vm: VmId,
-        from: &Fqdn,
-        back: Return,
-        parent: Option<PromotionId>,
-    ) -> Answer {
+    pub(crate) fn begin_demotion(&mut self, vm: VmId, from: &Fqdn, back: Return, parent: Option<FailoverId>) -> Answer {
         // A retry after a lost response.
         if let Some(replica) = self.vms.replicas.get(&vm)
             && replica.primary == *from
@@ -329,10 +323,10 @@ impl VmEditor<'_> {
             let message = "the failback is still writing changes to the VM's disks";
             return Err(Refusal::new(Class::Unreachable, codes::SITE_RUN, message));
         }
-        let holder = self.vm(vm).require_primary()?.sender.ok_or_else(|| Refusal::not_found("node", "sender"))?;
+        let host = self.vm(vm).require_primary()?.sender.ok_or_else(|| Refusal::not_found("node", "sender"))?;
         let branch = !self.vms.departures.contains(&vm);
         let is_torn = self.site.level >= introduced::TORN_IMPORTS && self.vms.half_restored.contains(&vm);
-        self.convert_to_replica(vm, from, back.id, holder)?;
+        self.convert_to_replica(vm, from, back.id, host)?;
         if is_torn {
             // `finish_demotion` must still know that the disks are no state of the VM.
             self.vms.half_restored.put(vm, ());
@@ -341,13 +335,13 @@ impl VmEditor<'_> {
         Ok(Outcome::Epoch(Epoch(self.entry.position)))
     }
 
-    /// Converts the primary `vm`, whose disks are gone, into an empty replica on the host `holder`.
+    /// Converts the primary `vm`, whose disks are gone, into an empty replica on `host`.
     pub(crate) fn demote_without_disks(
         &mut self,
         vm: VmId,
         from: &Fqdn,
-        (back, parent): (Return, Option<PromotionId>),
-        holder: MemberId,
+        (back, parent): (Return, Option<FailoverId>),
+        host: MemberId,
     ) -> Answer {
         if self.vm(vm).require_primary()?.sender.is_some() {
             let message = format!("VM {vm} has reappeared on a host of its original site");
@@ -355,11 +349,11 @@ impl VmEditor<'_> {
             return Err(vm_error(codes::STALE_EPOCH, message, remedy));
         }
         self.vm(vm).empty_return_blockers(back.id, parent, from).into_iter().next().map_or(Ok(()), Err)?;
-        self.site.cluster.require_undrained_host(holder)?;
-        self.convert_to_replica(vm, from, back.id, holder).map(|()| Outcome::Epoch(Epoch(self.entry.position)))
+        self.site.cluster.require_undrained_host(host)?;
+        self.convert_to_replica(vm, from, back.id, host).map(|()| Outcome::Epoch(Epoch(self.entry.position)))
     }
 
-    fn convert_to_replica(&mut self, vm: VmId, from: &Fqdn, id: PromotionId, holder: MemberId) -> Result<(), Refusal> {
+    fn convert_to_replica(&mut self, vm: VmId, from: &Fqdn, id: FailoverId, host: MemberId) -> Result<(), Refusal> {
         let permit = self.vm(vm).permit_for(from)?;
         let primary = self.vm(vm).require_primary()?.clone();
         self.save_send_options(&primary);
@@ -374,15 +368,15 @@ impl VmEditor<'_> {
         self.vms.half_restored.take(&vm);
         self.vms.inbound.take(&vm);
         self.record_leaving(vm, id);
-        self.deactivate_chain(vm);
+        self.deactivate_cascade(vm);
         self.forget_lineage(vm);
-        self.vms.replicas.put(vm, new_replica(self.entry, primary.vm, from.clone(), permit, schedule, holder));
+        self.vms.replicas.put(vm, new_replica(self.entry, primary.vm, from.clone(), permit, schedule, host));
         self.vms.lineages.put(vm, id);
         Ok(())
     }
 
     /// Records that the replica host has converted the VM's old disks into a recovery point.
-    pub(crate) fn finish_demotion(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(crate) fn finish_demotion(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if self.vms.returns.get(&vm).is_none_or(|back| back.id != id) {
             return Ok(Outcome::Done);
         }
@@ -393,7 +387,7 @@ impl VmEditor<'_> {
         let is_startable = !is_torn || self.vm(vm).rewinds_to().is_some();
         if let Some(replica) = self.vms.replicas.edit(&vm) {
             replica.acknowledged |= is_startable;
-            replica.in_sync.insert(replica.holder);
+            replica.in_sync.insert(replica.host);
         }
         self.resume_rewind(vm);
         Ok(Outcome::Done)

@@ -1,7 +1,7 @@
 //! Reverse replication and split-brain resolution: the preconditions at each site.
 
 use landfall_proto::id::{Root, UnixMillis, VmId};
-use landfall_proto::model::{Command, FailoverStep, Loss, PointName, PromotionId, Return, Rival, Side};
+use landfall_proto::model::{Command, FailoverId, FailoverStep, Loss, PointName, Return, Rival, Side};
 
 use crate::state::fixture::{Bench, R1, cap, vm};
 use crate::state::{State, introduced};
@@ -9,8 +9,8 @@ use crate::state::{State, introduced};
 pub(crate) const VM: u128 = 7;
 pub(crate) const POINT: PointName = PointName { sequence: 3, root: Root([9; 32]) };
 
-pub(crate) fn id(number: u128) -> PromotionId {
-    PromotionId(number)
+pub(crate) fn id(number: u128) -> FailoverId {
+    FailoverId(number)
 }
 
 pub(crate) fn vm_id() -> VmId {
@@ -25,11 +25,11 @@ fn back(number: u128, branch: bool) -> Return {
     Return { id: id(number), point: POINT, branch }
 }
 
-pub(crate) fn returns(number: u128, parent: Option<PromotionId>, branch: bool) -> Command {
+pub(crate) fn returns(number: u128, parent: Option<FailoverId>, branch: bool) -> Command {
     step(FailoverStep::Return { back: back(number, branch), parent, from: cap('p') })
 }
 
-pub(crate) fn rival(number: u128, parent: Option<PromotionId>) -> Command {
+pub(crate) fn rival(number: u128, parent: Option<FailoverId>) -> Command {
     let since = UnixMillis(1);
     let rival = Rival { id: id(number), parent, from: cap('p'), point: POINT, since, keep: None, yielded: false };
     step(FailoverStep::Branch(Box::new(rival)))
@@ -53,7 +53,7 @@ fn reverse_replication_requires_completed_failover_and_cannot_be_cancelled() {
     let mut r = replica();
     assert_eq!(r.refused(step(FailoverStep::Reverse { id: id(1) })), "no_failover");
     let epoch = r.replica(VM).epoch;
-    r.ok(step(FailoverStep::Promote {
+    r.ok(step(FailoverStep::Unplanned {
         epoch,
         id: id(1),
         point: POINT,
@@ -99,7 +99,7 @@ fn former_primary_accepts_reverse_replication_only_after_giving_up_the_right_to_
     p.ok(returns(1, None, false));
     p.ok(returns(1, None, false));
     let kept = p.replica(VM).clone();
-    assert_eq!((kept.holder, kept.acknowledged, p.state.vm(vm_id()).may_run()), (R1, false, false));
+    assert_eq!((kept.host, kept.acknowledged, p.state.vm(vm_id()).may_run()), (R1, false, false));
     // The replica cannot be seeded or moved until the old disks on this host have become a recovery point.
     let other = p.state.cluster.members.keys().find(|member| **member != R1).copied().unwrap();
     assert_eq!(p.refused(Command::Seed { vm: vm_id(), epoch: kept.epoch, to: other }), "returning");
@@ -128,7 +128,7 @@ fn half_restored_disks_reused_as_a_replica_are_not_startable_until_the_next_reco
 #[test]
 fn repeated_replica_creation_takes_the_id_of_the_last_failover_from_the_primary_site() {
     let mut r = replica();
-    let placed = |r: &Bench, lineage: Option<PromotionId>| {
+    let placed = |r: &Bench, lineage: Option<FailoverId>| {
         let mut command = r.place_command(VM, 'p', R1);
         if let Command::Place { lineage: told, .. } = &mut command {
             *told = lineage;
@@ -143,7 +143,7 @@ fn repeated_replica_creation_takes_the_id_of_the_last_failover_from_the_primary_
     r.ok(placed(&r, Some(id(5))));
     let epoch = r.replica(VM).epoch;
     r.ok(Command::Acknowledged { vm: vm_id(), epoch });
-    r.ok(step(FailoverStep::Promote {
+    r.ok(step(FailoverStep::Unplanned {
         epoch,
         id: id(6),
         point: POINT,
@@ -157,7 +157,7 @@ fn repeated_replica_creation_takes_the_id_of_the_last_failover_from_the_primary_
 fn failed_over_vm_can_leave_replication_only_after_completion_and_then_rejects_a_new_replica() {
     let mut r = replica();
     let epoch = r.replica(VM).epoch;
-    r.ok(step(FailoverStep::Promote {
+    r.ok(step(FailoverStep::Unplanned {
         epoch,
         id: id(1),
         point: POINT,

@@ -31,9 +31,9 @@ fn replica() -> Bench {
     bench
 }
 
-fn promote(bench: &Bench, number: u128) -> FailoverStep {
+fn fail_over(bench: &Bench, number: u128) -> FailoverStep {
     let epoch = bench.replica(VM).epoch;
-    FailoverStep::Promote { epoch, id: id(number), point: POINT, loss: Loss::default(), if_died: Default::default() }
+    FailoverStep::Unplanned { epoch, id: id(number), point: POINT, loss: Loss::default(), if_died: Default::default() }
 }
 
 fn begin(goal: Goal, token: u128, options: RunOptions) -> Command {
@@ -58,7 +58,7 @@ fn failed_over_by_site_run(options: RunOptions) -> Bench {
     let mut bench = replica();
     bench.ok(begin(Goal::Failover, 100, options));
     let progress = Box::new(Progress { step: RunStep::Starting, ..Progress::default() });
-    let step = Some(Box::new(promote(&bench, 1)));
+    let step = Some(Box::new(fail_over(&bench, 1)));
     bench.ok(site(SiteChange::Advance { run: 1, vm: vm_id(), from: RunStep::Waiting, progress, step }));
     bench.ok(site(SiteChange::End(1)));
     bench
@@ -81,7 +81,7 @@ fn rewind(number: u128) -> Command {
 /// Returns one site for each way to start failover 1 with a suspect home site.
 fn recovered() -> Vec<Bench> {
     let mut single = replica();
-    single.ok(history(HistoryStep::Recover(Box::new(promote(&single, 1)))));
+    single.ok(history(HistoryStep::Recover(Box::new(fail_over(&single, 1)))));
     let before = RunOptions { before: Some(UnixMillis(1)), ..RunOptions::default() };
     let mut forgotten = failed_over_by_site_run(before);
     for number in 2..=limits::SITE_RUNS as u64 + 1 {
@@ -111,7 +111,7 @@ fn possibly_compromised_site_cannot_stop_or_take_over_recovered_vm() {
         recovering
             .vms
             .unknown_rights
-            .put(vm_id(), UnknownRight { since: UnixMillis(1), lost_run: false, decided: None });
+            .put(vm_id(), UnknownRight { since: UnixMillis(1), lost_instance: false, decided: None });
         let right = Right::Taken { id: id(2), order: recovering.applied, point: POINT };
         assert!(recovering.vm(vm_id()).check_obeyed(&FailoverStep::Learn { right }).is_err());
 
@@ -162,7 +162,7 @@ fn primary_vm_reverted_to_older_recovery_point_may_still_run_and_keeps_failover_
     // That point was bad, too.
     bench.ok(rewind(3));
     bench.ok(step(FailoverStep::Withdrawn { id: id(2) }));
-    assert_eq!(bench.state.vm(vm_id()).failover().map(|promotion| promotion.id), Some(id(3)));
+    assert_eq!(bench.state.vm(vm_id()).failover().map(|failover| failover.id), Some(id(3)));
     assert!(bench.state.vm(vm_id()).may_run());
     reverse(&mut bench, 3);
     assert_eq!((bench.state.vm(vm_id()).lineage(), bench.state.vm(vm_id()).is_recovered()), (Some(id(1)), true));
@@ -203,7 +203,7 @@ fn site_failover_reverts_vm_to_older_recovery_point_only_once_and_not_after_canc
     bench.ok(go_back(3, 2));
     assert_eq!(bench.refused(go_back(3, 3)), "run_moved_on");
     bench.ok(step(FailoverStep::Returned { id: id(2) }));
-    assert_eq!(bench.state.vm(vm_id()).failover().map(|promotion| promotion.id), Some(id(2)));
+    assert_eq!(bench.state.vm(vm_id()).failover().map(|failover| failover.id), Some(id(2)));
     assert_eq!(bench.state.runs.run_of(vm_id()).unwrap().1.progress.failover, Some(id(2)));
 }
 
@@ -211,8 +211,8 @@ fn site_failover_reverts_vm_to_older_recovery_point_only_once_and_not_after_canc
 fn recovery_point_arrival_time_is_recorded_once_and_only_by_replica_host() {
     let mut bench = replica();
     let (epoch, other) = (bench.replica(VM).epoch, PointName { root: Root([1; 32]), ..POINT });
-    let dated = |holder, point, at, drop| {
-        site(SiteChange::Dated(holder, vec![Dating { vm: vm_id(), epoch, add: vec![(point, UnixMillis(at))], drop }]))
+    let dated = |host, point, at, drop| {
+        site(SiteChange::Dated(host, vec![Dating { vm: vm_id(), epoch, add: vec![(point, UnixMillis(at))], drop }]))
     };
     bench.ok(dated(MemberId::from_number(77), POINT, 1, vec![]));
     assert_eq!(bench.state.vm(vm_id()).dates(), None);

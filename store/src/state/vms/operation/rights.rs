@@ -5,31 +5,19 @@
 //! caller's earlier incarnations. A delayed message therefore cannot invalidate the answer, and queries can be
 //! repeated.
 
-use std::collections::BTreeSet;
-
-use landfall_proto::id::{Epoch, Fqdn, MemberId, Position, UnixMillis, VmId};
+use landfall_proto::id::{Epoch, Fqdn, Position, VmId};
 use landfall_proto::model::{
-    Answer, Departure, DepartureState, FailoverKind, FailoverStep, Loss, Outcome, PointName, Promotion, PromotionId,
-    PromotionState, Right, Rival, Side, UnknownRight,
+    Answer, Departure, DepartureState, Failover, FailoverId, FailoverKind, FailoverState, FailoverStep, Loss, Outcome,
+    PointName, Right, Rival, Side, UnknownRight,
 };
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 use crate::state::vms::errors::vm_error;
-use crate::state::vms::operation::failover::NewPromotion;
+use crate::state::vms::operation::failover::NewFailover;
 use crate::state::vms::record::{VmEditor, VmRecord};
-use crate::state::vms::values::RunEnd;
-
-/// The node from which the cluster is recovered.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Survivor {
-    /// The node's member ID.
-    pub member: MemberId,
-    /// The VMs for which the node has a complete recovery point.
-    pub points: BTreeSet<VmId>,
-    /// The node's current time.
-    pub at: UnixMillis,
-}
+use crate::state::vms::values::InstanceEnd;
+use crate::state::vms::values::Survivor;
 
 /// The conclusion drawn from the other cluster's answer about the right to run a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +25,7 @@ enum Resolution {
     /// This cluster may run the VM.
     Ours,
     /// The other cluster has taken over the VM in the given planned failover.
-    Gone(PromotionId, Position, PointName),
+    Gone(FailoverId, Position, PointName),
     /// The other cluster may run the VM.
     Theirs,
     /// The planned failover to this cluster remains valid.
@@ -97,7 +85,7 @@ impl VmRecord<'_> {
         if self.replica().is_some_and(|replica| replica.primary == *from) {
             return match self.failover() {
                 None => Right::NotTaken,
-                Some(&Promotion { id, parent, point, order, .. }) => match order {
+                Some(&Failover { id, parent, point, order, .. }) => match order {
                     Some(order) => Right::Taken { id, order, point },
                     None => Right::Branch { id, parent, point },
                 },
@@ -129,17 +117,17 @@ impl VmRecord<'_> {
                 _ => None,
             };
         }
-        let promotion = self.failover();
-        match (promotion.map(|promotion| (promotion.id, promotion.order.is_some())), right) {
+        let failover = self.failover();
+        match (failover.map(|failover| (failover.id, failover.order.is_some())), right) {
             (None, Right::Kept { .. }) => Some(Resolution::Theirs),
             // Local points contain the writes from the lost host, so an operator must choose a version.
-            (Some(_), Right::Kept { .. }) if unknown.lost_run && self.first_own_point().is_some() => None,
-            (Some(_), Right::Kept { .. }) if unknown.lost_run => Some(Resolution::Over),
+            (Some(_), Right::Kept { .. }) if unknown.lost_instance && self.first_own_point().is_some() => None,
+            (Some(_), Right::Kept { .. }) if unknown.lost_instance => Some(Resolution::Over),
             (Some((_, true)), Right::Kept { .. }) => Some(Resolution::Contested),
-            (Some((local_id, true)), Right::Released { id, .. }) if local_id == *id && !unknown.lost_run => {
+            (Some((local_id, true)), Right::Released { id, .. }) if local_id == *id && !unknown.lost_instance => {
                 Some(Resolution::Stands)
             }
-            (Some((_, true)), Right::NotTaken) if !unknown.lost_run => Some(Resolution::Reversed),
+            (Some((_, true)), Right::NotTaken) if !unknown.lost_instance => Some(Resolution::Reversed),
             _ => None,
         }
     }
@@ -154,23 +142,23 @@ impl VmEditor<'_> {
     /// Marks the right to run each VM as unknown. An unplanned failover never had that right, so it is marked only if
     /// its host was removed and may still be running the VM.
     fn mark_rights_unknown(&mut self, survivor: &Survivor) {
-        let unknown_right = |lost_run| UnknownRight { since: survivor.at, lost_run, decided: None };
+        let unknown_right = |lost_instance| UnknownRight { since: survivor.at, lost_instance, decided: None };
         self.vms.primaries.keys().for_each(|vm| self.vms.unknown_rights.put(*vm, unknown_right(false)));
         let replicas: Vec<VmId> = self.vms.replicas.keys().copied().collect();
         for vm in replicas {
-            let Some(promotion) = self.vms.failovers.edit(&vm) else {
+            let Some(failover) = self.vms.failovers.edit(&vm) else {
                 self.vms.unknown_rights.put(vm, unknown_right(false));
                 continue;
             };
-            let is_host_lost = promotion.holder != survivor.member;
-            promotion.holder = survivor.member;
+            let is_host_lost = failover.host != survivor.member;
+            failover.host = survivor.member;
             // The ID only has to differ from those of the VM's earlier runs.
-            let next_run = PromotionId(promotion.id.0.wrapping_add(self.site.cluster.incarnation.into()));
-            if is_host_lost || promotion.order.is_some() {
+            let next_instance = FailoverId(failover.id.0.wrapping_add(self.site.cluster.incarnation.into()));
+            if is_host_lost || failover.order.is_some() {
                 self.vms.unknown_rights.put(vm, unknown_right(is_host_lost));
             }
             if is_host_lost && self.vm(vm).first_own_point().is_some() {
-                self.begin_next_run(vm, next_run, None);
+                self.begin_next_instance(vm, next_instance, None);
             }
         }
     }
@@ -183,10 +171,10 @@ impl VmEditor<'_> {
         }
         self.raise_handover_floor(vm, before)?;
         if contested
-            && let Some(promotion) = self.vms.failovers.edit(&vm)
-            && !promotion.state.is_over()
+            && let Some(failover) = self.vms.failovers.edit(&vm)
+            && !failover.state.is_over()
         {
-            promotion.order = None;
+            failover.order = None;
         }
         Ok(Outcome::Right(self.vm(vm).right_for(from)))
     }
@@ -221,8 +209,8 @@ impl VmEditor<'_> {
             }
             Resolution::Theirs | Resolution::Stands => {}
             Resolution::Contested => self.revoke_right(vm, None),
-            Resolution::Over => self.revoke_right(vm, Some(PromotionState::Abandoning)),
-            Resolution::Reversed => drop(self.set_promotion(vm, PromotionState::Reversing)),
+            Resolution::Over => self.revoke_right(vm, Some(FailoverState::Abandoning)),
+            Resolution::Reversed => drop(self.set_failover_state(vm, FailoverState::Reversing)),
         }
         Ok(Outcome::Done)
     }
@@ -237,10 +225,10 @@ impl VmEditor<'_> {
     }
 
     /// Revokes the local failover's right to run `vm`, and optionally sets its state.
-    fn revoke_right(&mut self, vm: VmId, state: Option<PromotionState>) {
-        if let Some(promotion) = self.vms.failovers.edit(&vm) {
-            promotion.order = None;
-            promotion.state = state.unwrap_or(promotion.state);
+    fn revoke_right(&mut self, vm: VmId, state: Option<FailoverState>) {
+        if let Some(failover) = self.vms.failovers.edit(&vm) {
+            failover.order = None;
+            failover.state = state.unwrap_or(failover.state);
         }
     }
 
@@ -278,13 +266,13 @@ impl VmEditor<'_> {
                      `landfall failover unplanned VM` to start the VM here",
                 ));
             }
-            (Side::There, true, _) => self.revoke_right(vm, Some(PromotionState::Abandoning)),
+            (Side::There, true, _) => self.revoke_right(vm, Some(FailoverState::Abandoning)),
             (Side::There, false, Right::Released { order, .. } | Right::Kept { at: order }) => {
                 self.raise_handover_floor(vm, order)?;
             }
             (Side::There, false, _) => {}
         }
-        self.mark_undecided_runs_lost(vm);
+        self.mark_undecided_lost(vm);
         self.vms.unknown_rights.take(&vm);
         Ok(Outcome::Done)
     }
@@ -293,7 +281,7 @@ impl VmEditor<'_> {
     fn take_released_vm(
         &mut self,
         vm: VmId,
-        id: PromotionId,
+        id: FailoverId,
         order: Position,
         begin: Option<(Epoch, PointName)>,
     ) -> Answer {
@@ -306,7 +294,7 @@ impl VmEditor<'_> {
         };
         self.vm(vm).check_handover_record_limit(&from)?;
         let loss = Loss::default();
-        self.promote(vm, epoch, NewPromotion { id, kind: FailoverKind::Planned, point, order: Some(order), loss })?;
+        self.fail_over(vm, epoch, NewFailover { id, kind: FailoverKind::Planned, point, order: Some(order), loss })?;
         self.raise_handover_floor(vm, order)?;
         self.vms.unknown_rights.take(&vm);
         Ok(Outcome::Done)
@@ -323,9 +311,9 @@ impl VmEditor<'_> {
 
     /// Records the failed-over VMs that hosts other than `survivor` may still be running.
     pub(crate) fn leave_instances_behind(&mut self, survivor: &Survivor) {
-        let left_behind = self.vms.failovers.iter().filter(|(_, failover)| failover.holder != survivor.member);
+        let left_behind = self.vms.failovers.iter().filter(|(_, failover)| failover.host != survivor.member);
         for vm in left_behind.map(|(vm, _)| *vm).collect::<Vec<_>>() {
-            self.end_run_on_host(vm, RunEnd::Undecided, survivor.at);
+            self.end_instance(vm, InstanceEnd::Undecided, survivor.at);
         }
     }
 

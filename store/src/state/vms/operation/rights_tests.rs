@@ -3,7 +3,7 @@
 
 use landfall_proto::id::{Fqdn, MemberId, Position, Root, VmId};
 use landfall_proto::model::{
-    Command, DepartureState, FailoverStep, HandOff, Loss, Outcome, PointName, PromotionId, PromotionState, Right, Side,
+    Command, DepartureState, FailoverId, FailoverState, FailoverStep, HandOff, Loss, Outcome, PointName, Right, Side,
     TicketKind,
 };
 use proptest::prelude::*;
@@ -14,8 +14,8 @@ use crate::state::fixture::{Bench, R1, cap, vm};
 const VM: u128 = 7;
 const POINT: PointName = PointName { sequence: 3, root: Root([9; 32]) };
 
-fn id(number: u128) -> PromotionId {
-    PromotionId(number)
+fn id(number: u128) -> FailoverId {
+    FailoverId(number)
 }
 
 fn vm_id() -> VmId {
@@ -47,9 +47,9 @@ fn incarnation_start(bench: &Bench) -> Position {
     Position::new(bench.state.cluster.incarnation, 0)
 }
 
-fn promotion(bench: &Bench) -> Option<(PromotionId, bool, PromotionState)> {
-    let promotion = bench.state.vm(vm_id()).failover()?;
-    Some((promotion.id, promotion.order.is_some(), promotion.state))
+fn failover(bench: &Bench) -> Option<(FailoverId, bool, FailoverState)> {
+    let failover = bench.state.vm(vm_id()).failover()?;
+    Some((failover.id, failover.order.is_some(), failover.state))
 }
 
 /// A replica at r2, with a copy at r3.
@@ -101,7 +101,7 @@ fn recovery_from_quorum_loss_keeps_one_member_and_advances_all_terms_and_fencing
     assert!(state.term() > before.term());
     for (number, has) in [(VM, true), (8, false), (9, false)] {
         let replica = bench.replica(number);
-        assert_eq!((replica.holder, replica.acknowledged, replica.in_sync.contains(&r2)), (r2, has, has), "{number}");
+        assert_eq!((replica.host, replica.acknowledged, replica.in_sync.contains(&r2)), (r2, has, has), "{number}");
         assert!(replica.epoch > own.epoch && replica.epoch.0.incarnation() == 1);
     }
     let sender = |number| state.vm(vm(number).id).primary().unwrap();
@@ -134,7 +134,7 @@ fn site_recovered_from_quorum_loss_rejects_failover_until_it_knows_which_site_ma
     let order = Position::new(0, 50);
     let (from, point) = (cap('p'), POINT);
     for refused in [
-        FailoverStep::Promote { epoch, id: id(1), point, loss: Loss::default(), if_died: Default::default() },
+        FailoverStep::Unplanned { epoch, id: id(1), point, loss: Loss::default(), if_died: Default::default() },
         FailoverStep::Start { id: id(1) },
         FailoverStep::Take { epoch, id: id(1), order, from: from.clone(), point },
         FailoverStep::Decline { id: id(1), order, from },
@@ -219,7 +219,7 @@ fn operator_resolves_a_planned_failover_left_undecided_by_recovery_from_quorum_l
     };
     let mut r = recovered();
     r.ok(decide(Side::Here, released, &r));
-    assert_eq!(promotion(&r), Some((id(1), true, PromotionState::Running)));
+    assert_eq!(failover(&r), Some((id(1), true, FailoverState::Running)));
     assert!(r.state.vm(vm_id()).may_run());
     assert_eq!(r.refused(decide(Side::There, released, &r)), "right_known");
 
@@ -241,7 +241,7 @@ fn vm_on_lost_host_starts_elsewhere_only_after_operator_decision() {
         take(&mut r, 1, 50);
         let state = r.state.clone();
         r.recover(state, r3, &[vm_id()]);
-        assert_eq!(r.state.vm(vm_id()).failover().unwrap().holder, r3);
+        assert_eq!(r.state.vm(vm_id()).failover().unwrap().host, r3);
         r
     };
     let gone = Right::Released { id: id(1), order: Position::new(0, 50), point: POINT };
@@ -252,7 +252,7 @@ fn vm_on_lost_host_starts_elsewhere_only_after_operator_decision() {
 
     let mut r = lost();
     r.ok(decide(Side::There, gone, &r));
-    assert_eq!(promotion(&r), Some((id(1), false, PromotionState::Abandoning)));
+    assert_eq!(failover(&r), Some((id(1), false, FailoverState::Abandoning)));
     r.ok(step(FailoverStep::Withdrawn { id: id(1) }));
     assert_eq!(r.state.vm(vm_id()).hand_off(&cap('p'), id(1), Position::new(0, 50)), HandOff::Declined);
 }
@@ -284,10 +284,10 @@ fn operator_choice_of_where_a_vm_runs_becomes_a_split_brain_if_the_other_site_co
 struct Sites {
     p: Bench,
     r: Bench,
-    holder: MemberId,
+    host: MemberId,
     past: [Vec<State>; 2],
-    requests: Vec<(PromotionId, Position, PointName, DepartureState)>,
-    answers: Vec<(PromotionId, HandOff)>,
+    requests: Vec<(FailoverId, Position, PointName, DepartureState)>,
+    answers: Vec<(FailoverId, HandOff)>,
     /// Answers about rights, to P and to R.
     rights: [Vec<Right>; 2],
     departures: u128,
@@ -295,9 +295,9 @@ struct Sites {
 
 impl Sites {
     fn new() -> Self {
-        let (r, [_, holder, _]) = replica_side();
+        let (r, [_, host, _]) = replica_side();
         let (requests, answers, rights) = (Vec::new(), Vec::new(), Default::default());
-        Self { p: primary_side(), r, holder, past: Default::default(), requests, answers, rights, departures: 0 }
+        Self { p: primary_side(), r, host, past: Default::default(), requests, answers, rights, departures: 0 }
     }
 
     fn ask(&mut self) {
@@ -306,7 +306,7 @@ impl Sites {
         self.requests.push((departure.id, departure.order, point, departure.state));
     }
 
-    fn arrive(&mut self, (id, order, point, state): (PromotionId, Position, PointName, DepartureState)) {
+    fn arrive(&mut self, (id, order, point, state): (FailoverId, Position, PointName, DepartureState)) {
         let (from, epoch): (Fqdn, _) = (cap('p'), self.r.replica(VM).epoch);
         let command = match state {
             DepartureState::Released(_) => FailoverStep::Take { epoch, id, order, from, point },
@@ -320,7 +320,7 @@ impl Sites {
         }
     }
 
-    fn receive_answer(&mut self, (id, answer): (PromotionId, HandOff)) {
+    fn receive_answer(&mut self, (id, answer): (FailoverId, HandOff)) {
         match answer {
             HandOff::Taken => drop(self.p.run(step(FailoverStep::Departed { id }))),
             HandOff::Declined => drop(self.p.run(step(FailoverStep::Reinstate { id }))),
@@ -350,13 +350,13 @@ impl Sites {
             self.answers.clear();
             self.p.recover(state, R1, &[]);
         } else {
-            self.r.recover(state, self.holder, &[vm_id()]);
+            self.r.recover(state, self.host, &[vm_id()]);
         }
     }
 
     fn act(&mut self, kind: u8, at: usize, keep: bool) {
         let current = self.p.state.vm(vm_id()).departure().map_or(id(0), |departure| departure.id);
-        let promoted = self.r.state.vm(vm_id()).failover().map_or(id(0), |promotion| promotion.id);
+        let failed_over = self.r.state.vm(vm_id()).failover().map_or(id(0), |failover| failover.id);
         match kind {
             0 | 1 => {
                 self.departures += 1;
@@ -375,9 +375,9 @@ impl Sites {
                 let answer = self.answers.swap_remove(at);
                 self.receive_answer(answer);
             }
-            15 => drop(self.r.run(step(FailoverStep::Withdraw { id: promoted }))),
-            16 => drop(self.r.run(step(FailoverStep::Withdrawn { id: promoted }))),
-            17 => drop(self.r.run(step(FailoverStep::Complete { id: promoted }))),
+            15 => drop(self.r.run(step(FailoverStep::Withdraw { id: failed_over }))),
+            16 => drop(self.r.run(step(FailoverStep::Withdrawn { id: failed_over }))),
+            17 => drop(self.r.run(step(FailoverStep::Complete { id: failed_over }))),
             18 | 19 => self.inquire(),
             20..=22 if !self.rights[0].is_empty() => {
                 let right = self.rights[0].swap_remove(at % self.rights[0].len());

@@ -50,8 +50,8 @@ impl VmRecord<'_> {
 
     /// Returns true if the VM was off when a run handed it over. The handover may arrive after the local run ended.
     fn was_off(self) -> bool {
-        let Some(promotion) = self.failover() else { return false };
-        let mut runs = self.runs.values().filter(|run| departure_in(run, self.id) == promotion.id);
+        let Some(failover) = self.failover() else { return false };
+        let mut runs = self.runs.values().filter(|run| departure_in(run, self.id) == failover.id);
         runs.any(|run| run.row(self.id).is_some_and(|row| row.progress.stays_off))
     }
 }
@@ -102,7 +102,7 @@ impl<'a> VmRecords<'a> {
     /// Fails if `run` has progressed too far to be cancelled.
     pub fn refuse_released(self, run: &SiteRun) -> Result<(), Refusal> {
         let has_left = |row: &RunVm| {
-            let is_taken = self.vm(row.vm).failover().is_some_and(|promotion| promotion.order.is_some());
+            let is_taken = self.vm(row.vm).failover().is_some_and(|failover| failover.order.is_some());
             (run.arrives && is_taken && run.goal != Goal::Rewind)
                 || (RunStep::Released..=RunStep::Done).contains(&row.progress.step)
         };
@@ -256,7 +256,7 @@ impl VmEditor<'_> {
             (None, _) => {}
         }
         match step {
-            Some(FailoverStep::Test { id, point, .. } | FailoverStep::Promote { id, point, .. }) => {
+            Some(FailoverStep::Test { id, point, .. } | FailoverStep::Unplanned { id, point, .. }) => {
                 (progress.failover, progress.point) = (Some(*id), Some(*point));
             }
             Some(FailoverStep::Depart { id }) => progress.failover = Some(*id),

@@ -1,8 +1,7 @@
 use landfall_proto::id::{Root, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::model::{
-    Boot, Command, FailoverStep, Goal, PointName, Progress, PromotionId, RunOptions, RunStep, RunVm, SiteChange,
-    SiteRun,
+    Boot, Command, FailoverId, FailoverStep, Goal, PointName, Progress, RunOptions, RunStep, RunVm, SiteChange, SiteRun,
 };
 
 use crate::state::fixture::{Bench, cap, vm};
@@ -16,7 +15,7 @@ fn site(change: SiteChange) -> Command {
 fn begin(goal: Goal, token: u128) -> Command {
     let vms = vec![RunVm { vm: vm(1).id, name: vm(1).name, boot: Boot::default(), progress: Progress::default() }];
     let (token, peer, by, options, begun_at) =
-        (PromotionId(token), cap('p'), String::new(), RunOptions::default(), UnixMillis(0));
+        (FailoverId(token), cap('p'), String::new(), RunOptions::default(), UnixMillis(0));
     let run = SiteRun {
         token,
         goal,
@@ -41,33 +40,33 @@ fn start(run: u64, step: FailoverStep) -> Command {
 
 #[test]
 fn site_failover_ends_a_running_dr_drill_and_starts_no_vm_once_cancelled() {
-    let (mut bench, [holder, ..]) = Bench::ready();
+    let (mut bench, [host, ..]) = Bench::ready();
     bench.state.cluster.level = Level(4);
-    let epoch = bench.acknowledged(1, holder, &[]);
+    let epoch = bench.acknowledged(1, host, &[]);
     bench.ok(begin(Goal::Drill, 1));
-    bench.ok(start(1, FailoverStep::Test { epoch, id: PromotionId(8), point: POINT }));
-    assert_eq!(bench.refused(start(1, FailoverStep::Test { epoch, id: PromotionId(9), point: POINT })), "run_moved_on");
+    bench.ok(start(1, FailoverStep::Test { epoch, id: FailoverId(8), point: POINT }));
+    assert_eq!(bench.refused(start(1, FailoverStep::Test { epoch, id: FailoverId(9), point: POINT })), "run_moved_on");
     assert_eq!(bench.refused(begin(Goal::Drill, 2)), "site_run");
 
     bench.ok(begin(Goal::Failover, 3));
     assert!(bench.state.vms.tests.is_empty() && bench.state.runs.awaits_start(vm(1).id));
     bench.ok(site(SiteChange::Cancel(2, None)));
-    let promote = FailoverStep::Promote {
+    let step = FailoverStep::Unplanned {
         epoch,
-        id: PromotionId(9),
+        id: FailoverId(9),
         point: POINT,
         loss: Default::default(),
         if_died: Default::default(),
     };
-    assert_eq!(bench.refused(start(2, promote)), "run_moved_on");
+    assert_eq!(bench.refused(start(2, step)), "run_moved_on");
     assert!(bench.state.vms.failovers.is_empty() && !bench.state.runs.awaits_start(vm(1).id));
 }
 
 #[test]
 fn long_term_recovery_points_survive_a_raft_snapshot_and_block_replica_removal_by_the_primary() {
-    let (mut bench, [holder, ..]) = Bench::ready();
+    let (mut bench, [host, ..]) = Bench::ready();
     bench.state.cluster.level = Level(4);
-    let (vm, epoch) = (vm(1).id, bench.acknowledged(1, holder, &[]));
+    let (vm, epoch) = (vm(1).id, bench.acknowledged(1, host, &[]));
     bench.ok(site(SiteChange::Arrived { vm, epoch, point: POINT, keep: true, drop: Vec::new() }));
     bench.ok(begin(Goal::Drill, 1));
     bench.ok(Command::RemoveReplica { vm, primary: Some(cap('p')) });

@@ -16,7 +16,7 @@ use std::fmt::Display;
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{
-    Answer, Divergence, FailoverStep, Goal, Outcome, PromotionId, PromotionState, Right, Rival, SecondVersion, Side,
+    Answer, Divergence, FailoverId, FailoverState, FailoverStep, Goal, Outcome, Right, Rival, SecondVersion, Side,
     SiteRun,
 };
 use landfall_proto::planted::{self, Bug};
@@ -40,7 +40,7 @@ pub fn choice_remedy(first: &dyn Display, second: &dyn Display) -> String {
 pub const ONLY_FROM_AWAY: &str = codes::ONLY_FROM_AWAY;
 
 /// The VMs that `run` has recovered from a suspect site, with their failovers.
-fn recovered_by(run: &SiteRun) -> impl Iterator<Item = (VmId, PromotionId)> {
+fn recovered_by(run: &SiteRun) -> impl Iterator<Item = (VmId, FailoverId)> {
     let is_recovery = run.goal == Goal::Failover && (run.options.force || run.options.before.is_some());
     run.vms.iter().filter(move |_| is_recovery).filter_map(|row| Some((row.vm, row.progress.failover?)))
 }
@@ -66,7 +66,7 @@ impl<'a> VmRecord<'a> {
         }
     }
 
-    fn require_rival(self, id: PromotionId) -> Result<&'a Rival, Refusal> {
+    fn require_rival(self, id: FailoverId) -> Result<&'a Rival, Refusal> {
         let vm = self.id;
         self.rival().filter(|rival| rival.id == id).ok_or_else(|| {
             Refusal::new(Class::NotFound, codes::NO_RIVAL, format!("there is no branch {id} of VM {vm}"))
@@ -76,7 +76,7 @@ impl<'a> VmRecord<'a> {
     }
 
     /// Returns the ID of the unplanned failover that has split the VM into two versions, unless this site gave its own up.
-    pub fn diverging_failover(self) -> Option<PromotionId> {
+    pub fn diverging_failover(self) -> Option<FailoverId> {
         match self.rival() {
             Some(rival) => (rival.keep != Some(Side::There)).then_some(rival.id),
             None => self.failover().filter(|own| own.is_active_branch()).map(|own| own.id),
@@ -114,7 +114,7 @@ impl<'a> VmRecord<'a> {
     /// Whether the VM has two versions that may both be in production, and no operator has chosen one.
     pub fn awaits_choice(self) -> bool {
         let is_undecided = self.rival().is_some_and(|rival| rival.keep.is_none())
-            || self.failover().is_some_and(|promotion| !promotion.state.is_over());
+            || self.failover().is_some_and(|failover| !failover.state.is_over());
         let is_taken_over = self.takeover_here().or(self.takeover_at_home()).is_some();
         is_undecided && (is_taken_over || self.second_version().is_some())
     }
@@ -127,11 +127,11 @@ impl<'a> VmRecord<'a> {
 
     /// Whether a failback of the failed-over VM has begun, so that its home could take it over.
     pub fn may_be_taken_over(self) -> bool {
-        let Some(promotion) = self.failover() else { return false };
+        let Some(failover) = self.failover() else { return false };
         let is_vm_failback = |run: &SiteRun| {
             run.goal == Goal::Failback
                 && run.row(self.id).is_some()
-                && run.ended_at.is_none_or(|at| at >= promotion.started_at)
+                && run.ended_at.is_none_or(|at| at >= failover.started_at)
         };
         self.overwritten_as().is_some() || self.taken_over().is_some() || self.runs.values().any(is_vm_failback)
     }
@@ -152,8 +152,8 @@ impl<'a> VmRecord<'a> {
     }
 
     /// Returns the ID of the failover that brought the VM to this site.
-    fn arrival_failover(self) -> Option<PromotionId> {
-        self.failover().map(|promotion| promotion.id).or(self.primary().and(self.lineage()))
+    fn arrival_failover(self) -> Option<FailoverId> {
+        self.failover().map(|failover| failover.id).or(self.primary().and(self.lineage()))
     }
 
     /// Returns true if the VM was failed over to this site from a site that may be compromised.
@@ -255,7 +255,7 @@ impl VmEditor<'_> {
 
     /// Records at the primary site which version to keep. `Here` is final, because the other site then drops its
     /// branch.
-    pub(crate) fn resolve_split_brain(&mut self, vm: VmId, id: PromotionId, keep: Side) -> Answer {
+    pub(crate) fn resolve_split_brain(&mut self, vm: VmId, id: FailoverId, keep: Side) -> Answer {
         let rival = self.vm(vm).require_rival(id)?;
         if keep == Side::Here {
             self.vm(vm).refuse_overwritten_copy()?;
@@ -277,7 +277,7 @@ impl VmEditor<'_> {
     }
 
     /// Records that the primary site has stopped `vm` and gives up the right to run it.
-    pub(crate) fn yield_to_rival(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(crate) fn yield_to_rival(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if self.vm(vm).require_rival(id)?.keep != Some(Side::There) {
             let message = format!("the split brain of VM {vm} has not been resolved in favour of the other site");
             return Err(vm_error(
@@ -295,7 +295,7 @@ impl VmEditor<'_> {
 
     /// Ends a split brain at the primary site after the other site has dropped its branch. Requests a resync unless
     /// the site has received a failback round.
-    pub(crate) fn drop_rival(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(crate) fn drop_rival(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if self.vms.rivals.take_if(&vm, |rival| rival.id == id).is_some() {
             let mut dropped = self.vms.dropped.get(&vm).cloned().unwrap_or_default();
             dropped.push(id);
@@ -320,21 +320,21 @@ impl VmEditor<'_> {
 
     /// Abandons an unplanned failover at the recovery site; its writes are saved as a branch. During a reversal only
     /// the other site may decide this, because it may already have become the replica site.
-    pub(crate) fn abandon_failover(&mut self, vm: VmId, id: PromotionId, decided_there: bool) -> Answer {
-        let Some(promotion) = self.vms.failovers.get(&vm).filter(|promotion| promotion.id == id) else {
+    pub(crate) fn abandon_failover(&mut self, vm: VmId, id: FailoverId, decided_there: bool) -> Answer {
+        let Some(failover) = self.vms.failovers.get(&vm).filter(|failover| failover.id == id) else {
             if decided_there && self.vm(vm).extension().and_then(|row| row.yielded).is_some_and(|lost| lost.id == id) {
                 self.forget_yielded(vm);
             }
             return Ok(Outcome::Done);
         };
         // With a third site, Home may have overruled its departure.
-        if promotion.order.is_some() && self.vm(vm).extension().is_none() {
+        if failover.order.is_some() && self.vm(vm).extension().is_none() {
             let message =
                 format!("VM {vm} was moved here by a planned failover, so there is no split brain to resolve");
             let remedy = "use `landfall failover cancel VM` or `landfall failover reverse VM` instead";
             return Err(vm_error(codes::NO_BRANCH, message, remedy));
         }
-        if promotion.state == PromotionState::Reversing && !decided_there {
+        if failover.state == FailoverState::Reversing && !decided_there {
             let message = format!("the replication of VM {vm} is being reversed");
             let remedy = "wait for the reversal to finish, then run `landfall failover planned VM`";
             return Err(vm_error(codes::REVERSING, message, remedy));
@@ -342,7 +342,7 @@ impl VmEditor<'_> {
         if !decided_there {
             self.vm(vm).refuse_overwritten()?;
         }
-        self.set_promotion(vm, PromotionState::Abandoning)
+        self.set_failover_state(vm, FailoverState::Abandoning)
     }
 
     /// Ignores a report about an earlier failover. At the site that the VM left, a report only adds knowledge, because a
@@ -363,12 +363,7 @@ impl VmEditor<'_> {
         self.vms.diverged.put(vm, report);
     }
 
-    pub(crate) fn record_takeover(
-        &mut self,
-        vm: VmId,
-        run: PromotionId,
-        at: Option<UnixMillis>,
-    ) -> Result<(), Refusal> {
+    pub(crate) fn record_takeover(&mut self, vm: VmId, run: FailoverId, at: Option<UnixMillis>) -> Result<(), Refusal> {
         self.vm(vm).running().filter(|running| running.id == run).ok_or_else(|| failover_changed_error(vm))?;
         self.vms.taken_over.set(vm, at.map(|at| (run, at)));
         Ok(())
@@ -376,7 +371,7 @@ impl VmEditor<'_> {
 
     pub(crate) fn fail_over_from_suspect_site(&mut self, vm: VmId, step: &FailoverStep) -> Answer {
         let outcome = self.apply_standalone_step(vm, step)?;
-        if let FailoverStep::Promote { id, .. } = step {
+        if let FailoverStep::Unplanned { id, .. } = step {
             self.vms.recovered.put(vm, *id);
         }
         Ok(outcome)
@@ -391,7 +386,7 @@ impl VmEditor<'_> {
 
     /// Withdraws the choice to keep the local version, after the other site has permanently refused to drop branch
     /// `id`. This is safe because no earlier request can still take effect at that site.
-    pub(crate) fn reopen_split_brain(&mut self, vm: VmId, id: PromotionId) -> Answer {
+    pub(crate) fn reopen_split_brain(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if !self.vm(vm).is_recovered()
             && let Some(rival) = self.vms.rivals.edit(&vm).filter(|rival| rival.id == id)
         {

@@ -3,7 +3,7 @@
 
 use landfall_proto::id::Position;
 use landfall_proto::model::{
-    Command, DepartureState, FailoverStep, HandOff, Loss, Outcome, PromotionId, PromotionState, Return, Side,
+    Command, DepartureState, FailoverId, FailoverState, FailoverStep, HandOff, Loss, Outcome, Return, Side,
 };
 use proptest::prelude::*;
 
@@ -13,19 +13,19 @@ use crate::state::vms::operation::reversal_tests::{POINT, id, primary, replica, 
 /// A request in flight to the other site.
 #[derive(Clone, Copy, Debug)]
 enum Ask {
-    HandOff { id: PromotionId, order: Position, take: bool, decline: bool },
-    Keep { back: Return, parent: Option<PromotionId> },
-    Branch { id: PromotionId, parent: Option<PromotionId> },
-    Abandon { id: PromotionId, look: bool },
-    GiveUp { id: PromotionId },
+    HandOff { id: FailoverId, order: Position, take: bool, decline: bool },
+    Keep { back: Return, parent: Option<FailoverId> },
+    Branch { id: FailoverId, parent: Option<FailoverId> },
+    Abandon { id: FailoverId, look: bool },
+    GiveUp { id: FailoverId },
 }
 
 /// A reply in flight.
 #[derive(Clone, Copy, Debug)]
 enum Reply {
-    HandOff(PromotionId, HandOff),
-    Kept(PromotionId),
-    Over(PromotionId),
+    HandOff(FailoverId, HandOff),
+    Kept(FailoverId),
+    Over(FailoverId),
 }
 
 /// Two sites, each of which knows the other as p, and the messages in flight.
@@ -41,7 +41,7 @@ impl Pair {
         Self { sites: [primary(), replica()], asks: Vec::new(), learnt: Vec::new(), next: 0 }
     }
 
-    fn fresh(&mut self) -> PromotionId {
+    fn fresh(&mut self) -> FailoverId {
         self.next += 1;
         id(self.next)
     }
@@ -59,13 +59,13 @@ impl Pair {
             let decline = matches!(departure.state, DepartureState::Recalling(_));
             self.asks.push((to, Ask::HandOff { id: departure.id, order: departure.order, take, decline }));
         }
-        if let Some(promotion) = state.vm(vm_id()).failover() {
-            let (id, parent, branch) = (promotion.id, promotion.parent, promotion.order.is_none());
-            if promotion.state == PromotionState::Reversing {
+        if let Some(failover) = state.vm(vm_id()).failover() {
+            let (id, parent, branch) = (failover.id, failover.parent, failover.order.is_none());
+            if failover.state == FailoverState::Reversing {
                 let back = Return { id, point: POINT, branch };
                 self.asks.push((to, Ask::Keep { back, parent }));
             }
-            if branch && !promotion.state.is_over() {
+            if branch && !failover.state.is_over() {
                 self.asks.push((to, Ask::Branch { id, parent }));
             }
         }
@@ -130,8 +130,8 @@ impl Pair {
     fn work(&mut self, at: usize) {
         let site = &mut self.sites[at];
         let state = site.state.clone();
-        if let Some(promotion) = state.vm(vm_id()).failover() {
-            drop(site.run(step(FailoverStep::Withdrawn { id: promotion.id })));
+        if let Some(failover) = state.vm(vm_id()).failover() {
+            drop(site.run(step(FailoverStep::Withdrawn { id: failover.id })));
         }
         if let Some(rival) = state.vm(vm_id()).rival() {
             drop(site.run(step(FailoverStep::Yielded { id: rival.id })));
@@ -141,7 +141,7 @@ impl Pair {
         }
         if let Some(primary) = state.vm(vm_id()).primary().filter(|primary| primary.sender.is_none()) {
             let epoch = primary.sender_epoch;
-            drop(site.run(Command::ClaimSender { vm: vm_id(), member: R1, epoch, down: false }));
+            drop(site.run(Command::AcquireSender { vm: vm_id(), member: R1, epoch, down: false }));
         }
     }
 
@@ -150,7 +150,7 @@ impl Pair {
         let fresh = self.fresh();
         let site = &mut self.sites[at];
         let state = &site.state;
-        let promotion = state.vm(vm_id()).failover().map_or(id(0), |promotion| promotion.id);
+        let failover = state.vm(vm_id()).failover().map_or(id(0), |failover| failover.id);
         let departure = state.vm(vm_id()).departure().map_or(id(0), |departure| departure.id);
         let other = state.vm(vm_id()).rival().map_or(id(0), |rival| rival.id);
         let epoch = state.vm(vm_id()).replica().map(|replica| replica.epoch).unwrap_or_default();
@@ -158,21 +158,21 @@ impl Pair {
             0 | 1 => FailoverStep::Depart { id: fresh },
             2 => FailoverStep::Release { id: departure, point: POINT },
             3 => FailoverStep::Recall { id: departure },
-            4 => FailoverStep::Promote {
+            4 => FailoverStep::Unplanned {
                 epoch,
                 id: fresh,
                 point: POINT,
                 loss: Loss::default(),
                 if_died: Default::default(),
             },
-            5 => FailoverStep::Complete { id: promotion },
-            6 => FailoverStep::Withdraw { id: promotion },
-            7 | 8 => FailoverStep::Reverse { id: promotion },
+            5 => FailoverStep::Complete { id: failover },
+            6 => FailoverStep::Withdraw { id: failover },
+            7 | 8 => FailoverStep::Reverse { id: failover },
             9 => FailoverStep::Resolve { id: other, keep: Side::Here },
             10 => FailoverStep::Resolve { id: other, keep: Side::There },
-            11 => FailoverStep::Abandon { id: promotion, decided_there: false },
+            11 => FailoverStep::Abandon { id: failover, decided_there: false },
             _ => {
-                self.asks.push((1 - at, Ask::GiveUp { id: promotion }));
+                self.asks.push((1 - at, Ask::GiveUp { id: failover }));
                 return;
             }
         };
@@ -233,7 +233,7 @@ proptest! {
             }
         }
         let branch = pair.sites.iter().any(|site| {
-            site.state.vm(vm_id()).failover().is_some_and(|promotion| promotion.order.is_none())
+            site.state.vm(vm_id()).failover().is_some_and(|failover| failover.order.is_none())
         });
         prop_assert!(pair.rights() == 1 || branch);
     }

@@ -2,8 +2,8 @@
 
 use landfall_proto::id::{Root, SenderEpoch};
 use landfall_proto::model::{
-    Adapter, AdapterKind, Addresses, Command, FailoverStep, Family, Frequency, HOME_DEFINITION_MAX, HomeDefinition,
-    HostAddress, Loss, NetworkChange, NetworkRule, PointName, PromotionId, Return, VmSpec,
+    Adapter, AdapterKind, Addresses, Command, FailoverId, FailoverStep, Family, Frequency, HOME_DEFINITION_MAX,
+    HomeDefinition, HostAddress, Loss, NetworkChange, NetworkRule, PointName, Return, VmSpec,
 };
 
 use crate::state::State;
@@ -38,7 +38,7 @@ fn given(addresses: &[&str], gateways: &[&str], dns: &[&str]) -> Addresses {
 /// A replica of VM 1, of p, with three adapters.
 fn ready() -> Bench {
     let (mut bench, [r1, ..]) = Bench::ready();
-    let Command::Place { primary, holder, frequency, recovery_points, instead_of, lineage, .. } =
+    let Command::Place { primary, host, frequency, recovery_points, instead_of, lineage, .. } =
         bench.place_command(1, 'p', r1)
     else {
         unreachable!()
@@ -46,7 +46,7 @@ fn ready() -> Bench {
     bench.ok(Command::Place {
         vm: Box::new(spec(1)),
         primary,
-        holder,
+        host,
         frequency,
         recovery_points,
         instead_of,
@@ -180,7 +180,7 @@ fn step(step: FailoverStep) -> Command {
 
 /// The VM is failed over to p as planned, and p replicates it back.
 fn move_away(bench: &mut Bench, number: u128) {
-    let (id, parent) = (PromotionId(number), bench.state.vm(vm(1).id).lineage());
+    let (id, parent) = (FailoverId(number), bench.state.vm(vm(1).id).lineage());
     let epoch = bench.state.vm(vm(1).id).primary().map_or(SenderEpoch::default(), |primary| primary.sender_epoch);
     bench.ok(bench.claims(1, R1, epoch, false));
     bench.ok(step(FailoverStep::Depart { id }));
@@ -193,8 +193,8 @@ fn move_away(bench: &mut Bench, number: u128) {
 
 /// Fails the VM over to this site and reverses replication.
 fn move_here(bench: &mut Bench, number: u128) {
-    let (id, epoch) = (PromotionId(number), bench.replica(1).epoch);
-    bench.ok(step(FailoverStep::Promote {
+    let (id, epoch) = (FailoverId(number), bench.replica(1).epoch);
+    bench.ok(step(FailoverStep::Unplanned {
         epoch,
         id,
         point: POINT,
@@ -277,7 +277,7 @@ fn failover_addresses_and_subnet_rules_survive_snapshot() {
 
 #[test]
 fn definition_of_a_failed_over_vm_is_kept_only_at_its_original_site_until_replica_removal() {
-    let of = |bytes| HomeDefinition { left_by: PromotionId(1), node: "r1".parse().unwrap(), xml: "x".repeat(bytes) };
+    let of = |bytes| HomeDefinition { left_by: FailoverId(1), node: "r1".parse().unwrap(), xml: "x".repeat(bytes) };
     let retain = |bytes| Command::RetainDefinition { vm: vm(1).id, definition: Box::new(of(bytes)) };
     let mut away = ready();
     away.ok(retain(9));

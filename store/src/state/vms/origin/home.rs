@@ -9,7 +9,7 @@
 use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::id::{Fqdn, SenderEpoch, VmId};
 use landfall_proto::level::Since;
-use landfall_proto::model::{Answer, OldCopy, Outcome, Peer, PromotionId, PromotionState, Provenance, Return, Side};
+use landfall_proto::model::{Answer, FailoverId, FailoverState, OldCopy, Outcome, Peer, Provenance, Return, Side};
 use landfall_proto::{Class, Refusal};
 
 use crate::state::introduced;
@@ -43,7 +43,7 @@ impl<'a> VmRecord<'a> {
     }
 
     /// Whether `site` has an old copy of the VM that the failover `id` has left there.
-    pub fn knows_old_copy(self, site: &Fqdn, id: PromotionId) -> bool {
+    pub fn knows_old_copy(self, site: &Fqdn, id: FailoverId) -> bool {
         let matches_copy = |old: &OldCopy| old.site == *site && old.back.id == id;
         self.current_old_copy().iter().any(matches_copy)
             || self.vm_records().old_copies().any(|(row_vm, old)| row_vm == self.id && matches_copy(old))
@@ -70,14 +70,14 @@ impl<'a> VmRecord<'a> {
 
     /// Returns the old copy that the current failover of the VM left at its primary site.
     fn current_old_copy(self) -> Option<OldCopy> {
-        let (promotion, replica) = self.failover().zip(self.replica())?;
-        let id = self.rewound_under().unwrap_or(promotion.id);
-        let back = Return { id, point: promotion.point, branch: promotion.order.is_none() };
-        Some(OldCopy { site: replica.primary.clone(), back, parent: promotion.parent })
+        let (failover, replica) = self.failover().zip(self.replica())?;
+        let id = self.rewound_under().unwrap_or(failover.id);
+        let back = Return { id, point: failover.point, branch: failover.order.is_none() };
+        Some(OldCopy { site: replica.primary.clone(), back, parent: failover.parent })
     }
 
     /// Returns the lineage (the ID of the failover that it descends from) that a replica of the VM at `site` must have.
-    pub fn lineage_for(self, site: &Fqdn) -> Option<PromotionId> {
+    pub fn lineage_for(self, site: &Fqdn) -> Option<FailoverId> {
         let old = self.old_copy_at(site).or_else(|| self.current_old_copy());
         old.map(|old| old.back.id).or(self.lineage()).or(self.retained_lineage())
     }
@@ -111,7 +111,7 @@ impl<'a> VmRecord<'a> {
         let Some(primary) = self.primary().filter(|primary| primary.to != *site) else { return false };
         let shares_trust_group =
             self.site.level >= introduced::ORIGINS && group(site).is_some() && group(site) == group(&primary.to);
-        // A site of the VM's chain has a bar of its own, and never redirects the replication.
+        // A site of the VM's cascade has a bar of its own, and never redirects the replication.
         (shares_trust_group || self.has_idle_replica(site)) && !self.is_other_replica_site(site)
     }
 
@@ -130,7 +130,7 @@ impl<'a> VmRecord<'a> {
 
     /// Returns the failover by which the VM left this site, its home. Its old images and definition are recorded under
     /// this ID.
-    pub fn left_by(self) -> Option<PromotionId> {
+    pub fn left_by(self) -> Option<FailoverId> {
         self.origin().and_then(|origin| origin.left_by.0).or(self.lineage())
     }
 
@@ -140,7 +140,7 @@ impl<'a> VmRecord<'a> {
     }
 
     /// Returns the lineage that the VM had when its replication was disabled here, away from its home.
-    fn retained_lineage(self) -> Option<PromotionId> {
+    fn retained_lineage(self) -> Option<FailoverId> {
         self.origin()?.lineage.0
     }
 }
@@ -200,7 +200,7 @@ impl VmEditor<'_> {
         let Some((to, sending)) = self.vm(vm).third_destination().cloned().zip(self.vm(vm).sending()) else { return };
         self.queue_disable_notice(&sending.vm, &to);
         self.change_origin(vm, |origin| origin.destination = None);
-        self.vms.failovers.edit(&vm).into_iter().for_each(|promotion| promotion.state = PromotionState::Running);
+        self.vms.failovers.edit(&vm).into_iter().for_each(|failover| failover.state = FailoverState::Running);
     }
 
     fn change_origin(&mut self, vm: VmId, change: impl FnOnce(&mut Origin)) {
@@ -266,7 +266,8 @@ impl VmEditor<'_> {
         let mut spare = None;
         self.change_origin(vm, |origin| spare = origin.spare.take());
         let spare = spare.filter(|spare| Some(spare) != except && Some(spare) != self.vm(vm).home());
-        let spare = spare.filter(|spare| self.vm(vm).live_chain().is_none_or(|chain| !chain.has_replica_site(spare)));
+        let spare =
+            spare.filter(|spare| self.vm(vm).live_cascade().is_none_or(|cascade| !cascade.has_replica_site(spare)));
         if let Some((to, primary)) = spare.zip(self.vms.primaries.get(&vm).cloned()) {
             self.queue_disable_notice(&primary.vm, &to);
         }
@@ -282,8 +283,8 @@ impl VmEditor<'_> {
         if let Some((run, _)) = self.runs.run_of(vm).filter(|(run, _)| run.goal.has_two_halves() && run.peer != *to) {
             self.vm_records().refuse_run(&run.peer, run.goal)?;
         }
-        let promotion = self.vms.failovers.get(&vm).map(|promotion| promotion.id);
-        match promotion {
+        let failover = self.vms.failovers.get(&vm).map(|failover| failover.id);
+        match failover {
             Some(id) => self.vm(vm).check_may_start(id).map(drop)?,
             None if !self.vms.primaries.contains(&vm) => return Err(not_here_error(vm)),
             None => self.vm(vm).refuse_departing().and_then(|()| self.vm(vm).refuse_branched())?,
@@ -295,16 +296,16 @@ impl VmEditor<'_> {
             self.change_origin(vm, |origin| (origin.home, origin.home_ca) = (Some(to.clone()), None));
         }
         self.cancel_disable_notice(vm, to);
-        let Some(id) = promotion else {
+        let Some(id) = failover else {
             self.switch_replica_site(vm, to);
             return Ok(Outcome::Done);
         };
         self.change_origin(vm, |origin| origin.destination = Some((id, to.clone())));
-        if self.vm(vm).extension().is_some_and(|row| row.chain.home != *to) {
-            self.leave_chain(vm);
+        if self.vm(vm).extension().is_some_and(|row| row.cascade.home != *to) {
+            self.leave_cascade(vm);
         }
         self.resume_failed_over(vm);
-        self.set_promotion(vm, PromotionState::Reversing)
+        self.set_failover_state(vm, FailoverState::Reversing)
     }
 
     /// Switches the primary `vm` to replica site `to`, updating its lineage and resetting its sender.
@@ -336,14 +337,14 @@ impl VmEditor<'_> {
             primary.resync = Some(self.entry.position);
         }
         self.vms.proven.take(&vm);
-        self.deactivate_chain(vm);
+        self.deactivate_cascade(vm);
         self.reconcile_stops();
     }
 
     /// Makes this site the home of `vm`.
     pub(crate) fn adopt_vm(&mut self, vm: VmId) -> Answer {
         self.vm(vm).refuse_unknown()?;
-        if let Some(id) = self.vms.failovers.get(&vm).map(|promotion| promotion.id) {
+        if let Some(id) = self.vms.failovers.get(&vm).map(|failover| failover.id) {
             self.vm(vm).check_may_start(id)?;
             if let Some(to) = self.vm(vm).third_destination().filter(|to| self.site.peers.contains(*to)) {
                 let message =
@@ -354,7 +355,7 @@ impl VmEditor<'_> {
                 )));
             }
             self.vm_records().check_detached_limit()?;
-            self.set_promotion(vm, PromotionState::Completed)?;
+            self.set_failover_state(vm, FailoverState::Completed)?;
             return self.detach_vm(vm, id);
         }
         if self.vms.replicas.contains(&vm) {
@@ -375,7 +376,7 @@ impl VmEditor<'_> {
     }
 
     /// Records that `vm` leaves its home by failover `id`.
-    pub(crate) fn record_leaving(&mut self, vm: VmId, id: PromotionId) {
+    pub(crate) fn record_leaving(&mut self, vm: VmId, id: FailoverId) {
         let left_by = Since(self.vms.homes.contains(&vm).then_some(id));
         self.update_retained_records(vm, |origin| origin.left_by = left_by);
     }
@@ -415,7 +416,7 @@ impl VmEditor<'_> {
 
     /// Deletes the retained records of `vm` if site `from` has adopted it. A placement request without a lineage
     /// implies adoption, provided that `from` is new enough to retain lineages.
-    pub(crate) fn detect_adoption(&mut self, vm: VmId, from: &Fqdn, lineage: Option<PromotionId>) {
+    pub(crate) fn detect_adoption(&mut self, vm: VmId, from: &Fqdn, lineage: Option<FailoverId>) {
         let keeps_lineages = self.site.peers.get(from).is_some_and(|peer| peer.list.level.0 >= introduced::BELONGINGS);
         if self.vm(vm).awaits_unreplicated() && keeps_lineages && lineage.is_none() {
             self.record_return(vm);

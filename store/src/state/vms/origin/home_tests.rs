@@ -26,7 +26,7 @@ fn bench() -> Bench {
 fn fail_over(bench: &mut Bench, number: u128) {
     let epoch = bench.replica(VM).epoch;
     let if_died = Default::default();
-    bench.ok(step(FailoverStep::Promote { epoch, id: id(number), point: POINT, loss: Loss::default(), if_died }));
+    bench.ok(step(FailoverStep::Unplanned { epoch, id: id(number), point: POINT, loss: Loss::default(), if_died }));
 }
 
 /// Returns a site that runs p's VM under failover 1.

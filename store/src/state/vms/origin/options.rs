@@ -3,7 +3,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, VmId};
 use landfall_proto::level::Since;
-use landfall_proto::model::{Boot, Primary, Profile, PromotionId, Proven, VmPlan};
+use landfall_proto::model::{Boot, FailoverId, Primary, Profile, Proven, VmPlan};
 
 use crate::limits;
 use crate::state::introduced;
@@ -50,7 +50,7 @@ impl VmEditor<'_> {
         self.change_plan(vm, |plan| plan.boot = boot)
     }
 
-    pub(crate) fn record_excluded_again(&mut self, vm: VmId, id: PromotionId, disks: &[DiskTarget]) {
+    pub(crate) fn record_excluded_again(&mut self, vm: VmId, id: FailoverId, disks: &[DiskTarget]) {
         if let Some(options) = self.vms.sent_as.edit(&vm) {
             options.regained = Since(Some((id, disks.to_vec())));
         }

@@ -1,7 +1,7 @@
 use landfall_proto::id::{Epoch, Position, Root, SenderEpoch, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::model::{
-    Boot, Command, DiskSpec, FailoverStep, Frequency, Goal, PointName, Progress, PromotionId, RunOptions, RunStep,
+    Boot, Command, DiskSpec, FailoverId, FailoverStep, Frequency, Goal, PointName, Progress, RunOptions, RunStep,
     RunVm, SiteChange, SiteRun, VmSpec,
 };
 use landfall_proto::selftest::selftest_id;
@@ -27,7 +27,7 @@ fn place(vm: VmSpec, primary: char) -> Command {
     Command::Place {
         vm: Box::new(vm),
         primary: cap(primary),
-        holder: R1,
+        host: R1,
         frequency: Frequency::HalfMinute,
         recovery_points: 0,
         instead_of: None,
@@ -40,7 +40,7 @@ fn begin(token: u128, goal: Goal, arrives: bool, vms: &[VmSpec]) -> Command {
     let row =
         |vm: &VmSpec| RunVm { vm: vm.id, name: vm.name.clone(), boot: Boot::default(), progress: Progress::default() };
     site(SiteChange::Begin(Box::new(SiteRun {
-        token: PromotionId(token),
+        token: FailoverId(token),
         goal,
         peer: cap('p'),
         arrives,
@@ -80,7 +80,7 @@ fn replica_site() -> (Bench, Epoch) {
 fn failed_over() -> Bench {
     let (mut bench, epoch) = replica_site();
     let order = Position::new(0, 7);
-    bench.ok(step(FailoverStep::Take { epoch, id: PromotionId(8), order, from: cap('p'), point: POINT }));
+    bench.ok(step(FailoverStep::Take { epoch, id: FailoverId(8), order, from: cap('p'), point: POINT }));
     assert!(bench.state.vm(selftest_id(1)).is_failed_over());
     bench
 }
@@ -101,7 +101,7 @@ fn home_site() -> Bench {
         excluded: Vec::new(),
         formats: Default::default(),
     });
-    bench.ok(Command::ClaimSender { vm: selftest_id(1), member: R1, epoch: SenderEpoch::default(), down: false });
+    bench.ok(Command::AcquireSender { vm: selftest_id(1), member: R1, epoch: SenderEpoch::default(), down: false });
     bench
 }
 
@@ -210,8 +210,8 @@ fn original_site_can_remove_the_replica_of_its_selftest_vm_in_every_failover_pha
     let mut failing_back = failed_over();
     failing_back.ok(begin(1, Goal::Failback, false, &[selftest(1)]));
     let mut reversed = failed_over();
-    reversed.ok(step(FailoverStep::Reverse { id: PromotionId(8) }));
-    reversed.ok(step(FailoverStep::Reversed { id: PromotionId(8) }));
+    reversed.ok(step(FailoverStep::Reverse { id: FailoverId(8) }));
+    reversed.ok(step(FailoverStep::Reversed { id: FailoverId(8) }));
     for mut bench in [retained, failed_over(), failing_back, reversed] {
         let remove = |site| Command::RemoveReplica { vm: selftest_id(1), primary: Some(cap(site)) };
         assert!(bench.run(remove('q')).is_err() && has_rows(&bench));
@@ -229,7 +229,7 @@ fn disabling_a_selftest_vm_at_its_original_site_works_in_every_phase_and_notifie
     restoring.ok(advance(1, RunStep::Released));
     restoring.state.vms.half_restored.put(selftest_id(1), ());
     let mut departed = home_site();
-    let id = PromotionId(8);
+    let id = FailoverId(8);
     for next in [FailoverStep::Depart { id }, FailoverStep::Release { id, point: POINT }, FailoverStep::Departed { id }]
     {
         departed.ok(step(next));

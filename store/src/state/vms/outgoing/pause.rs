@@ -1,6 +1,6 @@
 //! Operator controls for replication: pause, resume, delayed initial replication and resync.
 
-use landfall_proto::id::{Position, UnixMillis, VmId};
+use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Answer, Outcome};
 use landfall_proto::{Class, Refusal};
 

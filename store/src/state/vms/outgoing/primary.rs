@@ -19,7 +19,7 @@ use crate::state::vms::outgoing::pause::check_start;
 use crate::state::vms::phase::Phase;
 use crate::state::vms::record::{VmEditor, VmRecord, VmRecords};
 use crate::state::vms::spec::{check_excluded, check_points, check_vm};
-use crate::state::vms::values::Farewell;
+use crate::state::vms::values::DisableNotice;
 use crate::{codes, limits};
 
 /// The options for enabling a VM's replication.
@@ -223,7 +223,7 @@ impl VmEditor<'_> {
         }
         self.retain_options(vm);
         self.prepare_primary_removal(vm, None);
-        self.release_chain(vm);
+        self.release_cascade(vm);
         self.vms.extensions.take(&vm);
         self.retain_lineage(vm);
         self.vms.departures.take(&vm);
@@ -260,7 +260,7 @@ impl VmEditor<'_> {
     }
 
     /// Makes `member` the sender of `vm` if there is none or `is_sender_down`. Otherwise records a conflict.
-    pub(crate) fn claim_sender(
+    pub(crate) fn acquire_sender(
         &mut self,
         vm: VmId,
         member: MemberId,
@@ -337,21 +337,21 @@ impl VmEditor<'_> {
     /// Queues a notice about `vm` for its replica site `to`. If that site is unpaired or the queue is full, an operator
     /// has to remove the replica.
     pub(crate) fn queue_disable_notice(&mut self, vm: &VmSpec, to: &Fqdn) {
-        if self.site.peers.contains(to) && self.vms.disable_notices.len() < limits::FAREWELLS {
-            let farewell = Farewell { name: vm.name.clone(), at: self.entry.position };
-            self.vms.disable_notices.put((vm.id, to.clone()), farewell);
+        if self.site.peers.contains(to) && self.vms.disable_notices.len() < limits::DISABLE_NOTICES {
+            let notice = DisableNotice { name: vm.name.clone(), at: self.entry.position };
+            self.vms.disable_notices.put((vm.id, to.clone()), notice);
         }
     }
 
     /// Deletes the notice with position `at`, which site `cap` has processed or never will.
     pub(crate) fn complete_disable_notice(&mut self, vm: VmId, cap: &Fqdn, at: Position) -> Answer {
-        self.vms.disable_notices.take_if(&(vm, cap.clone()), |farewell| farewell.at == at);
+        self.vms.disable_notices.take_if(&(vm, cap.clone()), |notice| notice.at == at);
         Ok(Outcome::Done)
     }
 
     /// Cancels the notice to `cap`, because `vm` replicates to that site again.
     pub(crate) fn cancel_disable_notice(&mut self, vm: VmId, cap: &Fqdn) {
-        if !planted::is(Bug::OldFarewellKept) {
+        if !planted::is(Bug::OldDisableNoticeKept) {
             self.vms.disable_notices.take(&(vm, cap.clone()));
         }
     }

@@ -29,7 +29,7 @@ impl VmRecord<'_> {
     pub fn replica_record(self, now: UnixMillis, day_ms: u64) -> Option<ReplicaRecord> {
         let vm = self.id;
         let replica = self.replica()?;
-        let is_torn = !replica.acknowledged && replica.in_sync.contains(&replica.holder);
+        let is_torn = !replica.acknowledged && replica.in_sync.contains(&replica.host);
         let standing = match () {
             () if self.returning().is_some() || is_torn => Standing::Unfinished,
             () if self.ended_at().is_some() && !self.is_failed_over() => Standing::Ended,
@@ -122,7 +122,7 @@ impl VmRecord<'_> {
     fn failover_record(self, replica: &Replica) -> Option<FailoverRecord> {
         let (running, sending) = (self.running()?, self.sending()?);
         Some(FailoverRecord {
-            promotion: self.failover()?.clone(),
+            row: self.failover()?.clone(),
             run: running.id,
             run_point: running.point,
             vm: Some(sending.vm).filter(|spec| *spec != replica.vm),

@@ -21,8 +21,8 @@ use landfall_proto::{Class, Refusal};
 use crate::state::cluster::Entry;
 use crate::state::site::Permit;
 use crate::state::vms::errors::reassigned_error;
-use crate::state::vms::operation::rights::Survivor;
 use crate::state::vms::record::{VmEditor, VmRecord, VmRecords};
+use crate::state::vms::values::Survivor;
 use crate::state::vms::values::{Rebuild, StorageMove};
 use crate::{codes, limits};
 
@@ -36,23 +36,23 @@ pub(crate) fn remove_from_replica(replica: &mut Replica, entry: Entry, id: Membe
     if replica.seeding == Some(id) {
         replica.seeding = None;
     }
-    if replica.holder == id {
+    if replica.host == id {
         let next = replica.in_sync.first().copied();
         match (next, replica.seeding) {
             (Some(next), _) => {
-                replica.holder = next;
+                replica.host = next;
                 replica.seeding = None;
                 replica.joiner = None;
                 replica.epoch = Epoch(entry.position);
                 return;
             }
             (None, Some(seeding)) => {
-                // No data was acknowledged, so the seeding host becomes the holder and keeps the epoch.
-                replica.holder = seeding;
+                // No data was acknowledged, so the seeding host becomes the replica host and keeps the epoch.
+                replica.host = seeding;
                 replica.seeding = None;
                 return;
             }
-            (None, None) => replica.holder = spare.unwrap_or(id),
+            (None, None) => replica.host = spare.unwrap_or(id),
         }
     }
     if was_receiver {
@@ -148,7 +148,7 @@ impl VmRecords<'_> {
     }
 
     fn check_movable(self, replica: &Replica) -> Result<(), Refusal> {
-        self.vm(replica.vm.id).refuse_promoted()?;
+        self.vm(replica.vm.id).refuse_failed_over()?;
         self.vm(replica.vm.id).refuse_returning()?;
         if replica.acknowledged && replica.seeding.is_none() {
             return Ok(());
@@ -163,7 +163,7 @@ impl VmRecords<'_> {
     pub(crate) fn refuse_needed_host(self, id: MemberId) -> Result<(), Refusal> {
         let name = self.site.cluster.node_name(id);
         let is_only_copy = |replica: &&Replica| {
-            replica.acknowledged && replica.holder == id && replica.in_sync.iter().all(|holder| *holder == id)
+            replica.acknowledged && replica.host == id && replica.in_sync.iter().all(|host| *host == id)
         };
         if let Some(replica) = self.vms.replicas.values().find(is_only_copy) {
             let message = format!("{name} has the only copy of the replica of {}", replica.vm.name);
@@ -193,14 +193,14 @@ impl VmEditor<'_> {
             // A failed-over VM whose storage is lost keeps its fork: a returning host may have the later points.
             let makes_own_points = self.vm(vm).makes_own_points();
             let Some(replica) = self.vms.replicas.edit(&vm) else { continue };
-            let has_points = survivor.points.contains(&vm) || (replica.holder == me && makes_own_points);
+            let has_points = survivor.points.contains(&vm) || (replica.host == me && makes_own_points);
             if !has_points {
                 self.vms.forks.take(&vm);
             }
-            if replica.holder != me {
+            if replica.host != me {
                 self.vms.returns.take(&vm);
             }
-            replica.holder = me;
+            replica.host = me;
             replica.in_sync = if has_points { BTreeSet::from([me]) } else { BTreeSet::new() };
             replica.acknowledged = has_points;
             replica.epoch = Epoch(now);
@@ -266,11 +266,11 @@ impl VmEditor<'_> {
         Ok(Outcome::Epoch(epoch))
     }
 
-    /// Removes `member` from the in-sync set, or cancels its copy in progress. Fails for the holder.
+    /// Removes `member` from the in-sync set, or cancels its copy in progress. Fails for the replica host.
     pub(crate) fn remove_in_sync(&mut self, vm: VmId, epoch: Epoch, member: MemberId) -> Answer {
         let replica = self.vm(vm).require_replica_epoch(epoch)?;
         self.vm_records().refuse_seeding(replica)?;
-        if member == replica.holder {
+        if member == replica.host {
             let message = format!("the copy of {} on its active replica host cannot be dropped", replica.vm.name);
             return Err(Refusal::new(Class::Refused, codes::IS_HOLDER, message).field("member"));
         }
@@ -280,13 +280,13 @@ impl VmEditor<'_> {
         Ok(Outcome::Epoch(epoch))
     }
 
-    /// Records that the holder has its first recovery point.
+    /// Records that the replica host has its first recovery point.
     pub(crate) fn record_first_point(&mut self, vm: VmId, epoch: Epoch) -> Answer {
         let replica = self.vm(vm).require_replica_epoch(epoch)?;
         self.vm_records().refuse_seeding(replica)?;
         let replica = self.edit_replica(vm)?;
         replica.acknowledged = true;
-        replica.in_sync.insert(replica.holder);
+        replica.in_sync.insert(replica.host);
         Ok(Outcome::Epoch(epoch))
     }
 
@@ -304,7 +304,7 @@ impl VmEditor<'_> {
             None => None,
             Some(to) => {
                 self.site.cluster.require_undrained_host(to)?;
-                self.vm(vm).refuse_promoted()?;
+                self.vm(vm).refuse_failed_over()?;
                 self.vm(vm).refuse_returning()?;
                 if self.vms.tests.contains(&vm) {
                     let message = format!("a test failover of {} is running", replica.vm.name);
@@ -313,7 +313,7 @@ impl VmEditor<'_> {
                         .remedy("stop the test first with `landfall failover test VM --stop`"));
                 }
                 self.vm_records().refuse_seeding(replica)?;
-                if to == replica.holder {
+                if to == replica.host {
                     let message =
                         format!("{} already holds the replica of {}", self.site.cluster.node_name(to), replica.vm.name);
                     return Err(Refusal::new(Class::Refused, codes::ALREADY_HOLDER, message)
@@ -321,7 +321,7 @@ impl VmEditor<'_> {
                         .remedy("to move it, choose another host from `landfall node list`"));
                 }
                 if replica.in_sync.contains(&to) {
-                    return self.assign_holder(vm, epoch, to);
+                    return self.assign_host(vm, epoch, to);
                 }
                 match &replica.handover {
                     Some(under_way) if under_way.to == to => Some(under_way.clone()),
@@ -343,12 +343,12 @@ impl VmEditor<'_> {
         Ok(Outcome::Epoch(epoch))
     }
 
-    /// Makes a member of the in-sync set the holder.
-    pub(crate) fn assign_holder(&mut self, vm: VmId, epoch: Epoch, to: MemberId) -> Answer {
+    /// Makes a member of the in-sync set the replica host.
+    pub(crate) fn assign_host(&mut self, vm: VmId, epoch: Epoch, to: MemberId) -> Answer {
         let replica = self.vm(vm).require_replica_epoch(epoch)?;
         self.site.cluster.require_host(to)?;
-        self.vm(vm).refuse_promoted()?;
-        if to == replica.holder && replica.seeding.is_none() {
+        self.vm(vm).refuse_failed_over()?;
+        if to == replica.host && replica.seeding.is_none() {
             return Ok(Outcome::Epoch(epoch));
         }
         if !replica.in_sync.contains(&to) && !planted::is(Bug::InSyncSetNotConsulted) {
@@ -363,21 +363,22 @@ impl VmEditor<'_> {
         let is_handover_target = replica.handover.as_ref().is_some_and(|handover| handover.to == to);
         if is_handover_target && replica.in_sync.len() > copies {
             // There is one copy too many, so drop the host that the replica was moved from.
-            replica.in_sync.remove(&replica.holder);
+            replica.in_sync.remove(&replica.host);
         }
-        replica.holder = to;
+        replica.host = to;
         cancel_transfers(replica);
         replica.epoch = epoch;
         Ok(Outcome::Epoch(epoch))
     }
 
-    /// Starts rebuilding the replica on `to` from the primary. The holder and in-sync set change only on completion.
+    /// Starts rebuilding the replica on `to` from the primary. The replica host and in-sync set change only on
+    /// completion.
     pub(crate) fn begin_seeding(&mut self, vm: VmId, epoch: Epoch, to: MemberId) -> Answer {
         let replica = self.vm(vm).require_replica_epoch(epoch)?;
         self.site.cluster.require_undrained_host(to)?;
-        self.vm(vm).refuse_promoted()?;
+        self.vm(vm).refuse_failed_over()?;
         self.vm(vm).refuse_returning()?;
-        if replica.in_sync.contains(&to) || replica.holder == to {
+        if replica.in_sync.contains(&to) || replica.host == to {
             let node = self.site.cluster.node_name(to);
             let message = format!(
                 "{node} already has the replica of {} and can become its replica host without a new copy",
@@ -393,12 +394,12 @@ impl VmEditor<'_> {
         Ok(Outcome::Epoch(epoch))
     }
 
-    /// Completes a rebuild: the seeded host becomes the holder and the only in-sync host.
+    /// Completes a rebuild: the seeded host becomes the replica host and the only in-sync host.
     pub(crate) fn finish_seeding(&mut self, vm: VmId, epoch: Epoch) -> Answer {
         let replica = self.vm(vm).require_replica_epoch(epoch)?;
         let Some(node) = replica.seeding else {
             // A retry after a lost response. Completing the rebuild did not change the epoch.
-            if replica.acknowledged && replica.in_sync == BTreeSet::from([replica.holder]) {
+            if replica.acknowledged && replica.in_sync == BTreeSet::from([replica.host]) {
                 return Ok(Outcome::Epoch(epoch));
             }
             let message = format!("the replica of {} is not being copied from its primary", replica.vm.name);
@@ -407,7 +408,7 @@ impl VmEditor<'_> {
                 .remedy(SHOW_REPLICA_REMEDY));
         };
         let replica = self.edit_replica(vm)?;
-        replica.holder = node;
+        replica.host = node;
         replica.in_sync = BTreeSet::from([node]);
         replica.acknowledged = true;
         cancel_transfers(replica);
@@ -417,7 +418,7 @@ impl VmEditor<'_> {
 
     pub(crate) fn rebuild_replica(&mut self, vm: VmId, epoch: Epoch) -> Result<(), Refusal> {
         self.vm(vm).require_replica_epoch(epoch)?;
-        self.vm(vm).refuse_promoted()?;
+        self.vm(vm).refuse_failed_over()?;
         self.vm(vm).refuse_returning()?;
         let epoch = Epoch(self.entry.position);
         let replica = self.edit_replica(vm)?;
@@ -490,7 +491,7 @@ impl VmEditor<'_> {
     pub(crate) fn forget_host(&mut self, id: MemberId) {
         let spare = self.site.cluster.members.values().find(|member| !member.witness).map(|member| member.id);
         let involves_member = |replica: &Replica| {
-            replica.holder == id
+            replica.host == id
                 || replica.in_sync.contains(&id)
                 || replica.seeding == Some(id)
                 || replica.copying_since(id).is_some()

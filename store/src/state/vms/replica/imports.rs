@@ -9,7 +9,7 @@ use std::time::Duration;
 use landfall_proto::Refusal;
 use landfall_proto::id::{ClusterName, Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::level::Level;
-use landfall_proto::model::{DiskId, KeptPoint, Label, Promotion, PromotionId, Provenance, Replica, VmPlan, VmSpec};
+use landfall_proto::model::{DiskId, Failover, FailoverId, KeptPoint, Label, Provenance, Replica, VmPlan, VmSpec};
 use landfall_proto::replica_record::{
     FailoverRecord, FolderImport, ForkRecord, ImportStep, LastImagesRecord, LineageRecord, MappingRule, PointsRecord,
     ReplicaRecord, Resumption, StartRecord, StayRecord,
@@ -23,7 +23,7 @@ use crate::state::vms::history::holds::held_points_max;
 use crate::state::vms::record::{VmEditor, VmRecord, VmRecords};
 use crate::state::vms::replica::placement::new_replica;
 use crate::state::vms::spec::{check_points, check_vm};
-use crate::state::vms::values::{CancelledPoints, Fork, Imported, LastImages, Running, Stay};
+use crate::state::vms::values::{CancelledPoints, Fork, Imported, Instance, LastImages, Stay};
 use crate::{codes, limits};
 
 /// The home site of a folder that does not record one. The top-level domain is reserved, so no site has this name.
@@ -149,7 +149,7 @@ impl<'a> VmRecords<'a> {
         let row = self.vm(vm).extension().filter(|row| row.may_be_forwarded(self.vm(vm).start_point()));
         [&replica.primary]
             .into_iter()
-            .chain(row.map(|row| &row.chain.near))
+            .chain(row.map(|row| &row.cascade.near))
             .find(|site| !self.site.trust.is_trusted(site))
     }
 
@@ -199,7 +199,7 @@ impl VmEditor<'_> {
         }
     }
 
-    fn confirm_lineage(&mut self, vm: VmId, home: &Fqdn, lineage: Option<PromotionId>) {
+    fn confirm_lineage(&mut self, vm: VmId, home: &Fqdn, lineage: Option<FailoverId>) {
         self.name_home(vm, home);
         let is_home = self.vms.replicas.get(&vm).is_some_and(|replica| replica.primary == *home);
         let Some(import) = self.vms.imports.edit(&vm).filter(|import| is_home && !import.is_lineage_known) else {
@@ -233,7 +233,7 @@ impl VmEditor<'_> {
         let FolderImport { host, record, .. } = import;
         check_record(vm, record, self.site.level)?;
         self.site.cluster.require_host(*host)?;
-        self.make_room_for_import(vm, record)?;
+        self.evict_for_import(vm, record)?;
         let trust_group = self.site.present_entry(&record.home.as_str().parse()?)?.trust_group;
         let permit = Permit { storage: import.storage.clone(), trust_group };
         let schedule = (record.frequency, record.recovery_points);
@@ -274,7 +274,7 @@ impl VmEditor<'_> {
     }
 
     /// Removes a replica of `vm` that has no data. Fails if this site has any other use for the VM's ID.
-    fn make_room_for_import(&mut self, vm: VmId, record: &ReplicaRecord) -> Result<(), Refusal> {
+    fn evict_for_import(&mut self, vm: VmId, record: &ReplicaRecord) -> Result<(), Refusal> {
         let name = &record.vm.name;
         if self.vm(vm).is_live() || self.vms.primaries.contains(&vm) || self.vm(vm).is_detached() {
             let remedy = format!("run `landfall vm show {vm}` to see it; an import never replaces a VM or a replica");
@@ -368,11 +368,11 @@ impl VmEditor<'_> {
         failover: &FailoverRecord,
         resumption: Resumption,
     ) -> Result<(), Refusal> {
-        let (vm, id) = (import.record.vm.id, failover.promotion.id);
-        self.vms.failovers.put(vm, Promotion { holder: import.host, ..failover.promotion.clone() });
+        let (vm, id) = (import.record.vm.id, failover.row.id);
+        self.vms.failovers.put(vm, Failover { host: import.host, ..failover.row.clone() });
         if failover.run != id {
             let running =
-                Running { id: failover.run, point: failover.run_point, handed_over_by: None, stays_off: false };
+                Instance { id: failover.run, point: failover.run_point, handed_over_by: None, stays_off: false };
             self.vms.restarts.put(vm, running);
         }
         if failover.is_home_suspect {
@@ -381,7 +381,7 @@ impl VmEditor<'_> {
         failover.divergence.into_iter().for_each(|divergence| self.vms.diverged.put(vm, divergence));
         failover.taken_over.into_iter().for_each(|takeover| self.vms.taken_over.put(vm, takeover));
         failover.overwritten.into_iter().for_each(|branch| self.vms.overwritten.put(vm, branch));
-        let is_restarted = matches!(resumption, Resumption::Point(..)) && !failover.promotion.state.is_over();
+        let is_restarted = matches!(resumption, Resumption::Point(..)) && !failover.row.state.is_over();
         let position = self.entry.position;
         if let Some(record) = self.edit_failed_over(vm) {
             record.stays_off = resumption != Resumption::Running;
@@ -391,7 +391,7 @@ impl VmEditor<'_> {
             record.sending.resync = Some(position);
         }
         if is_restarted {
-            self.move_run(vm, import.next_run, import.host, false)?;
+            self.move_instance(vm, import.next_instance, import.host, false)?;
         }
         Ok(())
     }

@@ -44,18 +44,18 @@ fn import_step(step: ImportStep) -> Command {
 
 /// Commits the arrival of point `sequence`, which replaces the points in `replaces`.
 fn receive(site: &mut Bench, sequence: u64, keep: bool, replaces: &[u64]) {
-    let Replica { epoch, holder, .. } = *site.replica(VM);
+    let Replica { epoch, host, .. } = *site.replica(VM);
     let add = vec![(point(sequence), UnixMillis(site.at))];
-    site.ok(change(SiteChange::Dated(holder, vec![Dating { vm: vm_id(), epoch, add, drop: replaces.to_vec() }])));
+    site.ok(change(SiteChange::Dated(host, vec![Dating { vm: vm_id(), epoch, add, drop: replaces.to_vec() }])));
     site.ok(change(SiteChange::Arrived { vm: vm_id(), epoch, point: point(sequence), keep, drop: Vec::new() }));
 }
 
 /// Returns a site whose replica has the kept point 3, the labelled point 4, the newest point 5, and start settings.
 fn lost_site() -> Bench {
-    let (mut site, [_, holder, _]) = Bench::ready();
+    let (mut site, [_, host, _]) = Bench::ready();
     site.state.cluster.level = Level(9);
     site.set(&[("keep_days", "7"), ("rewind", "12h")]);
-    let mut place = site.place_command(VM, 'p', holder);
+    let mut place = site.place_command(VM, 'p', host);
     if let Command::Place { vm: spec, lineage, .. } = &mut place {
         let mac = "52:54:00:aa:bb:01".into();
         spec.adapters =
@@ -81,9 +81,14 @@ fn lost_site() -> Bench {
 fn failed_over_record() -> ReplicaRecord {
     let mut site = lost_site();
     let epoch = site.replica(VM).epoch;
-    let promote =
-        FailoverStep::Promote { epoch, id: id(1), point: point(4), loss: Loss::default(), if_died: Default::default() };
-    site.ok(history(HistoryStep::Recover(Box::new(promote))));
+    let step = FailoverStep::Unplanned {
+        epoch,
+        id: id(1),
+        point: point(4),
+        loss: Loss::default(),
+        if_died: Default::default(),
+    };
+    site.ok(history(HistoryStep::Recover(Box::new(step))));
     site.ok(history(HistoryStep::Stay(StayStep::Fork { epoch, run: Some(id(1)), from: point(4), number: 8 })));
     record_of(&site)
 }
@@ -116,7 +121,7 @@ fn import(record: &ReplicaRecord, resumption: Option<Resumption>) -> Command {
         newest: NEWEST,
         is_trusted: false,
         resumption,
-        next_run: id(2),
+        next_instance: id(2),
     })))
 }
 
@@ -139,7 +144,7 @@ fn replica_import_restores_recovery_points_labels_boot_order_and_network_setting
     let state = &site.state;
     let replica = site.replica(VM);
     assert_eq!((&replica.vm, &replica.primary), (&lost.replica(VM).vm, &cap('p')));
-    assert_eq!((replica.holder, replica.stopped.clone()), (R1, Some(Stop::PeerRemoved)));
+    assert_eq!((replica.host, replica.stopped.clone()), (R1, Some(Stop::PeerRemoved)));
     assert_eq!(state.vm(vm_id()).kept_point(3), Some(lost.state.vm(vm_id()).kept_point(3).unwrap()));
     assert_eq!(Vec::from_iter(state.vm(vm_id()).labels(UnixMillis(site.at)).map(|label| label.point)), [point(4)]);
     assert_eq!(Vec::from_iter(state.vm(vm_id()).dates().unwrap().iter().map(|(point, _)| point.sequence)), [3, 4]);
@@ -194,7 +199,7 @@ fn replica_import_resumes_running_failover_with_same_id() {
     );
     let again = record_of(&site);
     let mut expected: FailoverRecord = record.failover.unwrap();
-    expected.promotion.holder = R1;
+    expected.row.host = R1;
     assert_eq!(again.failover, Some(expected));
     assert_eq!((again.points.fork, again.points.stays), (record.points.fork, record.points.stays));
 }
@@ -273,7 +278,7 @@ fn import_replaces_empty_replica_but_not_live_replica_or_primary() {
 
     empty.place(VM, second);
     empty.ok(command.clone());
-    assert!(empty.replica(VM).holder == R1 && empty.replica(VM).acknowledged);
+    assert!(empty.replica(VM).host == R1 && empty.replica(VM).acknowledged);
     assert_eq!(empty.refused(command), "already_here");
 }
 
@@ -393,7 +398,7 @@ fn imported_replica_without_paired_primary_site_allows_drill_but_not_planned_fai
 #[test]
 fn unknown_failover_ancestry_of_imported_vm_is_set_once_and_only_by_its_primary_site() {
     let mut record = ReplicaRecord { lineage: LineageRecord::default(), ..failed_over_record() };
-    record.failover.as_mut().unwrap().promotion.parent = None;
+    record.failover.as_mut().unwrap().row.parent = None;
     let mut site = site_after_import(&record, Some(Resumption::Running));
     let mut confirm = |home: char, lineage: u128| {
         site.ok(import_step(ImportStep::Confirm(cap(home), Some(id(lineage)))));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use landfall_proto::id::{Epoch, Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{
-    Answer, AuthorizationEntry, BehindReport, Frequency, Outcome, Peer, PromotionId, Replica, Stop, VmSpec,
+    Answer, AuthorizationEntry, BehindReport, FailoverId, Frequency, Outcome, Peer, Replica, Stop, VmSpec,
 };
 use landfall_proto::{Class, Code, Refusal, feature};
 
@@ -28,7 +28,7 @@ pub(crate) struct PlaceRequest<'a> {
     pub(crate) primary: &'a Fqdn,
     pub(crate) frequency: Frequency,
     pub(crate) recovery_points: u8,
-    pub(crate) lineage: Option<PromotionId>,
+    pub(crate) lineage: Option<FailoverId>,
     pub(crate) allocated: Option<u64>,
 }
 
@@ -39,20 +39,20 @@ impl<'a> PlaceRequest<'a> {
         primary: &'a Fqdn,
         frequency: Frequency,
         recovery_points: u8,
-        lineage: Option<PromotionId>,
+        lineage: Option<FailoverId>,
     ) -> Self {
         Self { vm, primary, frequency, recovery_points, lineage, allocated: None }
     }
 }
 
-/// Creates the record of an empty replica on the host `holder`.
+/// Creates the record of an empty replica on `host`.
 pub(crate) fn new_replica(
     entry: Entry,
     vm: VmSpec,
     primary: Fqdn,
     permit: Permit,
     (frequency, recovery_points): (Frequency, u8),
-    holder: MemberId,
+    host: MemberId,
 ) -> Replica {
     Replica {
         vm,
@@ -61,7 +61,7 @@ pub(crate) fn new_replica(
         storage: permit.storage,
         frequency,
         recovery_points,
-        holder,
+        host,
         in_sync: BTreeSet::new(),
         epoch: Epoch(entry.position),
         seeding: None,
@@ -212,12 +212,12 @@ impl VmEditor<'_> {
         self.vms.replicas.edit(&vm).ok_or_else(|| Refusal::not_found("replica", &vm.to_string()))
     }
 
-    /// Creates a replica on the host `holder`, or updates and returns the existing one. `instead_of` is the epoch of an
-    /// assignment whose host did not respond: if it is current and has no data yet, the replica moves to `holder`.
+    /// Creates a replica on `host`, or updates and returns the existing one. `instead_of` is the epoch of an
+    /// assignment whose host did not respond: if it is current and has no data yet, the replica moves to `host`.
     pub(crate) fn place_replica(
         &mut self,
         request: &PlaceRequest<'_>,
-        holder: MemberId,
+        host: MemberId,
         instead_of: Option<Epoch>,
     ) -> Answer {
         let permit = self.vm(request.vm.id).permit_for(request.primary)?;
@@ -234,7 +234,7 @@ impl VmEditor<'_> {
                  reverse {id}`, where it runs; otherwise run `landfall vm disable {id}` at {here} first"
             )));
         }
-        self.vm(id).refuse_promoted()?;
+        self.vm(id).refuse_failed_over()?;
         if self.vm(id).is_detached() {
             let message = format!("{} was failed over and now belongs to {here}", request.vm.name);
             return Err(Refusal::new(Class::Refused, codes::OWN_VM, message).field("vm").remedy(format!(
@@ -247,19 +247,18 @@ impl VmEditor<'_> {
             if self.site.level >= introduced::FIXED_PRIMARY {
                 self.vm(id).refuse_other_primary(request.primary)?;
             }
-            let is_on_other_host = replica.receiver() != holder && !self.vms.returns.contains(&id);
+            let is_on_other_host = replica.receiver() != host && !self.vms.returns.contains(&id);
             let should_reassign = instead_of == Some(replica.epoch) && !replica.acknowledged && is_on_other_host;
             if should_reassign {
-                self.site.cluster.require_undrained_host(holder)?;
+                self.site.cluster.require_undrained_host(host)?;
             }
-            return self.update_placement(request, should_reassign.then_some(holder));
+            return self.update_placement(request, should_reassign.then_some(host));
         }
-        self.site.cluster.require_undrained_host(holder)?;
+        self.site.cluster.require_undrained_host(host)?;
         check_limit(self.vms.replicas.len(), limits::REPLICAS, "replicas")?;
         self.detect_adoption(id, request.primary, request.lineage);
         let schedule = (request.frequency, request.recovery_points);
-        let mut replica =
-            new_replica(self.entry, request.vm.clone(), request.primary.clone(), permit, schedule, holder);
+        let mut replica = new_replica(self.entry, request.vm.clone(), request.primary.clone(), permit, schedule, host);
         replica.allocated = Since(request.allocated);
         self.vms.replicas.put(id, replica.clone());
         self.vms.lineages.set(id, request.lineage);
@@ -273,7 +272,7 @@ impl VmEditor<'_> {
         check_vm(request.vm)?;
         check_points(request.recovery_points)?;
         self.vm_records().check_selftest_placement(self.entry, request.vm, request.primary)?;
-        self.vm(request.vm.id).refuse_promoted()?;
+        self.vm(request.vm.id).refuse_failed_over()?;
         self.vm(request.vm.id).refuse_returning()?;
         let replica = self.vm(request.vm.id).require_replica()?;
         check_trust(replica, request.primary, &permit)?;
@@ -293,7 +292,7 @@ impl VmEditor<'_> {
         }
         if has_new_primary && self.vm(request.vm.id).extension().is_some() {
             self.change_sender(request.vm.id, retains)?;
-            self.leave_chain(request.vm.id);
+            self.leave_cascade(request.vm.id);
         } else if let Some(sequence) = retains.filter(|_| self.site.level >= feature::DESCENT) {
             self.hold_replaced_point(request.vm.id, sequence);
         } else if let Some(sequence) = retains {
@@ -306,16 +305,16 @@ impl VmEditor<'_> {
         self.update_placement(request, None)
     }
 
-    /// Updates an existing replica from `request`, and reassigns it to `holder` if given.
-    fn update_placement(&mut self, request: &PlaceRequest<'_>, holder: Option<MemberId>) -> Answer {
+    /// Updates an existing replica from `request`, and reassigns it to `host` if given.
+    fn update_placement(&mut self, request: &PlaceRequest<'_>, host: Option<MemberId>) -> Answer {
         if let Some(replica) = self.vms.replicas.edit(&request.vm.id) {
             replica.primary = request.primary.clone();
             replica.vm = request.vm.clone();
             replica.frequency = request.frequency;
             replica.recovery_points = request.recovery_points;
             replica.allocated.0 = request.allocated.or(replica.allocated.0);
-            if let Some(holder) = holder {
-                replica.holder = holder;
+            if let Some(host) = host {
+                replica.host = host;
                 cancel_transfers(replica);
                 replica.in_sync.clear();
                 replica.epoch = Epoch(self.entry.position);
@@ -328,12 +327,12 @@ impl VmEditor<'_> {
         self.vms.rewinds.take(&request.vm.id);
         self.reconcile_stop(request.vm.id);
         let replica = self.vm(request.vm.id).require_replica()?.clone();
-        Ok(Outcome::Placed { replica: Box::new(replica), created: holder.is_some() })
+        Ok(Outcome::Placed { replica: Box::new(replica), created: host.is_some() })
     }
 
     pub(crate) fn update_replica_spec(&mut self, vm: &VmSpec, primary: &Fqdn) -> Answer {
         let replica = self.vm(vm.id).require_replica()?;
-        self.vm(vm.id).refuse_promoted()?;
+        self.vm(vm.id).refuse_failed_over()?;
         check_trust(replica, primary, &self.site.permit(primary)?)?;
         if self.site.level >= introduced::FIXED_PRIMARY {
             self.vm(vm.id).refuse_other_primary(primary)?;
@@ -362,13 +361,13 @@ impl VmEditor<'_> {
                 .field("primary")
                 .remedy("manage the VM's replication at that site"));
         }
-        self.vm(vm).refuse_promoted()?;
+        self.vm(vm).refuse_failed_over()?;
         if primary.is_some() {
             self.vm(vm).refuse_marked()?;
         }
         // A primary may not delete kept or held points, labels or the rewind journal. A later `Place` reuses the replica.
         let is_retained = self.vm(vm).kept_points().next().is_some() || self.vm(vm).has_other_retention(self.entry.at);
-        self.leave_chain(vm);
+        self.leave_cascade(vm);
         if primary.is_some() && is_retained {
             self.vms.ended.put(vm, self.entry.wall);
             return Ok(Outcome::Done);

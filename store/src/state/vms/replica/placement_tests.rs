@@ -8,11 +8,11 @@ use landfall_proto::model::{Adapter, AdapterKind, Command, DiskSpec, Frequency, 
 
 use crate::state::fixture::{Bench, cap, entry, name, peer, vm};
 
-fn place_again(number: u128, primary: char, holder: MemberId, instead_of: Option<Epoch>) -> Command {
+fn place_again(number: u128, primary: char, host: MemberId, instead_of: Option<Epoch>) -> Command {
     Command::Place {
         vm: Box::new(vm(number)),
         primary: cap(primary),
-        holder,
+        host,
         frequency: Frequency::QuarterHour,
         recovery_points: 2,
         instead_of,
@@ -30,7 +30,7 @@ fn new_replica_gets_trust_group_and_storage_of_matching_authorization() {
     let (mut bench, [_, r2, _]) = Bench::ready();
     let epoch = bench.place(1, r2);
     let replica = bench.replica(1);
-    assert_eq!((replica.holder, replica.epoch), (r2, epoch));
+    assert_eq!((replica.host, replica.epoch), (r2, epoch));
     assert_eq!((replica.trust_group.as_str(), replica.storage.as_str()), ("T1", "default"));
     assert!(!replica.acknowledged && replica.in_sync.is_empty());
 }
@@ -76,7 +76,7 @@ fn vm_with_invalid_disks_or_adapters_is_rejected() {
         let wish = Command::Place {
             vm: Box::new(spec.clone()),
             primary: cap('p'),
-            holder: r1,
+            host: r1,
             frequency: Frequency::HalfMinute,
             recovery_points: 0,
             instead_of: None,
@@ -93,16 +93,16 @@ fn repeated_replica_creation_changes_the_host_only_if_replica_is_empty_and_reque
     let first = bench.place(1, r1);
     let outcome = bench.ok(place_again(1, 'p', r2, None));
     assert!(!created(&outcome));
-    assert_eq!((bench.replica(1).holder, bench.replica(1).epoch), (r1, first));
+    assert_eq!((bench.replica(1).host, bench.replica(1).epoch), (r1, first));
     assert_eq!(bench.replica(1).recovery_points, 2, "the wish of the primary holds");
 
     assert!(created(&bench.ok(place_again(1, 'p', r2, Some(first)))), "its host did not answer");
     let second = bench.replica(1).epoch;
-    assert!(second > first && bench.replica(1).holder == r2);
+    assert!(second > first && bench.replica(1).host == r2);
     assert!(!created(&bench.ok(place_again(1, 'p', r3, Some(first)))), "decided on an older epoch");
     bench.ok(Command::Acknowledged { vm: vm(1).id, epoch: second });
     assert!(!created(&bench.ok(place_again(1, 'p', r3, Some(second)))), "what is acknowledged is not simply elsewhere");
-    assert_eq!(bench.replica(1).holder, r2);
+    assert_eq!(bench.replica(1).host, r2);
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn in_an_upgraded_cluster_a_replica_changes_primary_site_only_by_explicit_takeov
     moved.ok(takes_over(kept));
     let after = moved.replica(1);
     assert_eq!((&after.primary, after.recovery_points), (&cap('q'), kept));
-    assert!(after.acknowledged && (after.epoch, after.holder) == (before.epoch, before.holder));
+    assert!(after.acknowledged && (after.epoch, after.host) == (before.epoch, before.host));
     assert_eq!(moved.refused(place_again(1, 'p', r1, None)), "other_primary");
 
     // Below level 2 the old rule applies, so that hosts of both versions reach the same state.
@@ -232,7 +232,7 @@ fn new_replica_host_must_be_in_sync() {
     assert_eq!(bench.ok(Command::Assign { vm: id, epoch, to: r1 }), Outcome::Epoch(epoch), "it holds it already");
     let Outcome::Epoch(next) = bench.ok(Command::Handover { vm: id, epoch, to: Some(r2) }) else { panic!() };
     let replica = bench.replica(1);
-    assert!(next > epoch && replica.epoch == next && replica.holder == r2 && replica.handover.is_none());
+    assert!(next > epoch && replica.epoch == next && replica.host == r2 && replica.handover.is_none());
     assert_eq!(replica.in_sync, BTreeSet::from([r1, r2]), "the old holder still has every byte");
     bench.ok(Command::Leave { vm: id, epoch: next, member: r1 });
     assert_eq!(bench.refused(Command::Assign { vm: id, epoch: next, to: r1 }), "not_in_sync");
@@ -279,7 +279,7 @@ fn replica_move_is_immediate_to_an_in_sync_host_and_otherwise_drops_the_source_h
     let epoch = bench.acknowledged(1, r1, &[r2]);
     let Outcome::Epoch(second) = bench.ok(Command::Handover { vm: id, epoch, to: Some(r2) }) else { panic!() };
     let replica = bench.replica(1);
-    assert!(second > epoch && replica.holder == r2 && replica.handover.is_none());
+    assert!(second > epoch && replica.host == r2 && replica.handover.is_none());
     assert_eq!(replica.in_sync, BTreeSet::from([r1, r2]), "nothing was copied and nobody has left");
 
     bench.ok(Command::Handover { vm: id, epoch: second, to: Some(r3) });
@@ -322,18 +322,18 @@ fn reseeded_host_becomes_the_only_in_sync_copy_at_its_first_complete_recovery_po
     assert_eq!(bench.refused(Command::Seed { vm: id, epoch, to: r2 }), "in_sync");
     let Outcome::Epoch(seeding) = bench.ok(Command::Seed { vm: id, epoch, to: r3 }) else { panic!() };
     let replica = bench.replica(1);
-    assert_eq!((replica.receiver(), replica.holder, replica.in_sync.len()), (r3, r1, 2), "no old copy is given up");
+    assert_eq!((replica.receiver(), replica.host, replica.in_sync.len()), (r3, r1, 2), "no old copy is given up");
     assert_eq!(bench.refused(Command::Leave { vm: id, epoch: seeding, member: r2 }), "seeding");
     assert_eq!(bench.refused(Command::Acknowledged { vm: id, epoch: seeding }), "seeding");
     let mut returned = bench.clone();
     assert_eq!(bench.ok(Command::Seeded { vm: id, epoch: seeding }), Outcome::Epoch(seeding));
     let replica = bench.replica(1);
-    assert_eq!((replica.holder, &replica.in_sync, replica.seeding), (r3, &BTreeSet::from([r3]), None));
+    assert_eq!((replica.host, &replica.in_sync, replica.seeding), (r3, &BTreeSet::from([r3]), None));
     assert_eq!(bench.ok(Command::Seeded { vm: id, epoch: seeding }), Outcome::Epoch(seeding), "asked again");
 
     let Outcome::Epoch(back) = returned.ok(Command::Assign { vm: id, epoch: seeding, to: r1 }) else { panic!() };
     let replica = returned.replica(1);
-    assert!(back > seeding && replica.holder == r1 && replica.seeding.is_none(), "a member of the set came back");
+    assert!(back > seeding && replica.host == r1 && replica.seeding.is_none(), "a member of the set came back");
     assert_eq!(returned.refused(Command::Seeded { vm: id, epoch: seeding }), "stale_epoch");
 }
 
@@ -348,7 +348,7 @@ fn host_with_only_copy_of_replica_cannot_be_removed() {
     bench.copied(1, r3);
     bench.ok(Command::Remove(r2));
     let replica = bench.replica(1);
-    assert!(replica.holder == r3 && replica.epoch > epoch && replica.in_sync == BTreeSet::from([r3]));
+    assert!(replica.host == r3 && replica.epoch > epoch && replica.in_sync == BTreeSet::from([r3]));
 }
 
 #[test]
@@ -361,9 +361,9 @@ fn removing_host_reassigns_its_unfinished_replicas_and_transfers() {
     let third = bench.acknowledged(3, r1, &[]);
     bench.ok(Command::Handover { vm: vm(3).id, epoch: third, to: Some(r2) });
     bench.ok(Command::Remove(r2));
-    assert!(bench.replica(1).holder == r1 && bench.replica(1).epoch > placed);
+    assert!(bench.replica(1).host == r1 && bench.replica(1).epoch > placed);
     let filled = bench.replica(2);
-    assert!(filled.holder == r3 && filled.epoch == seeding && filled.seeding.is_none(), "it fills on undisturbed");
+    assert!(filled.host == r3 && filled.epoch == seeding && filled.seeding.is_none(), "it fills on undisturbed");
     assert_eq!(bench.replica(3).handover, None);
 
     let fourth = bench.acknowledged(4, r1, &[]);
@@ -376,7 +376,7 @@ fn removing_host_reassigns_its_unfinished_replicas_and_transfers() {
     bench.ok(Command::Remove(r3));
     assert!(bench.replica(4).receiver() == r1 && bench.replica(4).epoch > seeding, "its data is no longer accepted");
     assert_eq!(bench.replica(5).in_sync, BTreeSet::from([r1]));
-    assert_eq!(bench.replica(2).holder, r4);
+    assert_eq!(bench.replica(2).host, r4);
 }
 
 fn filled_epoch(bench: &Bench) -> Epoch {

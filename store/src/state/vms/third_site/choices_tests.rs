@@ -1,8 +1,8 @@
 //! What Near and Far report about a failover, and who can end it.
 
-use landfall_proto::extension::ChainState;
+use landfall_proto::extension::CascadeState;
 use landfall_proto::extension::ExtensionStep::{End, Fence, Yield};
-use landfall_proto::model::{FailbackStep, FailoverStep, Goal, HistoryStep, PromotionId, PromotionState};
+use landfall_proto::model::{FailbackStep, FailoverId, FailoverState, FailoverStep, Goal, HistoryStep};
 
 use crate::state::fixture::{Bench, cap};
 use crate::state::vms::operation::reversal_tests::{POINT, VM, id, step, vm_id};
@@ -17,11 +17,11 @@ fn failed_over(letter: char) -> Bench {
     site
 }
 
-fn claim(site: &Bench) -> Option<PromotionId> {
+fn claim(site: &Bench) -> Option<FailoverId> {
     site.state.vm(vm_id()).committed_claim()
 }
 
-fn reported(site: &Bench) -> Option<PromotionId> {
+fn reported(site: &Bench) -> Option<FailoverId> {
     site.state.vm(vm_id()).reported_failover().map(|report| report.id)
 }
 
@@ -50,7 +50,7 @@ fn failover_that_has_yielded_is_reported_until_home_ends_it() {
     for letter in [NEAR, FAR] {
         let mut site = yielded(letter);
         assert_eq!((claim(&site), reported(&site)), (None, Some(id(1))));
-        site.accept(follow(ChainState::Off));
+        site.accept(follow(CascadeState::Off));
         site.accept(End(id(2), order(5)));
         assert_eq!(reported(&site), Some(id(1)), "Home could start the VM beside the winner");
         site.accept(End(id(1), order(5)));
@@ -86,7 +86,7 @@ fn planned_failover_is_reported_and_can_lose_by_a_choice_here_or_at_home() {
     for choice in [Yield(id(1)), End(id(1), order(5))] {
         let mut near = near.clone();
         near.accept(choice);
-        assert_eq!(near.state.vm(vm_id()).failover().unwrap().state, PromotionState::Abandoning);
+        assert_eq!(near.state.vm(vm_id()).failover().unwrap().state, FailoverState::Abandoning);
     }
     near.ok(step(FailoverStep::Abandon { id: id(1), decided_there: true }));
     assert_eq!(claim(&near), None);
@@ -150,7 +150,7 @@ fn failover_that_is_unknown_or_already_ending_cannot_win() {
 #[test]
 fn suspect_home_cannot_end_a_failover_but_an_operator_here_can() {
     let mut site = replica_site(NEAR);
-    site.ok(history(HistoryStep::Recover(Box::new(site.promotion(1)))));
+    site.ok(history(HistoryStep::Recover(Box::new(site.unplanned_step(1)))));
     assert_eq!(site.reject(End(id(1), order(5))), crate::codes::ONLY_FROM_AWAY);
     site.accept(Yield(id(1)));
     assert_eq!(claim(&site), None);
@@ -160,7 +160,7 @@ fn suspect_home_cannot_end_a_failover_but_an_operator_here_can() {
 fn adopted_vm_is_still_claimed_and_reported_and_home_cannot_end_it() {
     let mut site = failed_over(FAR);
     site.ok(history(HistoryStep::Adopt));
-    assert_eq!((claim(&site), reported(&site), site.chain_state()), (Some(id(1)), Some(id(1)), ChainState::Off));
+    assert_eq!((claim(&site), reported(&site), site.cascade_state()), (Some(id(1)), Some(id(1)), CascadeState::Off));
     assert_eq!(site.reject(End(id(1), order(5))), "own_vm");
-    assert_eq!(site.reject(follow(ChainState::Active)), "own_vm");
+    assert_eq!(site.reject(follow(CascadeState::Active)), "own_vm");
 }

@@ -1,8 +1,8 @@
 //! Far's one sender, its outage mark and its holds, and what Near knows about descent.
 
-use landfall_proto::extension::ChainState::{Active, Inactive, Off};
+use landfall_proto::extension::CascadeState::{Active, Inactive, Off};
 use landfall_proto::extension::ExtensionStep::{ClearMark, Follow, Hold, ReceiveDirectly, Release, WillMark};
-use landfall_proto::extension::{Chain, ExtensionStep, OutageMark};
+use landfall_proto::extension::{Cascade, ExtensionStep, OutageMark};
 use landfall_proto::id::{Root, UnixMillis};
 use landfall_proto::model::{Amendment, BehindReport, Command, FailoverStep, HistoryStep, PointName, SiteChange};
 use landfall_proto::replica_record::{FolderImport, ImportStep};
@@ -10,9 +10,9 @@ use landfall_proto::replica_record::{FolderImport, ImportStep};
 use crate::state::fixture::{Bench, HOUR, R1, cap, name};
 use crate::state::vms::history::holds::REPLACED_POINT_MS;
 use crate::state::vms::operation::reversal_tests::{POINT, VM, id, step, vm_id};
-use crate::state::vms::third_site::chain::FAILOVERS_MAX;
+use crate::state::vms::third_site::cascade::FAILOVERS_MAX;
 use crate::state::vms::third_site::sites_tests::{
-    FAR, HOME, NEAR, OTHER, chain, change, follow, history, mark, outage, replica_site, site,
+    FAR, HOME, NEAR, OTHER, cascade, change, follow, history, mark, outage, replica_site, site,
 };
 
 /// Returns Far with the mark of Near's failover 1.
@@ -53,8 +53,9 @@ fn ancestors(near: &Bench) -> Vec<u8> {
 /// Returns a new installation of the site `at` that has imported the folder of `lost`.
 fn imported(lost: &Bench, at: char) -> Bench {
     let record = lost.state.vm(vm_id()).replica_record(UnixMillis(lost.at), 24 * HOUR).unwrap();
-    let (storage, next_run) = (name("default"), id(9));
-    let import = FolderImport { host: R1, storage, record, newest: 5, is_trusted: false, resumption: None, next_run };
+    let (storage, next_instance) = (name("default"), id(9));
+    let import =
+        FolderImport { host: R1, storage, record, newest: 5, is_trusted: false, resumption: None, next_instance };
     let mut new = site(at);
     new.ok(change(SiteChange::Import(vm_id(), ImportStep::Import(Box::new(import)))));
     new
@@ -95,9 +96,9 @@ fn chain_is_refused_unless_it_has_three_sites_includes_this_one_and_comes_from_t
     let mut far = replica_site(FAR);
     for sites in [[HOME, NEAR, OTHER], [HOME, FAR, FAR], [HOME, HOME, FAR], [FAR, NEAR, FAR]] {
         let [home, near, third] = sites.map(cap);
-        assert_eq!(far.reject(Follow(Chain { home, near, far: third, state: Active })), "not_extended", "{sites:?}");
+        assert_eq!(far.reject(Follow(Cascade { home, near, far: third, state: Active })), "not_extended", "{sites:?}");
     }
-    assert_eq!(far.reject(Follow(Chain { home: cap(OTHER), ..chain(Active) })), "other_primary");
+    assert_eq!(far.reject(Follow(Cascade { home: cap(OTHER), ..cascade(Active) })), "other_primary");
     far.ok(Command::Deauthorize(name(cap(HOME).as_str())));
     assert_eq!(far.reject(follow(Inactive)), "unauthorized_primary");
 }
@@ -105,7 +106,7 @@ fn chain_is_refused_unless_it_has_three_sites_includes_this_one_and_comes_from_t
 #[test]
 fn chain_of_another_home_that_precedes_the_replica_admits_no_forwarder() {
     let mut far = site(FAR);
-    far.accept(Follow(Chain { home: cap(OTHER), ..chain(Active) }));
+    far.accept(Follow(Cascade { home: cap(OTHER), ..cascade(Active) }));
     far.acknowledged(VM, R1, &[]);
     assert_eq!(forwarding_refusal(&far, NEAR, None).as_deref(), Some("not_extended"), "the row is not Home's");
     far.accept(follow(Active));
@@ -192,7 +193,7 @@ fn operator_clears_the_mark_and_holds_the_newest_point_unless_far_is_failed_over
     assert_eq!(failed_over.reject(mark(None, &[1])), "failed_over");
 
     far.accept(ClearMark(Some(5)));
-    assert_eq!((far.row().mark, far.chain_state(), far.held_points()), (None, Active, vec![5]));
+    assert_eq!((far.row().mark, far.cascade_state(), far.held_points()), (None, Active, vec![5]));
     far.accept(follow(Inactive));
 }
 
@@ -202,7 +203,7 @@ fn failback_from_far_clears_its_mark_and_lets_home_send_without_a_hold() {
     far.fail_over(2);
     far.fork(Some(2), 8);
     far.fail_back(9);
-    assert_eq!((far.row().mark, far.chain_state()), (None, Inactive));
+    assert_eq!((far.row().mark, far.cascade_state()), (None, Inactive));
     assert_eq!(direct_refusal(&far), None);
     assert!(far.held_points().is_empty() && !far.row().may_be_forwarded(None));
 }
@@ -314,13 +315,13 @@ fn near_forgets_all_forwarded_points_when_home_reports_older_disks() {
 #[test]
 fn import_restores_a_marked_row_as_active_and_any_other_live_row_as_inactive() {
     let mut far = imported(&marked_far(), FAR);
-    assert_eq!((far.chain_state(), far.row().mark), (Active, Some(outage(1))));
+    assert_eq!((far.cascade_state(), far.row().mark), (Active, Some(outage(1))));
     assert_eq!(far.reject(follow(Inactive)), "outage_marked");
 
     let mut near = replica_site(NEAR);
     near.accept(WillMark(id(1)));
     let near = imported(&near, NEAR);
-    assert_eq!((near.chain_state(), near.state.vm(vm_id()).marked_failovers()), (Inactive, &[id(1)][..]));
+    assert_eq!((near.cascade_state(), near.state.vm(vm_id()).marked_failovers()), (Inactive, &[id(1)][..]));
 
     assert_eq!(imported(&marked_far(), OTHER).state.vm(vm_id()).extension(), None);
 }
@@ -352,7 +353,7 @@ fn far_trusts_a_forwarded_definition_only_if_it_trusts_both_other_sites() {
 #[test]
 fn failover_at_far_inherits_nears_suspicion_of_home() {
     let mut near = replica_site(NEAR);
-    near.ok(history(HistoryStep::Recover(Box::new(near.promotion(1)))));
+    near.ok(history(HistoryStep::Recover(Box::new(near.unplanned_step(1)))));
     let suspicious = near.state.vm(vm_id()).wanted_mark();
     assert_eq!(suspicious, Some(OutageMark { is_home_suspect: true, ..outage(1) }));
     for (mark, is_suspect) in [(suspicious, true), (Some(outage(1)), false)] {

@@ -1,28 +1,28 @@
-//! Home's side of a third site: sets up the chain, bars the VM for a failover at either replica site, and chooses one
+//! Home's side of a third site: sets up the cascade, bars the VM for a failover at either replica site, and chooses one
 //! version.
 //!
 //! A failover at the *destination*, the site that Home sends to, is a departure or a rival, as with two sites. One at the
 //! other replica site only blocks starts. That site can therefore neither redirect Home nor stop its replication.
 
 use landfall_proto::Refusal;
-use landfall_proto::extension::{Chain, ChainState, FailoverReport};
+use landfall_proto::extension::{Cascade, CascadeState, FailoverReport};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::model::{Divergence, HomeContent, PromotionId, Rival, RunStep, SecondVersion, Side, SiteRun};
+use landfall_proto::model::{Divergence, FailoverId, HomeContent, Rival, RunStep, SecondVersion, Side, SiteRun};
 use landfall_proto::planted::{self, Bug};
 
 use crate::codes;
 use crate::state::vms::errors::vm_error;
 use crate::state::vms::record::{VmEditor, VmRecord};
-use crate::state::vms::third_site::chain::ChainRole;
-use crate::state::vms::third_site::chain::remember;
+use crate::state::vms::third_site::cascade::CascadeRole;
+use crate::state::vms::third_site::cascade::remember;
 use crate::state::vms::values::Extension;
 
 impl<'a> VmRecord<'a> {
-    /// Returns true if this site is the Home of the primary VM, and `site` is a replica site of its chain but not its
+    /// Returns true if this site is the Home of the primary VM, and `site` is a replica site of its cascade but not its
     /// destination.
     pub fn is_other_replica_site(self, site: &Fqdn) -> bool {
-        self.chain_role() == Some(ChainRole::Home)
-            && self.extension().is_some_and(|row| row.chain.has_replica_site(site))
+        self.cascade_role() == Some(CascadeRole::Home)
+            && self.extension().is_some_and(|row| row.cascade.has_replica_site(site))
             && self.primary().is_some_and(|primary| primary.to != *site)
     }
 
@@ -37,7 +37,7 @@ impl<'a> VmRecord<'a> {
     }
 
     /// Returns the ID of the failover at `site` for which Home bars the VM.
-    pub fn bar_at(self, site: &Fqdn) -> Option<PromotionId> {
+    pub fn bar_at(self, site: &Fqdn) -> Option<FailoverId> {
         match self.primary()?.to == *site {
             true => self.rival().map(|rival| rival.id).or(self.departure().map(|departure| departure.id)),
             false => self.other_bars().iter().find(|bar| bar.from == *site).map(|bar| bar.id),
@@ -45,7 +45,7 @@ impl<'a> VmRecord<'a> {
     }
 
     /// Returns true if Home would record the failover `id`, which `site` reports, as a new bar.
-    pub fn is_new_bar(self, site: &Fqdn, id: PromotionId) -> bool {
+    pub fn is_new_bar(self, site: &Fqdn, id: FailoverId) -> bool {
         let is_known = self.rival().is_some_and(|rival| rival.id == id)
             || self.departure().is_some_and(|departure| departure.id == id)
             || self.bar_at(site) == Some(id);
@@ -142,79 +142,82 @@ impl VmEditor<'_> {
             let remedy = format!("name a paired site other than {near}, which already has the VM's replica");
             return Err(Refusal::invalid("extend_to", far.as_str(), &remedy));
         }
-        self.site.check_chain_levels(&near, far)?;
-        let previous = self.vm(vm).live_chain().cloned();
-        if previous.as_ref().is_some_and(|chain| chain.home == home && chain.near == near && chain.far == *far) {
+        self.site.check_cascade_levels(&near, far)?;
+        let previous = self.vm(vm).live_cascade().cloned();
+        if previous.as_ref().is_some_and(|cascade| cascade.home == home && cascade.near == near && cascade.far == *far)
+        {
             return Ok(());
         }
         self.vm(vm).refuse_barred()?;
-        if let Some(old) = previous.iter().map(|chain| &chain.far).find(|old| ![&near, far].contains(old))
+        if let Some(old) = previous.iter().map(|cascade| &cascade.far).find(|old| ![&near, far].contains(old))
             && self.site.peers.contains(old)
         {
             let message = format!("VM {vm} is already extended to {old}");
             let remedy = format!("run `landfall vm set {vm} --extend-to off` first");
             return Err(vm_error(codes::ALREADY_EXTENDED, message, remedy));
         }
-        let state = if planted::is(Bug::EarlyActivation) { ChainState::Active } else { ChainState::Inactive };
-        let chain = Chain { home, near, far: far.clone(), state };
+        let state = if planted::is(Bug::EarlyActivation) { CascadeState::Active } else { CascadeState::Inactive };
+        let cascade = Cascade { home, near, far: far.clone(), state };
         let (overruled, known) =
             self.vm(vm).extension().map(|row| (row.overruled.clone(), row.known.clone())).unwrap_or_default();
-        self.vms.extensions.put(vm, Extension { overruled, known, ..Extension::new(chain, self.entry.wall) });
+        self.vms.extensions.put(vm, Extension { overruled, known, ..Extension::new(cascade, self.entry.wall) });
         self.cancel_disable_notice(vm, far);
-        previous.iter().for_each(|chain| self.end_replica_outside_chain(vm, &chain.near));
+        previous.iter().for_each(|cascade| self.end_replica_outside_cascade(vm, &cascade.near));
         Ok(())
     }
 
-    /// Tells `site` that its replica of `vm` has ended, unless it is the destination or remains in the chain.
-    fn end_replica_outside_chain(&mut self, vm: VmId, site: &Fqdn) {
-        let is_in_chain = self.vm(vm).live_chain().is_some_and(|chain| chain.has_replica_site(site));
+    /// Tells `site` that its replica of `vm` has ended, unless it is the destination or remains in the cascade.
+    fn end_replica_outside_cascade(&mut self, vm: VmId, site: &Fqdn) {
+        let is_in_cascade = self.vm(vm).live_cascade().is_some_and(|cascade| cascade.has_replica_site(site));
         if let Some(primary) =
-            self.vms.primaries.get(&vm).filter(|primary| primary.to != *site && !is_in_chain).cloned()
+            self.vms.primaries.get(&vm).filter(|primary| primary.to != *site && !is_in_cascade).cloned()
         {
             self.queue_disable_notice(&primary.vm, site);
         }
     }
 
-    pub(crate) fn end_chain(&mut self, vm: VmId) -> Result<(), Refusal> {
+    pub(crate) fn end_cascade(&mut self, vm: VmId) -> Result<(), Refusal> {
         let near = self.vm(vm).require_primary()?.to.clone();
         self.vm(vm).refuse_barred()?;
         if self.vm(vm).extension().is_none() {
             // The row keeps the protection rule from extending the VM later.
             let sites = self.site.cap().cloned().zip(self.site.peers.extension_rule.clone().filter(|far| *far != near));
-            let chain = sites.map(|(home, far)| Chain { home, near, far, state: ChainState::Off });
-            self.vms.extensions.set(vm, chain.map(|chain| Extension::new(chain, self.entry.wall)));
+            let cascade = sites.map(|(home, far)| Cascade { home, near, far, state: CascadeState::Off });
+            self.vms.extensions.set(vm, cascade.map(|cascade| Extension::new(cascade, self.entry.wall)));
         }
-        self.release_chain(vm);
+        self.release_cascade(vm);
         Ok(())
     }
 
-    /// Switches the chain of the primary `vm` off, and ends its replica at each site but the destination.
-    pub(crate) fn release_chain(&mut self, vm: VmId) {
-        let Some(chain) = self.vm(vm).live_chain().filter(|chain| self.site.cap() == Some(&chain.home)).cloned() else {
+    /// Switches the cascade of the primary `vm` off, and ends its replica at each site but the destination.
+    pub(crate) fn release_cascade(&mut self, vm: VmId) {
+        let Some(cascade) =
+            self.vm(vm).live_cascade().filter(|cascade| self.site.cap() == Some(&cascade.home)).cloned()
+        else {
             return;
         };
-        self.leave_chain(vm);
-        [chain.near, chain.far].iter().for_each(|site| self.end_replica_outside_chain(vm, site));
+        self.leave_cascade(vm);
+        [cascade.near, cascade.far].iter().for_each(|site| self.end_replica_outside_cascade(vm, site));
     }
 
     pub(crate) fn move_destination(&mut self, vm: VmId, to: &Fqdn) -> Result<(), Refusal> {
         let previous = self.vm(vm).require_primary()?.to.clone();
         self.redirect_replication(vm, to, false)?;
-        self.end_replica_outside_chain(vm, &previous);
-        let is_to_near = self.vm(vm).live_chain().is_some_and(|chain| chain.near == *to);
+        self.end_replica_outside_cascade(vm, &previous);
+        let is_to_near = self.vm(vm).live_cascade().is_some_and(|cascade| cascade.near == *to);
         if is_to_near && planted::is(Bug::EarlyActivation) {
             let now = self.entry.wall;
-            self.edit_extension(vm)?.set_state(ChainState::Active, now);
+            self.edit_extension(vm)?.set_state(CascadeState::Active, now);
         }
         Ok(())
     }
 
-    pub(crate) fn activate_chain(&mut self, vm: VmId, relationship: UnixMillis) -> Result<(), Refusal> {
-        let (primary, chain) = (self.vm(vm).require_primary()?, &self.vm(vm).require_extension()?.chain);
-        let is_due = chain.state == ChainState::Inactive && self.site.cap() == Some(&chain.home);
-        if is_due && primary.to == chain.near && primary.created_at == relationship {
+    pub(crate) fn activate_cascade(&mut self, vm: VmId, relationship: UnixMillis) -> Result<(), Refusal> {
+        let (primary, cascade) = (self.vm(vm).require_primary()?, &self.vm(vm).require_extension()?.cascade);
+        let is_due = cascade.state == CascadeState::Inactive && self.site.cap() == Some(&cascade.home);
+        if is_due && primary.to == cascade.near && primary.created_at == relationship {
             let now = self.entry.wall;
-            self.edit_extension(vm)?.set_state(ChainState::Active, now);
+            self.edit_extension(vm)?.set_state(CascadeState::Active, now);
         }
         Ok(())
     }
@@ -240,7 +243,7 @@ impl VmEditor<'_> {
     }
 
     /// Updates the row of `vm` for its new rival, the failover `id` at its destination.
-    pub(crate) fn note_rival(&mut self, vm: VmId, id: PromotionId) {
+    pub(crate) fn note_rival(&mut self, vm: VmId, id: FailoverId) {
         self.note_bar(vm, id);
         let Some(row) = self.vms.extensions.edit(&vm) else { return };
         row.bars.retain(|bar| bar.id != id);
@@ -252,7 +255,7 @@ impl VmEditor<'_> {
 
     /// Returns true, once, if the unfinished failback of `vm` came from another site, whose points have other numbers.
     /// The failback `next` then takes its place.
-    pub(crate) fn take_foreign_rounds(&mut self, vm: VmId, next: PromotionId) -> bool {
+    pub(crate) fn take_foreign_rounds(&mut self, vm: VmId, next: FailoverId) -> bool {
         let is_overwritten = self.vm(vm).is_overwritten();
         let Some(row) = self.vms.extensions.edit(&vm).filter(|row| row.has_foreign_rounds) else { return false };
         (row.has_foreign_rounds, row.overwritten_before) = (false, is_overwritten.then_some(next));
@@ -272,7 +275,7 @@ impl VmEditor<'_> {
         let at_destination = self.vm(vm).bar_at(&destination);
         let kept = winner.map(|(_, report)| report.id);
         let bars = self.vm(vm).other_bars().iter().map(|bar| bar.id).chain(at_destination);
-        let losers: Vec<PromotionId> = bars.filter(|id| Some(*id) != kept).collect();
+        let losers: Vec<FailoverId> = bars.filter(|id| Some(*id) != kept).collect();
         match winner {
             None => self.keep_own_version(vm)?,
             Some((site, report)) => self.keep_version_of(vm, site, report)?,

@@ -1,6 +1,6 @@
-//! Home's chain, and its bars for the failovers at either replica site.
+//! Home's cascade, and its bars for the failovers at either replica site.
 
-use landfall_proto::extension::ChainState::{Active, Inactive, Off};
+use landfall_proto::extension::CascadeState::{Active, Inactive, Off};
 use landfall_proto::extension::ExtensionStep::{Extend, Move, Over};
 use landfall_proto::extension::{ExtensionStep, FailoverReport};
 use landfall_proto::level::{Level, Since};
@@ -11,7 +11,7 @@ use crate::state::State;
 use crate::state::fixture::{Bench, cap};
 use crate::state::vms::operation::reversal_tests::{POINT, id, step, vm_id};
 use crate::state::vms::third_site::sites_tests::{
-    FAR, NEAR, OTHER, bar, bar_for, chain, change, home, report, unextended_home,
+    FAR, NEAR, OTHER, bar, bar_for, cascade, change, home, report, unextended_home,
 };
 
 fn protection(to: char) -> Command {
@@ -30,23 +30,23 @@ fn has_ended(home: &Bench, run: u64) -> bool {
 fn chain_is_inactive_until_near_has_a_point_of_the_present_replication() {
     let mut home = unextended_home();
     home.accept(Extend(cap(FAR)));
-    assert_eq!(home.row().chain, chain(Inactive), "the chain is active before Near has a new point");
+    assert_eq!(home.row().cascade, cascade(Inactive), "the chain is active before Near has a new point");
     let first = home.activation();
     home.accept(first.clone());
     home.accept(Extend(cap(FAR)));
-    assert_eq!(home.chain_state(), Active, "repeating the command changes nothing");
+    assert_eq!(home.cascade_state(), Active, "repeating the command changes nothing");
 
     home.at += 1;
     home.accept(Move(cap(FAR)));
     home.accept(home.activation());
-    assert_eq!(home.chain_state(), Inactive, "Far would have two senders");
+    assert_eq!(home.cascade_state(), Inactive, "Far would have two senders");
 
     home.at += 1;
     home.accept(Move(cap(NEAR)));
     home.accept(first);
-    assert_eq!(home.chain_state(), Inactive, "the chain is active before Near has a new point");
+    assert_eq!(home.cascade_state(), Inactive, "the chain is active before Near has a new point");
     home.accept(home.activation());
-    assert_eq!(home.chain_state(), Active);
+    assert_eq!(home.cascade_state(), Active);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn another_third_site_is_refused_until_the_present_one_is_off_or_unpaired() {
         let mut home = home.clone();
         home.ok(remedy);
         home.accept(Extend(cap(OTHER)));
-        assert_eq!((&home.row().chain.far, home.chain_state()), (&cap(OTHER), Inactive));
+        assert_eq!((&home.row().cascade.far, home.cascade_state()), (&cap(OTHER), Inactive));
     }
 }
 
@@ -80,7 +80,7 @@ fn turning_the_chain_off_ends_the_replica_at_far_but_keeps_the_row_for_its_failo
     let mut home = home();
     home.accept(ExtensionStep::Off);
     home.accept(home.activation());
-    assert_eq!((home.chain_state(), home.state.vm(vm_id()).live_chain()), (Off, None));
+    assert_eq!((home.cascade_state(), home.state.vm(vm_id()).live_cascade()), (Off, None));
     assert_eq!(home.notified_sites(), [FAR]);
 
     let mut again = home.clone();
@@ -100,7 +100,7 @@ fn turning_off_a_vm_that_the_rule_has_not_extended_yet_leaves_a_row_that_exclude
     home.ok(protection(NEAR));
     home.ok(extend_all(FAR));
     home.accept(ExtensionStep::Off);
-    assert_eq!(home.row().chain, chain(Off));
+    assert_eq!(home.row().cascade, cascade(Off));
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn failover_at_far_blocks_starts_but_neither_redirects_nor_resyncs_the_first_hop
     let (primary, row) = (home.state.vm(vm_id()).primary().cloned(), home.row().clone());
     home.ok(bar(FAR, 1));
     assert_eq!(home.state.vm(vm_id()).primary().cloned(), primary, "Far has redirected Home");
-    assert!(home.is_barred() && home.chain_state() == Active);
+    assert!(home.is_barred() && home.cascade_state() == Active);
     assert!(!home.state.vm(vm_id()).is_leaving_or_branched(), "the sender would stop");
 
     home.accept(Over(cap(FAR), id(1)));

@@ -2,7 +2,7 @@
 //!
 //! `proto/src/extension.rs` explains the roles, and `tests/third_site/rules.rs` has the specification.
 
-pub(crate) mod chain;
+pub(crate) mod cascade;
 pub(crate) mod home;
 pub(crate) mod replica_sites;
 

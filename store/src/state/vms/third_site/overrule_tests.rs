@@ -1,7 +1,7 @@
 //! Home's choice of one version among three.
 
 use landfall_proto::extension::ExtensionStep::Overrule;
-use landfall_proto::extension::{ChainState, ExtensionStep};
+use landfall_proto::extension::{CascadeState, ExtensionStep};
 use landfall_proto::model::{Command, FailoverStep, Goal, HomeContent, SecondVersion, Side, SiteChange};
 
 use crate::state::fixture::{Bench, R1, cap};
@@ -48,7 +48,7 @@ fn choosing_home_deletes_both_bars_and_resyncs_near() {
     home.accept(KEEP_HOME);
     assert!(!home.is_barred() && home.state.vm(vm_id()).may_run());
     assert_eq!(home.state.vm(vm_id()).primary().unwrap().resync, Some(home.state.applied));
-    assert_eq!((home.destination(), home.chain_state()), (cap(NEAR), ChainState::Active));
+    assert_eq!((home.destination(), home.cascade_state()), (cap(NEAR), CascadeState::Active));
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn homes_chosen_copy_is_a_second_version_when_the_overruled_destination_returns(
 fn choosing_far_redirects_home_and_deactivates_the_chain_without_lifting_the_bar() {
     let mut home = barred_twice();
     home.accept(keep(FAR, 2));
-    assert_eq!((home.destination(), home.chain_state()), (cap(FAR), ChainState::Inactive));
+    assert_eq!((home.destination(), home.cascade_state()), (cap(FAR), CascadeState::Inactive));
     let record = home.state.vm(vm_id());
     let rival = record.rival().unwrap();
     assert_eq!((rival.id, &rival.from, rival.keep), (id(2), &cap(FAR), Some(Side::There)));
@@ -92,7 +92,7 @@ fn choosing_near_deletes_the_bar_of_far_and_keeps_the_chain_active() {
     home.accept(keep(NEAR, 1));
     assert_eq!(home.state.vm(vm_id()).rival().map(|rival| (rival.id, rival.keep)), Some((id(1), Some(Side::There))));
     assert!(home.state.vm(vm_id()).other_bars().is_empty());
-    assert_eq!((home.destination(), home.chain_state()), (cap(NEAR), ChainState::Active));
+    assert_eq!((home.destination(), home.cascade_state()), (cap(NEAR), CascadeState::Active));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Random steps at each of the three sites: the invariants hold after each one, and replaying the log is deterministic.
 
-use landfall_proto::extension::{ChainState, ExtensionStep};
+use landfall_proto::extension::{CascadeState, ExtensionStep};
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Command, FailoverStep};
 use proptest::prelude::*;
@@ -51,8 +51,8 @@ fn reporter(command: &Command) -> Option<&Fqdn> {
 }
 
 fn check_home(before: &State, command: &Command, home: &Bench) {
-    let (chain, bars) = (&home.row().chain, home.state.vm(vm_id()).other_bars());
-    assert!(chain.state != ChainState::Active || home.destination() == chain.near, "Far has two senders");
+    let (cascade, bars) = (&home.row().cascade, home.state.vm(vm_id()).other_bars());
+    assert!(cascade.state != CascadeState::Active || home.destination() == cascade.near, "Far has two senders");
     assert!(bars.iter().all(|bar| home.state.vm(vm_id()).is_other_replica_site(&bar.from)), "{bars:?}");
     assert!(bars.iter().all(|bar| bars.iter().filter(|other| other.from == bar.from).count() == 1), "{bars:?}");
     assert!(bars.is_empty() || home.is_barred());
@@ -64,7 +64,8 @@ fn check_home(before: &State, command: &Command, home: &Bench) {
 
 fn replica_command(site: &Bench, (kind, one, two): Pick) -> Command {
     let (failover, number) = (u128::from(one % 2) + 1, u64::from(two));
-    let states = [ChainState::Active, ChainState::Active, ChainState::Active, ChainState::Inactive, ChainState::Off];
+    let states =
+        [CascadeState::Active, CascadeState::Active, CascadeState::Active, CascadeState::Inactive, CascadeState::Off];
     match kind {
         0 | 1 => commit(follow(states[usize::from(one) % states.len()])),
         2 | 3 => commit(mark((one < 4).then_some(failover), &[u128::from(two % 3)])),
@@ -77,7 +78,7 @@ fn replica_command(site: &Bench, (kind, one, two): Pick) -> Command {
         10 => commit(ExtensionStep::Yield(id(failover))),
         11 => commit(ExtensionStep::End(id(failover), order(number))),
         12 => commit(ExtensionStep::Fence(id(failover), order(number))),
-        13 => step(site.promotion(failover)),
+        13 => step(site.unplanned_step(failover)),
         14 => step(FailoverStep::Withdraw { id: id(failover) }),
         15 | 16 => step(FailoverStep::Withdrawn { id: id(failover) }),
         _ => Command::RemoveReplica { vm: vm_id(), primary: Some(cap(HOME)) },

@@ -2,42 +2,42 @@
 //!
 //! Far has one sender, and never silently replaces newer data (invariant R25).
 //!
-//! - The *outage mark* says that Far's points come from a failover at Near. A marked Far refuses Home's chain, so it
+//! - The *outage mark* says that Far's points come from a failover at Near. A marked Far refuses Home's cascade, so it
 //!   stays active, which excludes Home's data. Only Near, for a failover that it has ended, or an operator clears it.
 //! - A *hold* retains Far's newest point for a week if the next one may not descend from it. Neither the capture time nor
 //!   the sender's name shows descent, so Near tracks it.
 
 use std::collections::BTreeSet;
 
-use landfall_proto::extension::{Chain, ChainState, FailoverReport, OutageMark};
+use landfall_proto::extension::{Cascade, CascadeState, FailoverReport, OutageMark};
 use landfall_proto::id::{Fqdn, Position, Root, VmId};
-use landfall_proto::model::{OldCopy, PointName, PromotionId, PromotionState};
+use landfall_proto::model::{FailoverId, FailoverState, OldCopy, PointName};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 
 use crate::state::vms::errors::{failover_changed_error, vm_error};
 use crate::state::vms::record::{VmEditor, VmRecord};
 use crate::state::vms::replica::placement::MAX_REPLACED_POINTS;
-use crate::state::vms::third_site::chain::ALL_POINTS;
-use crate::state::vms::third_site::chain::ChainRole;
+use crate::state::vms::third_site::cascade::ALL_POINTS;
+use crate::state::vms::third_site::cascade::CascadeRole;
 use crate::state::vms::values::Extension;
 use crate::{codes, limits};
 
 impl<'a> VmRecord<'a> {
-    fn active_row(self, role: ChainRole) -> Option<&'a Extension> {
-        let row = self.extension().filter(|row| row.chain.state == ChainState::Active)?;
-        let is_of_home = self.replica().is_none_or(|replica| replica.primary == row.chain.home);
-        (self.chain_role() == Some(role) && is_of_home).then_some(row)
+    fn active_row(self, role: CascadeRole) -> Option<&'a Extension> {
+        let row = self.extension().filter(|row| row.cascade.state == CascadeState::Active)?;
+        let is_of_home = self.replica().is_none_or(|replica| replica.primary == row.cascade.home);
+        (self.cascade_role() == Some(role) && is_of_home).then_some(row)
     }
 
-    /// At Far: returns the site that forwards the VM, if its chain is active.
+    /// At Far: returns the site that forwards the VM, if its cascade is active.
     pub fn forwarding_site(self) -> Option<&'a Fqdn> {
-        self.active_row(ChainRole::Far).map(|row| &row.chain.near)
+        self.active_row(CascadeRole::Far).map(|row| &row.cascade.near)
     }
 
     /// At Near: returns the site to which the points of the VM are to be forwarded now.
     pub fn forwarding_target(self) -> Option<&'a Fqdn> {
-        let far = &self.active_row(ChainRole::Near)?.chain.far;
+        let far = &self.active_row(CascadeRole::Near)?.cascade.far;
         // The points of a cancelled failover must not be taken for Home's.
         let is_between_versions = self.returning().is_some()
             || self.must_fork_back()
@@ -52,7 +52,7 @@ impl<'a> VmRecord<'a> {
 
     /// At Near: returns the failovers of the VM with which Far may have been marked. A site that was restored from a backup
     /// does not know the later ones, and so cannot clear their mark.
-    pub fn marked_failovers(self) -> &'a [PromotionId] {
+    pub fn marked_failovers(self) -> &'a [FailoverId] {
         self.extension().map_or(&[], |row| &row.marked)
     }
 
@@ -62,14 +62,14 @@ impl<'a> VmRecord<'a> {
     }
 
     /// At Far: fails unless `site` may forward the points of the VM that `failover` has created there, or else Home's.
-    pub fn check_forwarder(self, site: &Fqdn, failover: Option<PromotionId>) -> Result<(), Refusal> {
+    pub fn check_forwarder(self, site: &Fqdn, failover: Option<FailoverId>) -> Result<(), Refusal> {
         let row = self.require_forwarder(site)?;
-        if row.mark.map(|mark| mark.failover) == failover { Ok(()) } else { Err(self.marked_error(&row.chain)) }
+        if row.mark.map(|mark| mark.failover) == failover { Ok(()) } else { Err(self.marked_error(&row.cascade)) }
     }
 
     fn require_forwarder(self, site: &Fqdn) -> Result<&'a Extension, Refusal> {
         let vm = self.id;
-        self.active_row(ChainRole::Far).filter(|row| row.chain.near == *site).ok_or_else(|| {
+        self.active_row(CascadeRole::Far).filter(|row| row.cascade.near == *site).ok_or_else(|| {
             let message = format!("the VM's home site has not told {} to accept it from {site}", self.site.name());
             let remedy =
                 format!("this is retried automatically; if it persists, run `landfall vm show {vm}` at the home site");
@@ -79,14 +79,14 @@ impl<'a> VmRecord<'a> {
 
     /// At Far: fails if the VM is forwarded, so that Home may not send it.
     pub fn refuse_direct(self) -> Result<(), Refusal> {
-        let Some(row) = self.active_row(ChainRole::Far) else { return Ok(()) };
-        self.refuse_promoted()?;
+        let Some(row) = self.active_row(CascadeRole::Far) else { return Ok(()) };
+        self.refuse_failed_over()?;
         self.refuse_marked()?;
-        let message = format!("{} still receives the VM from {}", self.site.name(), row.chain.near);
+        let message = format!("{} still receives the VM from {}", self.site.name(), row.cascade.near);
         Err(Refusal::new(Class::Unreachable, codes::OTHER_SENDER, message).remedy("this is retried automatically"))
     }
 
-    fn marked_error(self, Chain { home, near, .. }: &Chain) -> Refusal {
+    fn marked_error(self, Cascade { home, near, .. }: &Cascade) -> Refusal {
         let vm = self.id;
         let here = self.site.name();
         let message =
@@ -101,15 +101,15 @@ impl<'a> VmRecord<'a> {
     /// Fails if this site has the outage mark for the VM.
     pub(crate) fn refuse_marked(self) -> Result<(), Refusal> {
         let marked = self.extension().filter(|row| row.mark.is_some() && !planted::is(Bug::MarkIgnored));
-        marked.map_or(Ok(()), |row| Err(self.marked_error(&row.chain)))
+        marked.map_or(Ok(()), |row| Err(self.marked_error(&row.cascade)))
     }
 
     /// Returns the failover by which this site has the VM, unless it has given the VM up. Home's own claim depends on whether
     /// the VM runs, which is not committed.
-    pub fn committed_claim(self) -> Option<PromotionId> {
+    pub fn committed_claim(self) -> Option<FailoverId> {
         match self.failover() {
             Some(failover) => (!failover.state.is_over()).then_some(failover.id),
-            None => (self.may_run() || self.is_detached()).then(|| self.lineage().unwrap_or(PromotionId(0))),
+            None => (self.may_run() || self.is_detached()).then(|| self.lineage().unwrap_or(FailoverId(0))),
         }
     }
 
@@ -117,9 +117,9 @@ impl<'a> VmRecord<'a> {
     pub fn reported_failover(self) -> Option<FailoverReport> {
         let row = self.extension()?;
         let is_at_home =
-            |(other, old): &(VmId, &OldCopy)| *other == self.id && old.site == row.chain.home && old.back.branch;
+            |(other, old): &(VmId, &OldCopy)| *other == self.id && old.site == row.cascade.home && old.back.branch;
         let old = self
-            .old_copy_at(&row.chain.home)
+            .old_copy_at(&row.cascade.home)
             .or_else(|| Some(self.vm_records().old_copies().find(is_at_home)?.1.clone()));
         old.map(|old| FailoverReport { id: old.back.id, parent: old.parent, point: old.back.point }).or(row.yielded)
     }
@@ -132,40 +132,40 @@ impl<'a> VmRecord<'a> {
 }
 
 impl VmEditor<'_> {
-    pub(crate) fn follow_chain(&mut self, vm: VmId, chain: &Chain) -> Result<(), Refusal> {
-        let Chain { home, near, far, state } = chain;
+    pub(crate) fn follow_cascade(&mut self, vm: VmId, cascade: &Cascade) -> Result<(), Refusal> {
+        let Cascade { home, near, far, state } = cascade;
         let here =
-            self.site.cap().filter(|here| chain.has_replica_site(here) && home != near && home != far && near != far);
+            self.site.cap().filter(|here| cascade.has_replica_site(here) && home != near && home != far && near != far);
         let is_far = here.ok_or_else(|| self.vm(vm).not_extended_error())? == far;
         self.site.permit(home)?;
         self.vm(vm).refuse_other_primary(home)?;
-        self.vm(vm).refuse_promoted()?;
+        self.vm(vm).refuse_failed_over()?;
         self.vm(vm).refuse_marked()?;
         if self.vms.primaries.contains(&vm) || self.vm(vm).is_detached() {
             let message = format!("VM {vm} now belongs to {}", self.site.name());
             return Err(vm_error(codes::OWN_VM, message, "run `landfall status` at that site"));
         }
         let mut row = match self.vm(vm).extension() {
-            Some(row) if row.chain.home == *home || self.vms.replicas.contains(&vm) => row.clone(),
+            Some(row) if row.cascade.home == *home || self.vms.replicas.contains(&vm) => row.clone(),
             // A row without a replica cannot keep another site from using the VM's ID.
             _ => {
-                self.make_room_for_row();
-                Extension::new(chain.clone(), self.entry.wall)
+                self.evict_for_row();
+                Extension::new(cascade.clone(), self.entry.wall)
             }
         };
-        if row.chain != *chain {
-            (row.chain, row.since, row.mark) = (chain.clone(), self.entry.wall, None);
+        if row.cascade != *cascade {
+            (row.cascade, row.since, row.mark) = (cascade.clone(), self.entry.wall, None);
         }
-        if is_far && *state == ChainState::Active {
+        if is_far && *state == CascadeState::Active {
             row.forwarded_up_to = ALL_POINTS;
         }
         self.vms.extensions.put(vm, row);
         Ok(())
     }
 
-    /// Deletes the rows of VMs without a record if the table is full. One site could otherwise block the chains of all
-    /// others. A Home that still needs such a row sends it again.
-    fn make_room_for_row(&mut self) {
+    /// Deletes the rows of VMs without a record if the table is full. One site could otherwise block the cascades of
+    /// all others. A Home that still needs such a row sends it again.
+    fn evict_for_row(&mut self) {
         if self.vms.extensions.len() >= limits::REPLICAS + limits::PRIMARIES {
             let used: BTreeSet<VmId> = self.vm_records().extensions().map(|(vm, _)| vm).collect();
             self.vms.extensions.remove_where(|vm, _| !used.contains(vm));
@@ -177,14 +177,14 @@ impl VmEditor<'_> {
         vm: VmId,
         near: &Fqdn,
         mark: Option<OutageMark>,
-        ended: &[PromotionId],
+        ended: &[FailoverId],
     ) -> Result<(), Refusal> {
         let row = self.vm(vm).require_forwarder(near)?;
-        self.vm(vm).refuse_promoted()?;
+        self.vm(vm).refuse_failed_over()?;
         let may_replace =
             |old: OutageMark| ended.contains(&old.failover) || mark.is_some_and(|new| new.failover == old.failover);
         if !row.mark.is_none_or(may_replace) {
-            return Err(self.vm(vm).marked_error(&row.chain));
+            return Err(self.vm(vm).marked_error(&row.cascade));
         }
         self.edit_extension(vm)?.mark = mark;
         Ok(())
@@ -213,7 +213,7 @@ impl VmEditor<'_> {
     pub(crate) fn hold_replaced(&mut self, vm: VmId, point: Option<u64>) -> Result<(), Refusal> {
         self.vm(vm).require_extension()?;
         self.vm(vm).require_replica()?;
-        self.vm(vm).refuse_promoted()?;
+        self.vm(vm).refuse_failed_over()?;
         let Some(point) = point else { return Ok(()) };
         if self.site.level >= feature::DESCENT {
             self.hold_replaced_point(vm, point);
@@ -265,7 +265,7 @@ impl VmEditor<'_> {
     /// Lets Home send to Far, which has just given it the VM with all its points' data.
     pub(crate) fn end_forwarding_after_failback(&mut self, vm: VmId) {
         let newest = self.vms.outbound.get(&vm).and_then(|outbound| outbound.point).map(|point| point.sequence);
-        if self.vm(vm).chain_role() == Some(ChainRole::Far)
+        if self.vm(vm).cascade_role() == Some(CascadeRole::Far)
             && let Some(row) = self.vms.extensions.edit(&vm)
         {
             row.deactivate(self.entry.wall);
@@ -278,12 +278,12 @@ impl VmEditor<'_> {
     /// then barred until it has chosen another version.
     fn give_up_failover(&mut self, vm: VmId) -> Result<(), Refusal> {
         self.cancel_failback(vm);
-        self.set_promotion(vm, PromotionState::Abandoning).map(drop)
+        self.set_failover_state(vm, FailoverState::Abandoning).map(drop)
     }
 
-    pub(crate) fn yield_to_replica_site(&mut self, vm: VmId, id: PromotionId) -> Result<(), Refusal> {
+    pub(crate) fn yield_to_replica_site(&mut self, vm: VmId, id: FailoverId) -> Result<(), Refusal> {
         self.vm(vm).require_extension()?;
-        if self.vm(vm).require_promotion(id)?.state == PromotionState::Reversing {
+        if self.vm(vm).require_failover(id)?.state == FailoverState::Reversing {
             let message = format!("the replication of VM {vm} is being reversed");
             return Err(vm_error(codes::REVERSING, message, "repeat the command once `landfall status` shows its end"));
         }
@@ -293,7 +293,7 @@ impl VmEditor<'_> {
         self.give_up_failover(vm)
     }
 
-    pub(crate) fn end_losing_failover(&mut self, vm: VmId, id: PromotionId, order: Position) -> Result<(), Refusal> {
+    pub(crate) fn end_losing_failover(&mut self, vm: VmId, id: FailoverId, order: Position) -> Result<(), Refusal> {
         if self.vm(vm).require_extension()?.fence.is_some_and(|(winner, floor)| winner == id && order <= floor) {
             let message = format!("a later choice has kept the version of VM {vm} at {}", self.site.name());
             let remedy = format!("to give that version up, run `landfall site resolve` at {}", self.site.name());
@@ -314,7 +314,7 @@ impl VmEditor<'_> {
         Ok(())
     }
 
-    pub(crate) fn fence_winner(&mut self, vm: VmId, id: PromotionId, order: Position) -> Result<(), Refusal> {
+    pub(crate) fn fence_winner(&mut self, vm: VmId, id: FailoverId, order: Position) -> Result<(), Refusal> {
         if self.vm(vm).committed_claim().is_none()
             || self.vm(vm).reported_failover().is_none_or(|report| report.id != id)
         {
@@ -331,7 +331,7 @@ impl VmEditor<'_> {
     }
 
     /// Updates the row of `vm` for its new failover `id`. Far inherits Near's suspicion of Home.
-    pub(crate) fn note_failover(&mut self, vm: VmId, id: PromotionId) {
+    pub(crate) fn note_failover(&mut self, vm: VmId, id: FailoverId) {
         self.forget_yielded(vm);
         if self.vm(vm).extension().and_then(|row| row.mark).is_some_and(|mark| mark.is_home_suspect) {
             self.vms.recovered.put(vm, id);

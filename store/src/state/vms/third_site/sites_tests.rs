@@ -1,12 +1,12 @@
 //! Test fixture: the committed state of each of a VM's three sites.
 
 use landfall_proto::Refusal;
-use landfall_proto::extension::{Chain, ChainState, ExtensionStep, FailoverReport, OutageMark};
+use landfall_proto::extension::{Cascade, CascadeState, ExtensionStep, FailoverReport, OutageMark};
 use landfall_proto::id::{Fqdn, Position, UnixMillis};
 use landfall_proto::level::{Level, Since};
 use landfall_proto::model::{
-    Boot, Command, FailbackStep, FailoverStep, Found, Frequency, Goal, HistoryStep, HomeContent, HomeStep, Loss,
-    PointName, Progress, PromotionId, Rival, Round, RunStep, RunVm, SiteChange, SiteRun, StayStep,
+    Boot, Command, FailbackStep, FailoverId, FailoverStep, Found, Frequency, Goal, HistoryStep, HomeContent, HomeStep,
+    Loss, PointName, Progress, Rival, Round, RunStep, RunVm, SiteChange, SiteRun, StayStep,
 };
 
 use crate::state::State;
@@ -18,7 +18,7 @@ use crate::state::vms::values::Extension;
 pub(crate) const HOME: char = 'p';
 pub(crate) const NEAR: char = 'n';
 pub(crate) const FAR: char = 'f';
-/// A paired site outside the chain.
+/// A paired site outside the cascade.
 pub(crate) const OTHER: char = 'x';
 
 /// The content of Home's disks after a round of a failback.
@@ -56,7 +56,7 @@ pub(crate) fn unextended_home() -> Bench {
     home
 }
 
-/// Returns Home with an active chain.
+/// Returns Home with an active cascade.
 pub(crate) fn home() -> Bench {
     let mut home = unextended_home();
     home.accept(ExtensionStep::Extend(cap(FAR)));
@@ -64,20 +64,20 @@ pub(crate) fn home() -> Bench {
     home
 }
 
-/// Returns Near or Far with a recovery point and an active chain.
+/// Returns Near or Far with a recovery point and an active cascade.
 pub(crate) fn replica_site(letter: char) -> Bench {
     let mut site = site(letter);
     site.acknowledged(VM, R1, &[]);
-    site.accept(follow(ChainState::Active));
+    site.accept(follow(CascadeState::Active));
     site
 }
 
-pub(crate) fn chain(state: ChainState) -> Chain {
-    Chain { home: cap(HOME), near: cap(NEAR), far: cap(FAR), state }
+pub(crate) fn cascade(state: CascadeState) -> Cascade {
+    Cascade { home: cap(HOME), near: cap(NEAR), far: cap(FAR), state }
 }
 
-pub(crate) fn follow(state: ChainState) -> ExtensionStep {
-    ExtensionStep::Follow(chain(state))
+pub(crate) fn follow(state: CascadeState) -> ExtensionStep {
+    ExtensionStep::Follow(cascade(state))
 }
 
 pub(crate) fn outage(failover: u128) -> OutageMark {
@@ -125,7 +125,7 @@ pub(crate) fn failback_step(step: FailbackStep) -> Command {
 }
 
 /// Returns the token of the site run with this number.
-pub(crate) fn token(run: u64) -> PromotionId {
+pub(crate) fn token(run: u64) -> FailoverId {
     id(1000 + u128::from(run))
 }
 
@@ -156,8 +156,8 @@ impl Bench {
         self.state.vm(vm_id()).extension().unwrap()
     }
 
-    pub(crate) fn chain_state(&self) -> ChainState {
-        self.row().chain.state
+    pub(crate) fn cascade_state(&self) -> CascadeState {
+        self.row().cascade.state
     }
 
     pub(crate) fn destination(&self) -> Fqdn {
@@ -185,14 +185,14 @@ impl Bench {
         self.state.vm(vm_id()).replaced_holds(UnixMillis(self.at)).into_iter().map(|(point, _)| point).collect()
     }
 
-    pub(crate) fn promotion(&self, failover: u128) -> FailoverStep {
+    pub(crate) fn unplanned_step(&self, failover: u128) -> FailoverStep {
         let epoch = self.state.vm(vm_id()).replica().map(|replica| replica.epoch).unwrap_or_default();
         let (loss, if_died) = (Loss::default(), Default::default());
-        FailoverStep::Promote { epoch, id: id(failover), point: POINT, loss, if_died }
+        FailoverStep::Unplanned { epoch, id: id(failover), point: POINT, loss, if_died }
     }
 
     pub(crate) fn fail_over(&mut self, failover: u128) {
-        self.ok(step(self.promotion(failover)));
+        self.ok(step(self.unplanned_step(failover)));
     }
 
     /// Lists [`POINT`] again under `number`, for the points of `failover` or else Home's.

@@ -177,9 +177,9 @@ fn vm_for_preflight_boot_check_has_no_macs_or_huge_pages_and_its_links_are_down(
     case.host.huge_pages = true;
     let failed_over = derived(&case).0;
     case.wanted.role.part = VmRole::Test;
-    let trial = trial::trial_domain(derived(&case).0, &failed_over, &case.host);
-    assert!(trial.child("memoryBacking").unwrap().children.is_empty() && trial.child("metadata").is_none());
-    let adapters = trial.all("devices/interface");
+    let preflight = preflight_domain::derive_domain(derived(&case).0, &failed_over, &case.host);
+    assert!(preflight.child("memoryBacking").unwrap().children.is_empty() && preflight.child("metadata").is_none());
+    let adapters = preflight.all("devices/interface");
     assert!(adapters.iter().all(|one| one.child("mac").is_none() && one.of_child("link", "state") == Some("down")));
     assert_eq!(Vec::from_iter(adapters.iter().map(|one| one.get("type").unwrap())), ["bridge", "ethernet"]);
 }

@@ -1,7 +1,7 @@
 //! Describes a *run* that this host must start, and when a start that keeps failing is rolled back.
 
 use landfall_proto::id::{DiskTarget, NodeName, VmId};
-use landfall_proto::model::{PointName, PromotionId, Replica};
+use landfall_proto::model::{FailoverId, PointName, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -12,12 +12,12 @@ pub(in crate::failover) const MIN_START_ATTEMPTS: u32 = 3;
 
 /// A failover or test instance of a VM that the committed state requires on this host.
 #[derive(Clone)]
-pub(in crate::failover) struct DesiredRun {
+pub(in crate::failover) struct InstanceSpec {
     pub(in crate::failover) replica: Replica,
     /// The ID of this run.
-    pub(in crate::failover) id: PromotionId,
+    pub(in crate::failover) id: FailoverId,
     /// The ID of the failover or test. Differs from `id` after a restart on another host.
-    pub(in crate::failover) failover: PromotionId,
+    pub(in crate::failover) failover: FailoverId,
     pub(in crate::failover) point: PointName,
     pub(in crate::failover) test: bool,
     /// Whether earlier recovery points can be pruned: the failover is complete and `point` is not being verified.
@@ -26,7 +26,7 @@ pub(in crate::failover) struct DesiredRun {
     pub(in crate::failover) needs_verification: bool,
 }
 
-impl DesiredRun {
+impl InstanceSpec {
     /// Returns the ID under which the VM is registered with the VM service.
     pub(in crate::failover) fn vm(&self) -> VmId {
         if self.test { test_vm_id(self.id) } else { self.replica.vm.id }
@@ -43,7 +43,7 @@ impl DesiredRun {
         match self.test {
             true => vm.test().is_some_and(|test| test.id == self.id),
             false => {
-                let is_open = vm.failover().is_some_and(|promotion| !promotion.state.is_over());
+                let is_open = vm.failover().is_some_and(|failover| !failover.state.is_over());
                 is_open && state.vm(vm.id).running().is_some_and(|running| running.id == self.id)
             }
         }
@@ -51,7 +51,7 @@ impl DesiredRun {
 }
 
 /// Returns the UUID of the VM for the test failover `id`.
-pub fn test_vm_id(id: PromotionId) -> VmId {
+pub fn test_vm_id(id: FailoverId) -> VmId {
     VmId(uuid::Builder::from_random_bytes(id.0.to_be_bytes()).into_uuid())
 }
 

@@ -22,7 +22,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::{DiskTarget, UnixMillis};
-use landfall_proto::model::{PointName, PromotionId};
+use landfall_proto::model::{FailoverId, PointName};
 use landfall_proto::{Class, Refusal};
 
 use super::Branches;
@@ -51,45 +51,46 @@ const RUN_PREFIX: &str = "run-";
 pub(in crate::folder) const STARTED_FILE: &str = "started";
 const BASE_POINT_FILE: &str = "needs";
 pub(in crate::folder) const IMAGES_FOLDER: &str = "images";
-/// Landfall's metadata files in a run's folder.
+/// Landfall's metadata files in an instance's folder.
 const METADATA_FILES: [&str; 7] =
     [BASE_POINT_FILE, OWN_DISKS_FILE, EXPIRY_FILE, "network", "seed.img", STARTED_FILE, "switch"];
-/// Name suffix of a run's folder while it is being created or deleted.
+/// Name suffix of an instance's folder while it is being created or deleted.
 const PARTIAL_SUFFIX: &str = ".begun";
 
-/// The in-memory state of a run.
+/// The in-memory state of an instance.
 #[derive(Debug)]
-pub(in crate::folder) struct RunState {
+pub(in crate::folder) struct InstanceState {
     pub(super) is_test: bool,
-    /// Pins the run's base point. `None` once the images no longer depend on it.
+    /// Pins the instance's base point. `None` once the images no longer depend on it.
     pin: Option<Pin>,
 }
 
-pub(in crate::folder) fn run_name(id: PromotionId, is_test: bool) -> String {
+pub(in crate::folder) fn instance_name(id: FailoverId, is_test: bool) -> String {
     format!("{}{id}", if is_test { TEST_PREFIX } else { RUN_PREFIX })
 }
 
-fn parse_run_name(name: &str) -> Option<(PromotionId, bool)> {
+fn parse_instance_name(name: &str) -> Option<(FailoverId, bool)> {
     let test = name.strip_prefix(TEST_PREFIX).map(|digits| (digits, true));
     let (digits, test) = test.or_else(|| name.strip_prefix(RUN_PREFIX).map(|digits| (digits, false)))?;
     let number = u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32)?;
-    Some((PromotionId(number), test))
+    Some((FailoverId(number), test))
 }
 
-/// Returns the runs in a replica's folder, each with whether it is a test. Skips runs kept in place as branches.
-pub(in crate::folder) fn list_runs(folder: &Path) -> Result<Vec<(PromotionId, bool)>, Refusal> {
+/// Returns the instances in a replica's folder, each with whether it is a test. Skips instances kept in place as
+/// branches.
+pub(in crate::folder) fn list_instances(folder: &Path) -> Result<Vec<(FailoverId, bool)>, Refusal> {
     let (names, branches) = (list_names(folder)?, list_branches(folder)?);
-    Ok(names.iter().filter_map(|name| parse_run_name(name)).filter(|(id, _)| !branches.contains(id)).collect())
+    Ok(names.iter().filter_map(|name| parse_instance_name(name)).filter(|(id, _)| !branches.contains(id)).collect())
 }
 
-/// Returns the name of a run's folder while it is being created or deleted.
-fn partial_name(id: PromotionId, is_test: bool) -> String {
-    format!("{}{PARTIAL_SUFFIX}", run_name(id, is_test))
+/// Returns the name of an instance's folder while it is being created or deleted.
+fn partial_name(id: FailoverId, is_test: bool) -> String {
+    format!("{}{PARTIAL_SUFFIX}", instance_name(id, is_test))
 }
 
 /// Returns the tests that have images in the replica `folder`. Does not need an open store.
-pub fn tests_in(folder: &Path) -> Vec<PromotionId> {
-    list_runs(folder).unwrap_or_default().into_iter().filter(|(_, is_test)| *is_test).map(|(id, _)| id).collect()
+pub fn tests_in(folder: &Path) -> Vec<FailoverId> {
+    list_instances(folder).unwrap_or_default().into_iter().filter(|(_, is_test)| *is_test).map(|(id, _)| id).collect()
 }
 
 /// Returns true if the replica `folder` contains the images of a failover. Does not need an open store.
@@ -99,17 +100,17 @@ pub fn has_failovers(folder: &Path) -> bool {
 
 /// Like [`has_failovers`], but fails if `folder` cannot be listed.
 pub(super) fn check_for_failovers(folder: &Path) -> Result<bool, Refusal> {
-    Ok(list_runs(folder)?.iter().any(|(_, is_test)| !is_test))
+    Ok(list_instances(folder)?.iter().any(|(_, is_test)| !is_test))
 }
 
 /// Returns the path of the images folder of failover `id` within the replica `folder`.
-pub fn images_of(folder: &Path, id: PromotionId) -> PathBuf {
-    folder.join(run_name(id, false)).join(IMAGES_FOLDER)
+pub fn images_of(folder: &Path, id: FailoverId) -> PathBuf {
+    folder.join(instance_name(id, false)).join(IMAGES_FOLDER)
 }
 
-pub(in crate::folder) fn link_into_run(
+pub(in crate::folder) fn link_into_instance(
     folder: &Path,
-    id: PromotionId,
+    id: FailoverId,
     target: &DiskTarget,
     name: &str,
 ) -> Result<(), Refusal> {
@@ -127,15 +128,15 @@ pub(in crate::folder) fn link_into_run(
 }
 
 /// Returns true if a start of the VM is recorded for failover `id`. Does not need an open store.
-pub fn was_started(folder: &Path, id: PromotionId) -> bool {
-    folder.join(run_name(id, false)).join(STARTED_FILE).exists()
+pub fn was_started(folder: &Path, id: FailoverId) -> bool {
+    folder.join(instance_name(id, false)).join(STARTED_FILE).exists()
 }
 
-/// Returns the point files that `blockcommit` could overwrite for the runs in the replica `folder`: each image's direct
-/// backing file and its base. Does not need an open store.
-pub fn below_runs(folder: &Path) -> Vec<PathBuf> {
+/// Returns the point files that `blockcommit` could overwrite for the instances in the replica `folder`: each image's
+/// direct backing file and its base. Does not need an open store.
+pub fn below_instances(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let runs = entries.filter(|entry| entry.file_name().to_str().and_then(parse_run_name).is_some());
+    let runs = entries.filter(|entry| entry.file_name().to_str().and_then(parse_instance_name).is_some());
     let images = runs.filter_map(|run| list_files(&run.path().join(IMAGES_FOLDER)).ok()).flatten();
     // Inspect only Landfall's overlays: the guest controls the first bytes of a raw image.
     let overlays = images.filter(|image| image.extension().is_some_and(|extension| extension == "qcow2"));
@@ -164,15 +165,15 @@ pub(in crate::folder) fn list_files(folder: &Path) -> Result<Vec<PathBuf>, Refus
     Ok(files)
 }
 
-/// Returns true if `file` in a run's `folder` is Landfall's metadata, or an image that is still being created.
+/// Returns true if `file` in an instance's `folder` is Landfall's metadata, or an image that is still being created.
 pub(in crate::folder) fn is_metadata_file(folder: &Path, file: &Path) -> bool {
     let matches_file = |record: PathBuf| file == record || file == durable::temporary(&record);
     METADATA_FILES.iter().any(|name| matches_file(folder.join(name)))
         || file.starts_with(durable::temporary(&folder.join(IMAGES_FOLDER)))
 }
 
-/// Deletes the `folder` of the run or branch `id`. No other function deletes their files.
-pub(super) fn remove_run(folder: &Path, id: PromotionId, evidence: &Evidence) -> Result<(), Refusal> {
+/// Deletes the `folder` of the instance or branch `id`. No other function deletes their files.
+pub(super) fn remove_instance(folder: &Path, id: FailoverId, evidence: &Evidence) -> Result<(), Refusal> {
     list_files(folder)?.iter().try_for_each(|file| evidence.require(file))?;
     // Rename first, so that a crash cannot leave a partial folder under the original name.
     let trash = folder.with_file_name(partial_name(id, false));
@@ -184,25 +185,25 @@ pub(super) fn remove_run(folder: &Path, id: PromotionId, evidence: &Evidence) ->
     remove_folder(&trash)
 }
 
-/// Finds the runs in a replica's folder and pins their base points. Removes partial run folders left by a crash.
-pub(in crate::folder) fn load_runs(
+/// Finds the instances in a replica's folder and pins their base points. Removes partial run folders left by a crash.
+pub(in crate::folder) fn load_instances(
     shared: &std::sync::Arc<Shared>,
-) -> Result<BTreeMap<PromotionId, RunState>, Refusal> {
+) -> Result<BTreeMap<FailoverId, InstanceState>, Refusal> {
     let layout = &shared.layout;
     let mut runs = BTreeMap::new();
     let branches = list_branches(layout.folder())?;
     for name in list_folder(layout)? {
-        if name.strip_suffix(PARTIAL_SUFFIX).and_then(parse_run_name).is_some() {
+        if name.strip_suffix(PARTIAL_SUFFIX).and_then(parse_instance_name).is_some() {
             remove_folder(&layout.path(&name))?;
         }
-        let Some((id, is_test)) = parse_run_name(&name).filter(|(id, _)| !branches.contains(id)) else { continue };
+        let Some((id, is_test)) = parse_instance_name(&name).filter(|(id, _)| !branches.contains(id)) else { continue };
         let pin = read_base_point(&layout.path(&name))?.map(|point| Pin::new(shared, vec![point], false));
-        runs.insert(id, RunState { is_test, pin });
+        runs.insert(id, InstanceState { is_test, pin });
     }
     Ok(runs)
 }
 
-/// The paths of a run's network configuration files.
+/// The paths of an instance's network configuration files.
 #[derive(Clone, Debug)]
 pub struct NetworkPlaces {
     /// The network settings of the VM's adapters.
@@ -219,16 +220,16 @@ pub(in crate::folder) fn read_base_point(folder: &Path) -> Result<Option<u64>, R
     text.trim().parse().map(Some).map_err(parse_error)
 }
 
-/// The folder of a run (a failover or test), whose images may not exist yet.
+/// The folder of an instance (a failover or test), whose images may not exist yet.
 #[derive(Debug)]
-pub struct RunFolder {
-    id: PromotionId,
+pub struct InstanceDir {
+    id: FailoverId,
     point: PinnedPoint,
     folder: PathBuf,
     layout: Layout,
 }
 
-/// The error for a point that retention pruned between its selection and the start of the run.
+/// The error for a point that retention pruned between its selection and the start of the instance.
 fn point_pruned_error(sequence: u64, is_test: bool) -> Refusal {
     let message = format!("recovery point {sequence} was pruned just after it was selected");
     Refusal::new(Class::NotFound, codes::NOT_FOUND, message).field("point").remedy(choose_again_remedy(is_test))
@@ -239,23 +240,23 @@ fn choose_again_remedy(is_test: bool) -> String {
     format!("run `landfall failover {undo}`, then choose another point from `landfall point list VM`")
 }
 
-impl RunFolder {
+impl InstanceDir {
     /// Returns the path of a disk's image, which may not exist yet.
     pub fn image(&self, target: &DiskTarget, raw: bool) -> PathBuf {
         image_path(&self.folder.join(IMAGES_FOLDER), target, raw)
     }
 
-    /// Returns the paths of the run's network settings and seed image.
+    /// Returns the paths of the instance's network settings and seed image.
     pub fn places(&self) -> NetworkPlaces {
         NetworkPlaces { network: self.folder.join("network"), seed: self.folder.join("seed.img") }
     }
 
-    /// Returns true if the run's point has the disk `target`.
+    /// Returns true if the instance's point has the disk `target`.
     pub fn has(&self, target: &DiskTarget) -> bool {
         self.point.entry().disk(target).is_some()
     }
 
-    /// Returns the recovery point from which the run starts.
+    /// Returns the recovery point from which the instance starts.
     pub fn point(&self) -> &PinnedPoint {
         &self.point
     }
@@ -271,12 +272,12 @@ impl RunFolder {
         durable::replace(&path, &serde_json::to_vec(own).map_err(|error| fault("write", &path, &error.into()))?)
     }
 
-    /// Returns true if the run starts from the disks of a branch.
+    /// Returns true if the instance starts from the disks of a branch.
     pub fn is_of_branch(&self) -> bool {
         origin_file(&self.layout, self.id).exists()
     }
 
-    /// Returns true if all images are empty overlays, and so are identical to the run's point.
+    /// Returns true if all images are empty overlays, and so are identical to the instance's point.
     pub fn is_unwritten(&self) -> bool {
         let is_empty = |disk: &DiskEntry| links::is_empty(&self.image(&disk.target, false));
         !self.is_of_branch() && self.point.entry().disks.iter().all(is_empty)
@@ -324,7 +325,7 @@ impl RunFolder {
 
     /// Takes over the images of `branch`, which are based on the same point. Unlike a copy, this needs no space.
     /// The empty branch then expires. Idempotent.
-    pub fn resume(&self, branch: PromotionId) -> Result<(), Refusal> {
+    pub fn resume(&self, branch: FailoverId) -> Result<(), Refusal> {
         let from = super::branch::branch_folder(self.layout.folder(), branch);
         if !self.is_made() {
             durable::replace(&origin_file(&self.layout, self.id), branch.to_string().as_bytes())?;
@@ -359,13 +360,13 @@ pub(in crate::folder) fn remove_folder(folder: &Path) -> Result<(), Refusal> {
 }
 
 impl Branches {
-    pub(in crate::folder) fn begin_run(
+    pub(in crate::folder) fn begin_instance(
         &mut self,
         core: &Core,
-        id: PromotionId,
+        id: FailoverId,
         point: PointName,
         is_test: bool,
-    ) -> Result<RunFolder, Refusal> {
+    ) -> Result<InstanceDir, Refusal> {
         // A fork may have relisted the same content under a new number, and the original point may be gone.
         let relisted = |newest: &&PointEntry| newest.root == point.root && newest.sequence > point.sequence;
         let relisted = core.manifest.newest().filter(relisted);
@@ -380,7 +381,7 @@ impl Branches {
             return Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point").remedy(remedy));
         }
         let layout = core.layout().clone();
-        let folder = layout.path(&run_name(id, is_test));
+        let folder = layout.path(&instance_name(id, is_test));
         if let Entry::Vacant(run) = self.runs.entry(id) {
             let partial = layout.path(&partial_name(id, is_test));
             remove_folder(&partial)?;
@@ -389,16 +390,16 @@ impl Branches {
             durable::rename(&partial, &folder)?;
             durable::sync_folder(layout.folder())?;
             let pin = Some(Pin::new(&core.shared, vec![sequence], false));
-            run.insert(RunState { is_test, pin });
+            run.insert(InstanceState { is_test, pin });
         }
-        Ok(RunFolder { id, point: pinned, folder, layout })
+        Ok(InstanceDir { id, point: pinned, folder, layout })
     }
 
-    pub(in crate::folder) fn release_run(&mut self, core: &Core, id: PromotionId) -> Result<(), Refusal> {
+    pub(in crate::folder) fn release_instance(&mut self, core: &Core, id: FailoverId) -> Result<(), Refusal> {
         if let Some(state) = self.runs.get_mut(&id)
             && state.pin.is_some()
         {
-            let folder = core.shared.layout.path(&run_name(id, state.is_test));
+            let folder = core.shared.layout.path(&instance_name(id, state.is_test));
             durable::remove(&folder.join(BASE_POINT_FILE))?;
             durable::sync_folder(&folder)?;
             state.pin = None;
@@ -406,23 +407,23 @@ impl Branches {
         Ok(())
     }
 
-    /// Deletes a run with all data written to it.
-    pub(super) fn delete_run(
+    /// Deletes an instance with all data written to it.
+    pub(super) fn delete_instance(
         &mut self,
         core: &Core,
         verifier: &mut Verifier,
-        id: PromotionId,
+        id: FailoverId,
         evidence: &Evidence,
     ) -> Result<(), Refusal> {
         let Some(state) = self.runs.get(&id) else { return Ok(()) };
-        remove_run(&core.layout().path(&run_name(id, state.is_test)), id, evidence)?;
+        remove_instance(&core.layout().path(&instance_name(id, state.is_test)), id, evidence)?;
         self.accept_relabeling(core, verifier);
         self.runs.remove(&id);
         Ok(())
     }
 
-    /// Returns the runs that are not tests.
-    pub(in crate::folder) fn failovers(&self) -> Vec<PromotionId> {
+    /// Returns the instances that are not tests.
+    pub(in crate::folder) fn failovers(&self) -> Vec<FailoverId> {
         self.runs.iter().filter(|(_, run)| !run.is_test).map(|(id, _)| *id).collect()
     }
 
@@ -430,15 +431,15 @@ impl Branches {
         self.runs.values().any(|run| run.is_test && run.pin.as_ref().is_some_and(|pin| pin.contains(point)))
     }
 
-    /// Returns true if a run is based on a point and its VM has not opened the files yet.
-    pub(in crate::folder) fn has_starting_run(&self, core: &Core) -> bool {
+    /// Returns true if an instance is based on a point and its VM has not opened the files yet.
+    pub(in crate::folder) fn has_starting_instance(&self, core: &Core) -> bool {
         let mut pinned_runs = self.runs.iter().filter(|(_, run)| run.pin.is_some());
-        pinned_runs.any(|(id, run)| !core.layout().path(&run_name(*id, run.is_test)).join(STARTED_FILE).exists())
+        pinned_runs.any(|(id, run)| !core.layout().path(&instance_name(*id, run.is_test)).join(STARTED_FILE).exists())
     }
 }
 
 /// Returns true if a replica's `folder` has files of the test failover `id`, including files being created or deleted.
-pub fn has_test_files(folder: &Path, id: PromotionId) -> bool {
+pub fn has_test_files(folder: &Path, id: FailoverId) -> bool {
     // The folder is renamed twice. Checking its names in the order of the renames cannot miss it.
     let is_partial = |test| folder.join(partial_name(id, test)).exists();
     is_partial(true) || tests_in(folder).contains(&id) || is_partial(false)

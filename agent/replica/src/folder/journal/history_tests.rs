@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::tests::Holder;
+use super::tests::ReplicaHost;
 use crate::folder::reading::changes::changes;
 use crate::folder::test_primary::{check_points, listed};
 use crate::image::change_set::ChangeSetWriter;
@@ -43,11 +43,11 @@ fn write_sparse(path: &std::path::Path, content: &[u8]) {
     }
 }
 
-impl Holder {
-    /// Restores the first two disks to `tick`, through images. The differing extents pass through `line`.
-    fn restore(&mut self, tick: u64, line: fn(Extent) -> Extent) -> Result<(), Refusal> {
-        self.make(tick)?;
-        let (from, to) = (self.store.pin(None)?, self.store.pin(Some(tick))?);
+impl ReplicaHost {
+    /// Restores the first two disks to `sequence`, through images. The differing extents pass through `line`.
+    fn restore(&mut self, sequence: u64, line: fn(Extent) -> Extent) -> Result<(), Refusal> {
+        self.make(sequence)?;
+        let (from, to) = (self.store.pin(None)?, self.store.pin(Some(sequence))?);
         let (log, path) = (self.root.path().join("log"), self.root.path().join("image"));
         let targets: Vec<_> = self.primary.disks[..2].iter().map(|(target, _)| target.clone()).collect();
         let mut writer = ChangeSetWriter::create(&log, None)?;
@@ -72,8 +72,8 @@ impl Holder {
             disk.check(&log, &index, &Volumes::default())?;
             disk.write(&log, &Ok(Vec::new()), &Volumes::default(), &|_| {})?;
             assert!(allocated() <= most + TREE_BYTES, "disk {at} has grown by more than was announced");
-            content[..then.bytes as usize].copy_from_slice(&self.primary.history[&tick][at].1);
-            assert!(fs::read(&path).unwrap() == *content, "disk {at} does not hold tick {tick}");
+            content[..then.bytes as usize].copy_from_slice(&self.primary.history[&sequence][at].1);
+            assert!(fs::read(&path).unwrap() == *content, "disk {at} does not hold tick {sequence}");
         }
         Ok(())
     }
@@ -90,66 +90,71 @@ fn in_place_restore_refuses_forged_data_and_refuses_to_overwrite_unreplicated_wr
     if !has_qemu("a restore") {
         return;
     }
-    let mut holder = Holder::new(3600, 1).with_disks([5 * 8192 + 3, 8192]);
-    holder.cycles(3);
+    let mut host = ReplicaHost::new(3600, 1).with_disks([5 * 8192 + 3, 8192]);
+    host.cycles(3);
     let forged = |sent: Extent| extent::data(sent.disk, sent.offset, vec![9; extent::length(&sent) as usize]);
-    assert_eq!(holder.restore(2, forged).unwrap_err().code, "root_mismatch");
-    holder.primary.disks[0].1[100] ^= 1;
-    assert_eq!(holder.restore(2, |sent| sent).expect_err("the write is lost").code, "only_copy");
-    holder.primary.disks[1].1.resize(9 << 20, 5);
-    holder.send().unwrap();
-    holder.restore(2, |sent| sent).unwrap();
+    assert_eq!(host.restore(2, forged).unwrap_err().code, "root_mismatch");
+    host.primary.disks[0].1[100] ^= 1;
+    assert_eq!(host.restore(2, |sent| sent).expect_err("the write is lost").code, "only_copy");
+    host.primary.disks[1].1.resize(9 << 20, 5);
+    host.send().unwrap();
+    host.restore(2, |sent| sent).unwrap();
 }
 
 fn history(seed: u64, restores: bool) {
     let (mut random, mut readers) = (StdRng::seed_from_u64(seed), Vec::new());
-    let mut holder = Holder::new([8, 30, 3600][seed as usize % 3], seed).with_disks([781, 128]);
-    holder.cycles(2);
+    let mut host = ReplicaHost::new([8, 30, 3600][seed as usize % 3], seed).with_disks([781, 128]);
+    host.cycles(2);
     for step in 0..60 {
-        let (kind, tick) = (random.random_range(0..14), holder.ticks().choose(&mut random).copied());
-        println!("LANDFALL_SEED={seed}, step {step}: {kind} with {tick:?} of {:?}", listed(&holder.store));
-        holder.primary.stays_every = random.random_range(1..6);
-        let disks = &mut holder.primary.disks;
-        match (kind, tick) {
+        let (kind, rewind_point) = (random.random_range(0..14), host.rewind_points().choose(&mut random).copied());
+        println!("LANDFALL_SEED={seed}, step {step}: {kind} with {rewind_point:?} of {:?}", listed(&host.store));
+        host.primary.stays_every = random.random_range(1..6);
+        let disks = &mut host.primary.disks;
+        match (kind, rewind_point) {
             (0, _) => disks[step % 2].1.extend(vec![step as u8 % 3; 512 * random.random_range(1..300)]),
             (1, _) if disks.len() > 2 => drop(disks.pop()),
             (1, _) => disks.push(("vdc".parse().unwrap(), vec![3; 65_536])),
-            (2, _) => holder.store.set_recovery_points(random.random_range(0..4)).unwrap(),
-            (3, _) => {
-                holder.store.trail().unwrap().legs.iter().take(1).for_each(|leg| leg.give_way(UnixMillis(1)).unwrap())
-            }
+            (2, _) => host.store.set_recovery_points(random.random_range(0..4)).unwrap(),
+            (3, _) => host
+                .store
+                .journal()
+                .unwrap()
+                .segments
+                .iter()
+                .take(1)
+                .for_each(|segment| segment.give_way(UnixMillis(1)).unwrap()),
             (4, _) => {
                 readers.clear();
-                holder.reopen();
+                host.reopen();
             }
             (5, _) => {
                 readers.clear();
-                holder.move_away(step % 4);
+                host.move_away(step % 4);
             }
             (6, _) => {
-                let point = holder.store.manifest().points.choose(&mut random).unwrap();
-                let removed = holder.store.remove_points(&[PointName { sequence: point.sequence, root: point.root }]);
+                let point = host.store.manifest().points.choose(&mut random).unwrap();
+                let removed = host.store.remove_points(&[PointName { sequence: point.sequence, root: point.root }]);
                 assert!(removed.as_ref().err().is_none_or(|why| why.code == "point_needed"), "{removed:?}");
             }
-            (7, Some(tick)) if restores => holder.restore(tick, |sent| sent).unwrap(),
-            (8..=11, Some(tick)) => {
+            (7, Some(rewind_point)) if restores => host.restore(rewind_point, |sent| sent).unwrap(),
+            (8..=11, Some(rewind_point)) => {
                 // Change sets arrive during the replay.
-                let replayed = holder.store.begin_replay(tick).unwrap().map(|replay| replay.run().unwrap());
+                let replayed = host.store.begin_replay(rewind_point).unwrap().map(|replay| replay.run().unwrap());
                 if let Some(replayed) = replayed {
-                    holder.cycles(step % 3);
-                    holder.store.list_replayed(replayed).unwrap();
+                    host.cycles(step % 3);
+                    host.store.list_replayed(replayed).unwrap();
                 }
                 readers.drain(..readers.len().saturating_sub(2));
-                readers.push(holder.store.pin(Some(tick)).unwrap());
+                readers.push(host.store.pin(Some(rewind_point)).unwrap());
             }
-            _ => holder.cycles(3),
+            _ => host.cycles(3),
         }
-        holder.send().unwrap();
-        assert_eq!(holder.store.fault(), None);
-        check_points(&holder.store, &holder.primary.history);
-        assert!(holder.figures(0).gaps.iter().all(|gap| !gap.is_damage));
+        host.send().unwrap();
+        assert_eq!(host.store.fault(), None);
+        check_points(&host.store, &host.primary.history);
+        assert!(host.figures(0).gaps.iter().all(|gap| !gap.is_damage));
     }
-    holder.check(holder.ticks().sample(&mut random, 12).copied());
+    host.check(host.rewind_points().sample(&mut random, 12).copied());
 }
 
 #[test]

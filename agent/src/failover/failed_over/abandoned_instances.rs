@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::VmId;
-use landfall_proto::model::{Command, PromotionId, StayStep};
+use landfall_proto::model::{Command, FailoverId, StayStep};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::closing::End;
-use landfall_replica::folder::run::{has_failovers, images_of};
+use landfall_replica::folder::instance::{has_failovers, images_of};
 use landfall_replica::image::durable;
 use landfall_store::State;
-use landfall_store::state::RunEnd;
+use landfall_store::state::InstanceEnd;
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmRole, VmState};
 
@@ -62,19 +62,19 @@ impl FailedOverVms {
 
     /// Stops and cleans up the local instance of `vm` that the committed state lists as ended, whatever state the
     /// failover is in now.
-    pub(in crate::failover) async fn clean_up_ended_run(&self, vm: VmId) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn clean_up_ended_instance(&self, vm: VmId) -> Result<(), Refusal> {
         // The probe brings this node's state up to date.
         self.node.proposer.commit(Command::Probe).await?;
         let state = self.node.state();
-        let Some(ended) = state.vm(vm).ended_run(&self.node.name) else { return Ok(()) };
+        let Some(ended) = state.vm(vm).ended_instance(&self.node.name) else { return Ok(()) };
         if let Some(report) = self.local.report_as(vm, VmRole::FailedOver).await?
-            && !self.is_current_run(&state, &report, ended.id).await?
+            && !self.is_current_instance(&state, &report, ended.id).await?
         {
             if state.vm(vm).replica().is_some() {
                 // Stop the VM even if this host cannot lock it.
                 drop(self.local.lock(vm, true).await);
             }
-            self.remove_local_instance(&state, vm, ended.end == RunEnd::HandedOver).await?;
+            self.remove_local_instance(&state, vm, ended.end == InstanceEnd::HandedOver).await?;
         } else if self.has_failover_files(vm).await? {
             self.close_failovers(&self.replicas.find_replica(vm).await?, End::GaveWay, file_uses(&self.node, vm).await)
                 .await?;
@@ -85,17 +85,17 @@ impl FailedOverVms {
 
     /// Returns true if `report` describes the VM's current instance, which was migrated here and has replaced the
     /// instance `ended`.
-    async fn is_current_run(&self, state: &State, report: &VmReport, ended: PromotionId) -> Result<bool, Refusal> {
+    async fn is_current_instance(&self, state: &State, report: &VmReport, ended: FailoverId) -> Result<bool, Refusal> {
         let vm = report.vm.id;
         let old_folders: Vec<_> = self.replicas.folders(vm).iter().map(|folder| images_of(folder, ended)).collect();
         let mut images = report.images.clone();
         images.retain(|image| is_disk_of_guest(image.target.as_str()));
         let has_other_images = !images.is_empty()
             && !images.iter().any(|image| old_folders.iter().any(|folder| image.path.starts_with(folder)));
-        let holder = state.vm(vm).failover().map(|promotion| promotion.holder).filter(|holder| *holder != self.node.me);
-        let Some(holder) = holder.filter(|_| has_other_images && state.vm(vm).has_forked()) else { return Ok(false) };
+        let host = state.vm(vm).failover().map(|failover| failover.host).filter(|host| *host != self.node.me);
+        let Some(host) = host.filter(|_| has_other_images && state.vm(vm).has_forked()) else { return Ok(false) };
         let locations = vm_locations::recent_survey(&self.node, Duration::ZERO).await;
-        if locations.unreachable.contains(&holder) {
+        if locations.unreachable.contains(&host) {
             return Err(Refusal::new(
                 Class::Unreachable,
                 codes::NODE_SILENT,
@@ -105,8 +105,7 @@ impl FailedOverVms {
             .remedy("start that host, or check its network connection"));
         }
         let location = locations.locate(vm);
-        Ok(!location.runs_on.contains(&holder)
-            && (report.state == VmState::Running || !location.off_on.contains(&holder)))
+        Ok(!location.runs_on.contains(&host) && (report.state == VmState::Running || !location.off_on.contains(&host)))
     }
 
     async fn has_failover_files(&self, vm: VmId) -> Result<bool, Refusal> {

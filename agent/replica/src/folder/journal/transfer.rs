@@ -1,4 +1,4 @@
-//! Transfers the rewind journal (trail) as part of a replica copy.
+//! Transfers the rewind journal as part of a replica copy.
 //!
 //! The listing includes each segment's record file, and the records name the logs to fetch. The journal is not pinned:
 //! a file deleted during the copy reads as zeroes, and its segment is absent from the next listing.
@@ -7,19 +7,20 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::leg::{self, TICKS_EXTENSION};
-use super::tick::RECORD_BYTES;
-use super::{TRUNCATION_FILE, Trail};
+use super::rewind_point::RECORD_BYTES;
+use super::segment::{self, RECORDS_EXTENSION};
+use super::{Journal, TRUNCATION_FILE};
 
 /// Returns true if `name` is the path of a journal log, relative to the replica's folder.
 pub(in crate::folder) fn is_log(name: &str) -> bool {
-    let is_valid = |(leg, tick): (&str, &str)| leg::parse_base(leg).is_some() && tick.parse::<u64>().is_ok();
+    let is_valid =
+        |(segment, point): (&str, &str)| segment::parse_base(segment).is_some() && point.parse::<u64>().is_ok();
     name.split_once('/').is_some_and(is_valid)
 }
 
 /// Returns true if `name` is journal metadata: a segment's records or the time of the last truncation.
 pub(in crate::folder) fn is_journal_metadata(name: &str) -> bool {
-    name == TRUNCATION_FILE || leg::parse_base(name).is_some()
+    name == TRUNCATION_FILE || segment::parse_base(name).is_some()
 }
 
 /// Reads a journal file into `piece`. Errors are only logged.
@@ -29,12 +30,13 @@ pub(in crate::folder) fn read_best_effort(path: &Path, offset: u64, piece: &mut 
     }
 }
 
-impl Trail {
+impl Journal {
     /// Returns the names and sizes of the journal's metadata files.
     pub(in crate::folder) fn metadata_files(&self) -> impl Iterator<Item = (String, u64)> {
         let truncation_file = self.cut_at().and_then(|_| fs::metadata(self.folder.join(TRUNCATION_FILE)).ok());
-        let legs =
-            self.legs.iter().map(|leg| (leg::file_name(leg.base, TICKS_EXTENSION), leg.records * RECORD_BYTES as u64));
-        legs.chain(truncation_file.map(|file| (TRUNCATION_FILE.to_owned(), file.len())))
+        let segments = self.segments.iter().map(|segment| {
+            (segment::file_name(segment.base, RECORDS_EXTENSION), segment.records * RECORD_BYTES as u64)
+        });
+        segments.chain(truncation_file.map(|file| (TRUNCATION_FILE.to_owned(), file.len())))
     }
 }

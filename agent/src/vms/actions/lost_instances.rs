@@ -17,12 +17,12 @@ use crate::vms::peer::release::failover_progress;
 use crate::vms::status::reports::remedy_if_down;
 
 /// Fails if `vm` is failed over and its host is declared lost, is unreachable, or lacks the VM's images.
-pub(crate) async fn ensure_run_intact(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
-    let Some(promotion) = state.vm(vm).failover() else { return Ok(()) };
+pub(crate) async fn ensure_instance_intact(context: &AgentContext, state: &State, vm: VmId) -> Result<(), Refusal> {
+    let Some(failover) = state.vm(vm).failover() else { return Ok(()) };
     if let Err(unknown) = state.vm(vm).refuse_unknown() {
         return Err(Refusal { remedy: Box::pin(remedy_if_down(context, vm)).await, ..unknown });
     }
-    let progress = failover_progress(context, state, promotion.holder, vm).await;
+    let progress = failover_progress(context, state, failover.host, vm).await;
     let error = progress
         .map_err(|unreachable| unreachable.remedy(lost_host_remedy(state, vm)))?
         .and_then(|progress| progress.fault);
@@ -31,8 +31,9 @@ pub(crate) async fn ensure_run_intact(context: &AgentContext, state: &State, vm:
 
 /// Returns true if the host of the failed-over `vm` reports its images as lost, and no reachable host runs the VM.
 pub(crate) async fn is_lost_and_off(context: &AgentContext, state: &State, vm: VmId) -> bool {
-    let is_lost = Box::pin(ensure_run_intact(context, state, vm)).await.is_err_and(|why| why.code == codes::RUN_LOST);
-    let Some(promotion) = state.vm(vm).failover().filter(|_| is_lost) else { return false };
+    let is_lost =
+        Box::pin(ensure_instance_intact(context, state, vm)).await.is_err_and(|why| why.code == codes::RUN_LOST);
+    let Some(failover) = state.vm(vm).failover().filter(|_| is_lost) else { return false };
     let survey = vm_locations::recent_survey(&context.node, Duration::ZERO).await;
-    !survey.unreachable.contains(&promotion.holder) && survey.locate(vm).runs_on.is_empty()
+    !survey.unreachable.contains(&failover.host) && survey.locate(vm).runs_on.is_empty()
 }

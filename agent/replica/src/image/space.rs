@@ -15,7 +15,7 @@ use landfall_proto::Refusal;
 use parking_lot::Mutex;
 use rustix::fs::StatVfs;
 
-use super::durable::{fault, no_room};
+use super::durable::{fault, no_space};
 
 /// Disk space reserved for the agent's state. With thousands of VMs the state is about 20 MB; the store keeps two
 /// copies and periodically writes a new one alongside.
@@ -155,7 +155,7 @@ impl Reservation {
         if bytes > balance.leaving(leaving) {
             let free = balance.free.saturating_sub(balance.reserved);
             let needed = bytes.saturating_add(leaving.saturating_sub(balance.kept));
-            return Err(no_room(&self.folder, &self.purpose, free, needed, balance.kept));
+            return Err(no_space(&self.folder, &self.purpose, free, needed, balance.kept));
         }
         self.written(self.bytes.saturating_sub(bytes));
         account.reserved.fetch_add(bytes - self.bytes, SeqCst);
@@ -200,9 +200,9 @@ impl Allowance {
 /// A guard that withholds [`STATE_BYTES`] of a file system from all writers until it is dropped.
 #[derive(Debug)]
 #[must_use = "dropping it releases the room"]
-pub struct StateRoom(Arc<Account>);
+pub struct StateReserve(Arc<Account>);
 
-impl StateRoom {
+impl StateReserve {
     /// Establishes the reserve for an agent whose state is in `folder`. Succeeds even if the space is not free.
     pub fn keep(folder: &Path) -> Result<Self, Refusal> {
         let account = Account::for_folder(folder)?;
@@ -211,7 +211,7 @@ impl StateRoom {
     }
 }
 
-impl Drop for StateRoom {
+impl Drop for StateReserve {
     fn drop(&mut self) {
         self.0.agent_count.fetch_sub(1, SeqCst);
     }

@@ -12,22 +12,22 @@ use std::time::Duration;
 
 use landfall_api::shapes::values::Step;
 use landfall_proto::id::{DiskTarget, VM_NAME_MAX, VmId, VmName};
-use landfall_proto::model::{FailoverKind, FailoverStep, PromotionId, TestRun, VmSpec};
+use landfall_proto::model::{FailoverId, FailoverKind, FailoverStep, TestFailover, VmSpec};
 use landfall_proto::{Class, Refusal};
-use landfall_replica::folder::RunFolder;
-use landfall_replica::folder::run::{self, OwnDisks};
+use landfall_replica::folder::InstanceDir;
+use landfall_replica::folder::instance::{self, OwnDisks};
 use landfall_store::State;
-use landfall_store::state::{Running, Start, VmRecord};
+use landfall_store::state::{Instance, Start, VmRecord};
 use landfall_vm::service::{Registration, Startup, StartupImage, Terms, VmService, VmState};
 
 use super::copy_pruning::prune_earlier_points;
 use crate::decide::failover::launch_command;
-use crate::decide::failover::next_task::{HostFacts, RunProgress, Task};
+use crate::decide::failover::next_task::{HostFacts, StartProgress, Task};
 use crate::decide::failover::own_points::may_remove_earlier_points;
 use crate::failover::context::{SERVICE_DEADLINE, call_within};
 use crate::failover::failed_over::{FailedOverVms, takeover};
+use crate::failover::hosts::instances::{InstanceSpec, test_vm_id};
 use crate::failover::hosts::network;
-use crate::failover::hosts::runs::{DesiredRun, test_vm_id};
 use crate::node::vm_service::vm_locations;
 use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::SharedStore;
@@ -37,7 +37,7 @@ const TEST_NAME_SUFFIX: &str = " - Test";
 
 impl FailedOverVms {
     /// Forgets the runs that should no longer be up, so that they are restarted if they are required again.
-    pub(in crate::failover) fn prune_runs(&self, state: &State) {
+    pub(in crate::failover) fn prune_instances(&self, state: &State) {
         let active_runs: BTreeSet<_> = state.failovers().filter_map(|vm| Some(state.vm(vm.id).running()?.id)).collect();
         self.start_attempts.lock().retain(|id, _| active_runs.contains(id));
         self.held_runs.lock().retain(|id| active_runs.contains(id));
@@ -45,7 +45,7 @@ impl FailedOverVms {
         for vm in state.failovers() {
             local_runs.extend(vm.test().filter(|test| test.node == self.node.me).map(|test| test.id));
             let is_open =
-                vm.failover().is_some_and(|failover| failover.holder == self.node.me && !failover.state.is_over());
+                vm.failover().is_some_and(|failover| failover.host == self.node.me && !failover.state.is_over());
             if is_open
                 && state.vm(vm.id).moves_in_as().is_none()
                 && state.vm(vm.id).planned_restart().is_none()
@@ -57,21 +57,21 @@ impl FailedOverVms {
         self.settled_runs.lock().retain(|(id, _)| local_runs.contains(id));
     }
 
-    pub(in crate::failover) fn run_progress(&self, run: &DesiredRun) -> RunProgress {
+    pub(in crate::failover) fn run_progress(&self, run: &InstanceSpec) -> StartProgress {
         let settled = self.settled_runs.lock();
         if self.is_released(run) {
-            RunProgress::Down
+            StartProgress::Down
         } else if settled.contains(&(run.id, run.completed)) {
-            RunProgress::Settled
+            StartProgress::Settled
         } else if settled.contains(&(run.id, !run.completed)) {
-            RunProgress::Up
+            StartProgress::Up
         } else {
-            RunProgress::Down
+            StartProgress::Down
         }
     }
 
     /// Reports the status of the started runs of `vm`. A VM has one status, so a move or restore overrides a test.
-    pub(in crate::failover) fn report_runs(&self, state: &State, vm: &VmRecord<'_>, facts: &HostFacts) {
+    pub(in crate::failover) fn report_instances(&self, state: &State, vm: &VmRecord<'_>, facts: &HostFacts) {
         let is_busy =
             || vm.is_leaving_or_branched() || vm.returning().is_some() || state.runs.restore_of(vm.id).is_some();
         if facts.is_test_up
@@ -80,35 +80,35 @@ impl FailedOverVms {
         {
             self.report_vm_state(vm.id, test_vm_id(test.id));
         }
-        if facts.run == RunProgress::Settled {
+        if facts.run == StartProgress::Settled {
             self.report_vm_state(vm.id, vm.id);
         }
     }
 
     /// Returns the run that the test failover of `vm` requires, if any.
-    pub(in crate::failover) fn desired_test(&self, state: &State, vm: &VmRecord<'_>) -> Option<DesiredRun> {
-        let &TestRun { id, point, .. } = vm.test()?;
+    pub(in crate::failover) fn desired_test(&self, state: &State, vm: &VmRecord<'_>) -> Option<InstanceSpec> {
+        let &TestFailover { id, point, .. } = vm.test()?;
         let replica =
             state.vm_records().replica_of_point(&self.replicas.locations.cached_replica(state, vm.id)?, point);
-        Some(DesiredRun { replica, id, failover: id, point, test: true, completed: false, needs_verification: false })
+        Some(InstanceSpec { replica, id, failover: id, point, test: true, completed: false, needs_verification: false })
     }
 
     /// Returns the run that the VM's failover requires on this host. `None` until a restart has chosen its point.
-    pub(in crate::failover) fn desired_failover(&self, state: &State, record: &VmRecord<'_>) -> Option<DesiredRun> {
+    pub(in crate::failover) fn desired_failover(&self, state: &State, record: &VmRecord<'_>) -> Option<InstanceSpec> {
         let vm = record.id;
-        let promotion = record.failover().filter(|promotion| promotion.holder == self.node.me)?;
+        let failover = record.failover().filter(|failover| failover.host == self.node.me)?;
         let replica = &self.replicas.locations.cached_replica(state, vm)?;
-        let Running { id, point, .. } = state.vm(vm).running()?;
-        let point = point.or(promotion.state.is_over().then_some(promotion.point))?;
-        Some(DesiredRun {
+        let Instance { id, point, .. } = state.vm(vm).running()?;
+        let point = point.or(failover.state.is_over().then_some(failover.point))?;
+        Some(InstanceSpec {
             replica: state.vm_records().replica_of_point(replica, point),
             id,
-            failover: promotion.id,
+            failover: failover.id,
             point,
             test: false,
             completed: may_remove_earlier_points(state, vm)
                 && !self.replicas.integrity.is_verifying(vm, point.sequence),
-            needs_verification: promotion.kind == FailoverKind::Unplanned || id != promotion.id,
+            needs_verification: failover.kind == FailoverKind::Unplanned || id != failover.id,
         })
     }
 
@@ -127,7 +127,7 @@ impl FailedOverVms {
     }
 
     /// Creates the images, registers the VM and starts it. Idempotent.
-    pub(in crate::failover) async fn start_run(&self, run: DesiredRun) -> Result<(), Refusal> {
+    pub(in crate::failover) async fn start_instance(&self, run: InstanceSpec) -> Result<(), Refusal> {
         let vm = run.replica.vm.id;
         self.replicas.retention.pins.release_failover_pin(vm);
         self.tasks.set_step(vm, Step::Preparing, Some(run.vm()));
@@ -143,7 +143,7 @@ impl FailedOverVms {
             }
         }
         let store = self.replicas.store(&run.replica).await?;
-        let DesiredRun { id, test, .. } = run;
+        let InstanceSpec { id, test, .. } = run;
         if !test {
             let mut guard = Arc::clone(&store).lock_owned().await;
             let (replicas, replica) = (self.replicas.clone(), run.replica.clone());
@@ -159,7 +159,7 @@ impl FailedOverVms {
                 return Ok(());
             }
             self.record_incarnation(vm).await?;
-            self.close_previous_run(&run, &store).await?;
+            self.close_previous_instance(&run, &store).await?;
         }
         let own_disks = folder.own_disks()?.unwrap_or_default();
         let completed = self.verify_and_prune_points(&run, &store, &folder, &own_disks).await?;
@@ -191,12 +191,12 @@ impl FailedOverVms {
     /// prunes the earlier points and returns true.
     async fn verify_and_prune_points(
         &self,
-        run: &DesiredRun,
+        run: &InstanceSpec,
         store: &SharedStore,
-        folder: &RunFolder,
+        folder: &InstanceDir,
         own_disks: &OwnDisks,
     ) -> Result<bool, Refusal> {
-        let DesiredRun { id, point, .. } = *run;
+        let InstanceSpec { id, point, .. } = *run;
         let vm = run.replica.vm.id;
         let all_raw =
             own_disks.disks.is_empty() && folder.point().entry().disks.iter().all(|disk| run.is_raw(&disk.target));
@@ -220,7 +220,7 @@ impl FailedOverVms {
                     let known_damage = guard.damage_of(&entry);
                     guard.take_examined(&entry, now, &[], &known_damage)?;
                 }
-                guard.release_run(id)?;
+                guard.release_instance(id)?;
             }
             // A modified file may mean that a `blockcommit` into a recovery point is in progress.
             if completed && !guard.is_touched(point.sequence) {
@@ -237,14 +237,14 @@ impl FailedOverVms {
     }
 
     /// Returns true if this host has ever started `vm` for the run `id`, even before a reboot.
-    pub(super) async fn was_started(&self, vm: VmId, id: PromotionId) -> Result<bool, Refusal> {
+    pub(super) async fn was_started(&self, vm: VmId, id: FailoverId) -> Result<bool, Refusal> {
         let folders = self.replicas.folders(vm);
-        blocking(move || Ok(folders.iter().any(|folder| run::was_started(folder, id)))).await
+        blocking(move || Ok(folders.iter().any(|folder| instance::was_started(folder, id)))).await
     }
 
     /// Returns true if the VM was started here and now runs on another host. Before the first start, fails while an old
     /// copy runs on another host, and archives the local old copy.
-    async fn has_migrated(&self, run: &DesiredRun) -> Result<bool, Refusal> {
+    async fn has_migrated(&self, run: &InstanceSpec) -> Result<bool, Refusal> {
         let vm = run.replica.vm.id;
         let was_started = self.was_started(vm, run.id).await?;
         // A VM that has never been at this site has no old copy here, and its failover waits for no other host.
@@ -263,8 +263,8 @@ impl FailedOverVms {
 
     async fn register_and_start(
         &self,
-        run: &DesiredRun,
-        folder: &RunFolder,
+        run: &InstanceSpec,
+        folder: &InstanceDir,
         own_disks: OwnDisks,
     ) -> Result<(), Refusal> {
         let vm = spec_at_point(run, folder);
@@ -299,7 +299,7 @@ impl FailedOverVms {
 
     pub(super) async fn register_vm(
         &self,
-        run: &DesiredRun,
+        run: &InstanceSpec,
         vm: VmSpec,
         startup: Option<Startup>,
         terms: &Terms,
@@ -324,7 +324,7 @@ impl FailedOverVms {
 }
 
 /// Returns the VM with the disks of the run's recovery point. Disks may have been added, detached or excluded since.
-fn spec_at_point(run: &DesiredRun, folder: &RunFolder) -> VmSpec {
+fn spec_at_point(run: &InstanceSpec, folder: &InstanceDir) -> VmSpec {
     let targets = run.replica.vm.disks.iter().map(|disk| disk.target.clone());
     let absent: Vec<DiskTarget> = targets.filter(|target| !folder.has(target)).collect();
     let disks = folder.point().entry().specs().into_iter().map(|(disk, _)| disk).collect();

@@ -1,4 +1,4 @@
-//! The on-disk record of a tick (rewind point). Records have a fixed size, so the last can be read directly.
+//! The on-disk record of a rewind point. Records have a fixed size, so the last can be read directly.
 
 use landfall_proto::id::{Root, UnixMillis};
 use landfall_proto::message::control::{Consistency, Point, PointState};
@@ -12,7 +12,7 @@ const CONSISTENCIES: [Consistency; 3] = [Consistency::Crash, Consistency::Off, C
 
 /// A rewind point: the state of a VM's disks after one change set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tick {
+pub struct RewindPoint {
     /// The sequence number and root hash.
     pub tip: Tip,
     /// When the change set started to arrive, by the replica host's clock. The root hash was already fixed then.
@@ -23,9 +23,9 @@ pub struct Tick {
     pub consistency: Consistency,
     /// The bytes of data that the change set wrote, excluding zeroes.
     pub bytes: u64,
-    /// The size of the tick's log, or 0 if it has none.
+    /// The size of the rewind point's log, or 0 if it has none.
     pub(in crate::folder) log_bytes: u64,
-    /// The disk space used by the segment's logs up to and including this tick.
+    /// The disk space used by the segment's logs up to and including this rewind point.
     pub(super) cumulative_bytes: u64,
 }
 
@@ -33,7 +33,7 @@ fn checksum(record: &[u8; RECORD_BYTES]) -> [u8; 8] {
     u64::from(crc32fast::hash(&record[..CHECKSUM_OFFSET])).to_le_bytes()
 }
 
-impl Tick {
+impl RewindPoint {
     pub(super) fn encode(&self) -> [u8; RECORD_BYTES] {
         let kind = CONSISTENCIES.iter().position(|level| *level == self.consistency).unwrap_or_default() as u64;
         let numbers =
@@ -64,7 +64,7 @@ impl Tick {
         })
     }
 
-    /// Describes the tick as a recovery point. The capture time is capped at the arrival time.
+    /// Describes the rewind point as a recovery point. The capture time is capped at the arrival time.
     pub fn point(&self) -> Point {
         Point {
             sequence: self.tip.sequence,

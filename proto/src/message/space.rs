@@ -1,4 +1,4 @@
-//! Messages for disk space ("room") estimates: whether there is enough to protect, move or fail back VMs.
+//! Messages for disk space estimates: whether there is enough to protect, move or fail back VMs.
 
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +32,7 @@ pub struct DiskLoad {
 
 /// The disk space that a run needs on one file system of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoomNeed {
+pub struct SpaceNeed {
     /// The node.
     pub node: NodeName,
     /// An ID of the file system, unique on the node.
@@ -61,7 +61,7 @@ pub struct VmUsage {
     /// The write volume, or `None` if it was not measured.
     pub writes: Option<Writes>,
     /// The disk space needed for the hash indexes that the host does not have yet.
-    pub indexes: RoomNeed,
+    pub indexes: SpaceNeed,
 }
 
 /// A VM's write volume over a period.
@@ -78,18 +78,18 @@ pub struct Writes {
 
 /// The disk space that a site has for the replicas of one primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SiteRoom {
+pub struct SiteSpace {
     /// The number of hosts that store each replica.
     pub copies: u32,
     /// The hosts that accept replicas.
-    pub hosts: Vec<HostRoom>,
+    pub hosts: Vec<HostSpace>,
     /// The site's `keep_days`.
     pub keep_days: Since<10, Option<u64>>,
 }
 
 /// The disk space that one host has for replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostRoom {
+pub struct HostSpace {
     /// The host.
     pub node: NodeName,
     /// The free space for replicas.

@@ -1,8 +1,8 @@
-//! Builds a recovery point from a rewind point (tick).
+//! Builds a recovery point from a rewind point.
 //!
 //! The journal's logs are replayed into an overlay on the preceding point, and the result is verified against the
-//! tick's root hash. The overlay is not part of the later points' chain, so that chain does not get deeper. The store
-//! remains usable during the replay.
+//! rewind point's root hash. The overlay is not part of the later points' chain, so that chain does not get deeper. The
+//! store remains usable during the replay.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
 
-use super::{Leg, Tick, Trail};
+use super::{Journal, RewindPoint, Segment};
 use crate::folder::chains::chain::{Overlay, PointDisk};
 use crate::folder::core::Core;
 use crate::folder::manifest::{DiskEntry, PointEntry};
@@ -24,7 +24,7 @@ use crate::folder::reading::export::PinnedPoint;
 use crate::folder::reading::read_back::{leaf_byte_range, open_valid_leaves};
 use crate::image::index::UNKNOWN;
 use crate::image::index::leaves::{LeafWriter, PAGE_LEAVES, SECTION_LEAVES};
-use crate::image::room::Allowance;
+use crate::image::space::Allowance;
 use crate::image::tree::{self, Hash, LEAF_BYTES};
 use crate::image::{Ranges, Readable, durable, extent};
 
@@ -45,8 +45,8 @@ impl PointEntry {
 /// A prepared replay of one rewind point.
 #[derive(Debug)]
 pub struct Replay {
-    leg: Leg,
-    tick: Tick,
+    segment: Segment,
+    rewind_point: RewindPoint,
     start: PinnedPoint,
     _replaying: ReplayGuard,
 }
@@ -60,7 +60,7 @@ pub struct Replayed {
 
 impl Replayed {
     pub(in crate::folder) fn list(self, core: &mut Core) -> Result<(), Refusal> {
-        let point = self.replay.tick.point();
+        let point = self.replay.rewind_point.point();
         let (sequence, root, taken_at, consistency) = (point.sequence, point.root, point.taken_at, point.consistency);
         // The changed bytes are already counted in the next point.
         let entry = PointEntry { sequence, root, taken_at, consistency, bytes: 0, stays: false, disks: self.disks };
@@ -72,11 +72,11 @@ impl Replayed {
     }
 }
 
-fn replay_error(tick: &Tick, why: &str) -> Refusal {
+fn replay_error(point: &RewindPoint, why: &str) -> Refusal {
     Refusal::new(
         Class::Failed,
         Code::Damaged.word(),
-        format!("rewind point {} cannot be rebuilt: {why}", tick.tip.sequence),
+        format!("rewind point {} cannot be rebuilt: {why}", point.tip.sequence),
     )
     .field("point")
     .remedy(
@@ -94,37 +94,47 @@ impl Replay {
         pin: impl FnOnce(u64) -> Result<PinnedPoint, Refusal>,
     ) -> Result<Self, Refusal> {
         let newest = core.manifest.newest().map_or(0, |point| point.sequence);
-        let legs = Trail::of(core.folder())?.legs.into_iter().rev();
-        let found =
-            legs.filter(|leg| (leg.base..=leg.last.tip.sequence.min(newest)).contains(&sequence)).find_map(|leg| {
-                Some((leg.ticks_with_starts(intact).find(|(tick, _)| tick.tip.sequence == sequence)?, leg))
+        let segments = Journal::of(core.folder())?.segments.into_iter().rev();
+        let found = segments
+            .filter(|segment| (segment.base..=segment.last.tip.sequence.min(newest)).contains(&sequence))
+            .find_map(|segment| {
+                Some((
+                    segment
+                        .points_with_starts(intact)
+                        .find(|(rewind_point, _)| rewind_point.tip.sequence == sequence)?,
+                    segment,
+                ))
             });
-        let ((tick, start), leg) = found.ok_or_else(|| {
+        let ((rewind_point, start), segment) = found.ok_or_else(|| {
             Refusal::not_found("point", &sequence.to_string())
                 .remedy("run `landfall point list VM` to see the available recovery points")
         })?;
-        let start = start
-            .ok_or_else(|| replay_error(&tick, "the rewind journal or the preceding recovery point is damaged"))?;
-        Ok(Self { leg, tick, start: pin(start.sequence)?, _replaying: ReplayGuard::new(&core.shared)? })
+        let start = start.ok_or_else(|| {
+            replay_error(&rewind_point, "the rewind journal or the preceding recovery point is damaged")
+        })?;
+        Ok(Self { segment, rewind_point, start: pin(start.sequence)?, _replaying: ReplayGuard::new(&core.shared)? })
     }
 
-    /// Returns the ticks whose logs lead from the start point to the target.
-    fn ticks_to_replay(&self) -> impl Iterator<Item = Tick> {
-        let numbers = self.start.tip().sequence + 1..=self.tick.tip.sequence;
-        self.leg.ticks().flatten().filter(move |tick| tick.log_bytes > 0 && numbers.contains(&tick.tip.sequence))
+    /// Returns the rewind points whose logs lead from the start point to the target.
+    fn points_to_replay(&self) -> impl Iterator<Item = RewindPoint> {
+        let numbers = self.start.tip().sequence + 1..=self.rewind_point.tip.sequence;
+        self.segment
+            .rewind_points()
+            .flatten()
+            .filter(move |point| point.log_bytes > 0 && numbers.contains(&point.tip.sequence))
     }
 
-    /// Marks the log of `tick` as damaged and returns the error for the replay.
-    fn report_damaged_log(&self, tick: &Tick, why: &Refusal) -> Refusal {
-        if let Err(refusal) = self.leg.record_damage(tick.tip.sequence) {
+    /// Marks the log of `point` as damaged and returns the error for the replay.
+    fn report_damaged_log(&self, point: &RewindPoint, why: &Refusal) -> Refusal {
+        if let Err(refusal) = self.segment.record_damage(point.tip.sequence) {
             tracing::warn!(%refusal, "failed to mark a rewind journal file as damaged");
         }
-        replay_error(&self.tick, &why.message)
+        replay_error(&self.rewind_point, &why.message)
     }
 
     fn target_disks(&self) -> Result<Vec<(DiskSpec, Root)>, Refusal> {
-        let Some(last) = self.ticks_to_replay().last() else { return Ok(self.start.entry().specs()) };
-        let log = self.leg.open_log(&last).map_err(|why| self.report_damaged_log(&last, &why))?;
+        let Some(last) = self.points_to_replay().last() else { return Ok(self.start.entry().specs()) };
+        let log = self.segment.open_log(&last).map_err(|why| self.report_damaged_log(&last, &why))?;
         Ok(log.change_set().map(|set| set.disks.clone()).unwrap_or_default())
     }
 
@@ -139,12 +149,12 @@ impl Replay {
         if Code::of(&why) != Some(Code::DiskFull) {
             return why;
         }
-        let logged_bytes: u64 = self.ticks_to_replay().map(|tick| tick.bytes).sum();
+        let logged_bytes: u64 = self.points_to_replay().map(|point| point.bytes).sum();
         let disk_bytes: u64 = self.start.entry().disks.iter().map(|disk| disk.bytes).sum();
         let message = format!(
             "{} has too little free space to prepare rewind point {}, which needs about {}",
             quoted(&self.start.layout().folder().to_string_lossy()),
-            self.tick.tip.sequence,
+            self.rewind_point.tip.sequence,
             format_size(logged_bytes.min(disk_bytes).next_multiple_of(1 << 20))
         );
         Refusal { message, ..why }.remedy(
@@ -157,17 +167,16 @@ impl Replay {
         let (layout, specs) = (self.start.layout(), self.target_disks()?);
         let (mut overlays, mut disks) = (BTreeMap::new(), Vec::new());
         for (DiskSpec { target, bytes }, root) in specs {
-            let below = self
-                .start
-                .entry()
-                .disk(&target)
-                .ok_or_else(|| replay_error(&self.tick, "a disk was added after the preceding recovery point"))?;
-            let [file, leaves] = ["qcow2", "leaves"].map(|kind| file_name(&target, self.tick.tip.sequence, kind));
+            let below = self.start.entry().disk(&target).ok_or_else(|| {
+                replay_error(&self.rewind_point, "a disk was added after the preceding recovery point")
+            })?;
+            let [file, leaves] =
+                ["qcow2", "leaves"].map(|kind| file_name(&target, self.rewind_point.tip.sequence, kind));
             let _open_guard = self.start.shared().lock_for_open();
             overlays.insert(target.clone(), (Overlay::create(layout, &file, &below.file, bytes)?, Ranges::new(bytes)));
             disks.push((DiskEntry { target, bytes, root, file, leaves }, below));
         }
-        self.ticks_to_replay().try_for_each(|tick| self.apply_log(&tick, &mut overlays))?;
+        self.points_to_replay().try_for_each(|point| self.apply_log(&point, &mut overlays))?;
         for (disk, below) in &mut disks {
             let Some((overlay, written)) = overlays.remove(&disk.target) else { continue };
             overlay.finish()?;
@@ -179,10 +188,10 @@ impl Replay {
         }
         let disks: Vec<DiskEntry> = disks.into_iter().map(|(disk, _)| disk).collect();
         let root = tree::content_root(disks.iter().map(|disk| (&disk.target, disk.bytes, &disk.root)));
-        if root != self.tick.tip.root && !planted::is(Bug::ReplayNotVerified) {
+        if root != self.rewind_point.tip.root && !planted::is(Bug::ReplayNotVerified) {
             let start = self.start.tip().sequence;
             return Err(replay_error(
-                &self.tick,
+                &self.rewind_point,
                 &format!("replaying the rewind journal on recovery point {start} gave the wrong checksum"),
             )
             .remedy(format!(
@@ -193,9 +202,13 @@ impl Replay {
         Ok(disks)
     }
 
-    fn apply_log(&self, tick: &Tick, overlays: &mut BTreeMap<DiskTarget, (Overlay, Ranges)>) -> Result<(), Refusal> {
-        let log_error = |why: Refusal| self.report_damaged_log(tick, &why);
-        let mut log = self.leg.open_log(tick).map_err(log_error)?;
+    fn apply_log(
+        &self,
+        point: &RewindPoint,
+        overlays: &mut BTreeMap<DiskTarget, (Overlay, Ranges)>,
+    ) -> Result<(), Refusal> {
+        let log_error = |why: Refusal| self.report_damaged_log(point, &why);
+        let mut log = self.segment.open_log(point).map_err(log_error)?;
         let disks = log.change_set().map(|set| set.disks.clone()).unwrap_or_default();
         let sizes: Vec<u64> = disks.iter().map(|(disk, _)| disk.bytes).collect();
         let mut allowance = Allowance::new(self.start.layout().folder(), "a rewind point")?;
@@ -255,7 +268,7 @@ impl Replay {
 
 fn hash_leaf(content: &PointDisk, leaf: Range<u64>, buffer: &mut [u8]) -> Result<Hash, Refusal> {
     let length = leaf.end - leaf.start;
-    let run = content.run_at(leaf.start, length)?;
+    let run = content.span_at(leaf.start, length)?;
     if run.hole && run.length == length {
         return Ok(UNKNOWN);
     }

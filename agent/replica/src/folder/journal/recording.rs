@@ -1,4 +1,4 @@
-//! Adds each applied change set to the rewind journal, and deletes expired segments (legs).
+//! Adds each applied change set to the rewind journal, and deletes expired segments.
 //!
 //! Only newer rewind points age the older ones, so the journal of a dead primary does not expire. A jump of the clock
 //! between two rewind points ages nothing.
@@ -10,16 +10,16 @@ use landfall_proto::id::UnixMillis;
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::model::HoldReason;
 
-use super::{Leg, Tick, Trail, leg, record_truncation};
+use super::{Journal, RewindPoint, Segment, record_truncation, segment};
 use crate::folder::core::Core;
 use crate::folder::layout::APPLYING;
 use crate::folder::manifest::PointEntry;
 use crate::folder::open_check::list_folder;
 
 /// Maximum number of segments into which the `rewind` window is divided. Each adds one file to the chains.
-const LEGS_PER_WINDOW: u64 = 8;
+const SEGMENTS_PER_WINDOW: u64 = 8;
 /// Maximum number of segments, including those started by gaps.
-const LEGS_MAX: usize = 12;
+const SEGMENTS_MAX: usize = 12;
 /// If the clock goes back by at most this much, the previous timestamp is reused. A larger step starts a new segment,
 /// so that timestamps within each segment are ordered.
 const CLOCK_SLACK_MS: u64 = 60_000;
@@ -32,15 +32,15 @@ const LONG_PAUSE_MS: u64 = 3_600_000;
 /// steps.
 const JUMP_MIN_MS: u64 = 15 * 60_000;
 
-/// Returns how many of the oldest `legs` have expired, because the later ones already cover `rewind_ms`. `now` is the
-/// retention time.
-fn count_expired(legs: &[Leg], rewind_ms: u64, now: UnixMillis) -> usize {
+/// Returns how many of the oldest `segments` have expired, because the later ones already cover `rewind_ms`. `now` is
+/// the retention time.
+fn count_expired(segments: &[Segment], rewind_ms: u64, now: UnixMillis) -> usize {
     let mut age: u64 = 0;
-    for (older, pair) in legs.windows(2).enumerate().rev() {
+    for (older, pair) in segments.windows(2).enumerate().rev() {
         let pause = pair[1].first.at.0.saturating_sub(pair[0].last.at.0);
-        let mut later_times = legs[older + 2..].iter().map(|leg| leg.first.at).chain([now]);
+        let mut later_times = segments[older + 2..].iter().map(|segment| segment.first.at).chain([now]);
         let ends_in_future = later_times.any(|later| is_after(pair[1].first.at, later));
-        let starts_in_past = legs[..older].iter().any(|earlier| is_after(earlier.last.at, pair[0].last.at));
+        let starts_in_past = segments[..older].iter().any(|earlier| is_after(earlier.last.at, pair[0].last.at));
         let counted = match is_long_pause(pause, rewind_ms) {
             _ if ends_in_future || starts_in_past => 0,
             true => rewind_ms / PAUSE_DIVISOR,
@@ -64,12 +64,12 @@ fn is_long_pause(pause_ms: u64, rewind_ms: u64) -> bool {
 
 /// Records a store's change sets in its rewind journal.
 #[derive(Debug, Default)]
-pub(in crate::folder) struct Journal {
+pub(in crate::folder) struct Recorder {
     /// When the current change set started to arrive.
     pub(in crate::folder) arrival: Option<(Tip, UnixMillis)>,
 }
 
-impl Journal {
+impl Recorder {
     pub(in crate::folder) fn date_of(&self, tip: Tip) -> Option<UnixMillis> {
         self.arrival.filter(|(dated, _)| *dated == tip).map(|(_, at)| at)
     }
@@ -77,7 +77,7 @@ impl Journal {
     /// Adds a rewind point for the newly listed `set`, which changed `bytes` of the point `before`. Idempotent. A
     /// failure only leaves a gap in the journal, and the change set is still applied.
     pub(in crate::folder) fn record_rewind_point(&self, core: &Core, set: &ChangeSet, before: Option<Tip>, bytes: u64) {
-        if core.shared.rewind().is_none_or(|rewind| rewind.is_zero()) && !core.shared.has_trail() {
+        if core.shared.rewind().is_none_or(|rewind| rewind.is_zero()) && !core.shared.has_journal() {
             return;
         }
         // After a crash, fall back to the log's modification time.
@@ -87,8 +87,8 @@ impl Journal {
         };
         let Some(at) = self.date_of(set.tip).or_else(log_mtime) else { return };
         let ChangeSet { tip, taken_at, consistency, stays, .. } = *set;
-        let tick = Tick { tip, at, taken_at, consistency, bytes, log_bytes: 0, cumulative_bytes: 0 };
-        if let Err(refusal) = append_to_journal(core, tick, before, stays) {
+        let point = RewindPoint { tip, at, taken_at, consistency, bytes, log_bytes: 0, cumulative_bytes: 0 };
+        if let Err(refusal) = append_to_journal(core, point, before, stays) {
             tracing::warn!(vm = %core.manifest.vm, %refusal, "failed to record a rewind point, which leaves a gap in the rewind journal; replication continues");
             record_truncation(core.folder(), at);
         }
@@ -107,47 +107,52 @@ pub(in crate::folder) fn is_log_sufficient(core: &Core, set: &ChangeSet) -> bool
     !core.manifest.doubted && core.last_part().is_none() && core.manifest.newest().is_some_and(has_disks)
 }
 
-fn append_to_journal(core: &Core, mut tick: Tick, before: Option<Tip>, stays: bool) -> Result<(), Refusal> {
+fn append_to_journal(core: &Core, mut point: RewindPoint, before: Option<Tip>, stays: bool) -> Result<(), Refusal> {
     let rewind_ms = core.shared.rewind().map_or(u64::MAX, |rewind| rewind.as_millis() as u64);
     if rewind_ms == 0 {
-        return Trail::of(core.folder())?.remove();
+        return Journal::of(core.folder())?.remove();
     }
-    let mut legs = Trail::of(core.folder())?.legs;
-    // Segments from before a failover may be the only clean history, so newer ticks do not age them.
-    legs.retain(|leg| !core.shared.is_held_for(leg.base, |reason| reason == HoldReason::BeforeFailover));
+    let mut segments = Journal::of(core.folder())?.segments;
+    // Segments from before a failover may be the only clean history, so newer rewind points do not age them.
+    segments.retain(|segment| !core.shared.is_held_for(segment.base, |reason| reason == HoldReason::BeforeFailover));
     let now = core.shared.retention_time();
-    let can_extend = |leg: &&mut Leg| {
-        let (has_gone_back, pause) = (is_after(leg.last.at, tick.at), tick.at.0.saturating_sub(leg.last.at.0));
-        let has_jumped = is_long_pause(pause, rewind_ms) || (pause > JUMP_MIN_MS && is_after(tick.at, now));
-        (Some(leg.last.tip) == before && !has_gone_back && !has_jumped) || leg.last.tip == tick.tip
+    let can_extend = |segment: &&mut Segment| {
+        let (has_gone_back, pause) =
+            (is_after(segment.last.at, point.at), point.at.0.saturating_sub(segment.last.at.0));
+        let has_jumped = is_long_pause(pause, rewind_ms) || (pause > JUMP_MIN_MS && is_after(point.at, now));
+        (Some(segment.last.tip) == before && !has_gone_back && !has_jumped) || segment.last.tip == point.tip
     };
-    let mut starts_leg = true;
-    if let Some(leg) = legs.last_mut().filter(can_extend) {
-        tick.at = tick.at.max(leg.last.at);
-        if leg.last.tip != tick.tip {
-            leg.append(tick, &core.layout().path(APPLYING))?;
+    let mut starts_segment = true;
+    if let Some(segment) = segments.last_mut().filter(can_extend) {
+        point.at = point.at.max(segment.last.at);
+        if segment.last.tip != point.tip {
+            segment.append(point, &core.layout().path(APPLYING))?;
         }
         // Prefer to start a segment at a point that retention keeps anyway, and wait up to twice as long for one.
-        starts_leg = tick.at.0 - leg.first.at.0 >= rewind_ms / LEGS_PER_WINDOW * if stays { 1 } else { 2 };
+        starts_segment = point.at.0 - segment.first.at.0 >= rewind_ms / SEGMENTS_PER_WINDOW * if stays { 1 } else { 2 };
     }
-    if starts_leg && legs.last().is_none_or(|leg| leg.base != tick.tip.sequence) {
-        legs.push(Leg::create(core.folder(), tick)?);
+    if starts_segment && segments.last().is_none_or(|segment| segment.base != point.tip.sequence) {
+        segments.push(Segment::create(core.folder(), point)?);
     }
-    legs.drain(..count_expired(&legs, rewind_ms, now)).try_for_each(|leg| leg.remove())?;
+    segments.drain(..count_expired(&segments, rewind_ms, now)).try_for_each(|segment| segment.remove())?;
     // Prune the shortest segment, so that a primary with repeated gaps loses only the segments between those gaps.
-    let ended = legs.iter().rev().skip(1).filter(|_| legs.len() > LEGS_MAX);
-    let shortest = ended.min_by_key(|leg| leg.last.at.0.saturating_sub(leg.first.at.0));
-    shortest.map_or(Ok(()), |leg| leg.give_way(tick.at))
+    let ended = segments.iter().rev().skip(1).filter(|_| segments.len() > SEGMENTS_MAX);
+    let shortest = ended.min_by_key(|segment| segment.last.at.0.saturating_sub(segment.first.at.0));
+    shortest.map_or(Ok(()), |segment| segment.give_way(point.at))
 }
 
 /// Retains the base point of each segment, and deletes segments whose base is no longer listed.
 ///
 /// A read error releases no base point: once that has expired, its whole segment is lost.
 pub(in crate::folder) fn reconcile_journal(core: &Core) -> Result<(), Refusal> {
-    let Trail { legs, leftovers, unreadable, .. } = Trail::from_names(core.folder(), list_folder(core.layout())?);
-    let (bases, lost): (Vec<u64>, _) =
-        legs.iter().map(|leg| leg.base).chain(unreadable).partition(|base| core.manifest.point(*base).is_some());
-    core.shared.set_trail_bases(bases);
-    lost.iter().chain(&leftovers).for_each(|base| leg::remove_leftovers(core.folder(), *base));
+    let Journal { segments, leftovers, unreadable, .. } =
+        Journal::from_names(core.folder(), list_folder(core.layout())?);
+    let (bases, lost): (Vec<u64>, _) = segments
+        .iter()
+        .map(|segment| segment.base)
+        .chain(unreadable)
+        .partition(|base| core.manifest.point(*base).is_some());
+    core.shared.set_journal_bases(bases);
+    lost.iter().chain(&leftovers).for_each(|base| segment::remove_leftovers(core.folder(), *base));
     Ok(())
 }

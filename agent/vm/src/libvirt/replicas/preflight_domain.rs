@@ -1,4 +1,4 @@
-//! Tests a definition with a *trial* start: a paused, transient domain that is destroyed immediately. Its disks
+//! Tests a definition with a *preflight* start: a paused, transient domain that is destroyed immediately. Its disks
 //! are empty, but have the same layout and storage as those of a real failover. See invariant R19 in ARCHITECTURE.md.
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Failure, Trouble, Virsh};
 use crate::vm_path::privacy;
 
-/// The name of the trial domain and of its directory. Only one trial runs at a time.
+/// The name of the preflight domain and of its directory. Only one preflight start runs at a time.
 pub(super) const NAME: &str = "landfall-trial";
 /// How long a successful result is cached.
 const SUCCESS_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -35,31 +35,31 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(16 * 60);
 /// How long a failure is cached for interactive commands, since the operator may have just fixed its cause.
 const INTERACTIVE_FAILURE_TTL: Duration = Duration::from_secs(5);
-/// How long a caller waits for the result. After that the trial continues, and a later call gets the result.
+/// How long a caller waits for the result. After that the preflight start continues, and a later call gets the result.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(8);
-/// The size of each trial disk.
+/// The size of each preflight disk.
 const DISK_BYTES: u64 = 1 << 20;
 /// The backing file that stands in for a recovery point.
 const BASE_IMAGE: &str = "base.qcow2";
 
-/// Returns the trial domain's UUID. It has the prefix of helper domains, so the domain is never listed as a VM.
+/// Returns the preflight domain's UUID. It has the prefix of helper domains, so the domain is never listed as a VM.
 pub(in crate::libvirt) fn domain_id() -> VmId {
     helper_id(u64::MAX)
 }
 
-/// Returns the backing chain of the trial disk `number` in `folder`.
+/// Returns the backing chain of the preflight disk `number` in `folder`.
 pub(super) fn disk_layers(folder: &Path, number: usize) -> Vec<Layer> {
     [&format!("disk-{number}.qcow2"), BASE_IMAGE]
         .map(|name| Layer { path: folder.join(name), format: ImageFormat::Qcow2 })
         .into()
 }
 
-/// Returns the directory in which libvirt keeps the trial domain's TPM state. `root` is the libvirt daemon's root.
+/// Returns the directory in which libvirt keeps the preflight domain's TPM state. `root` is the libvirt daemon's root.
 fn tpm_dir(root: &Path) -> PathBuf {
     root.join("var/lib/libvirt/swtpm").join(domain_id().to_string())
 }
 
-/// The result of a trial start. The strings are error messages from libvirt or the kernel.
+/// The result of a preflight start. The strings are error messages from libvirt or the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Starts,
@@ -72,10 +72,10 @@ pub(super) enum Outcome {
     Untried(String),
 }
 
-/// The domain and files for one trial start.
-pub(super) struct Trial {
+/// The domain and files for one preflight start.
+pub(super) struct Preflight {
     pub(super) xml: String,
-    /// The temporary directory for the trial's files.
+    /// The temporary directory for the preflight start's files.
     pub(super) folder: PathBuf,
     /// An ancestor directory that QEMU's user appears unable to traverse.
     pub(super) inaccessible_dir: Option<PathBuf>,
@@ -90,21 +90,23 @@ pub(super) struct Trial {
     pub(super) root: PathBuf,
 }
 
-impl Trial {
-    /// Returns the cache key. Trials with equal keys have the same result.
+impl Preflight {
+    /// Returns the cache key. Preflight starts with equal keys have the same result.
     fn cache_key(&self, host: &Host) -> [u8; 32] {
         let variables_bytes = self.variables.as_ref().map(Vec::len);
-        // The TPM state itself is not in the key, or each of the guest's writes to its TPM would cause a trial.
+        // The TPM state itself is not in the key, or each of the guest's writes to its TPM would cause a preflight
+        // start.
         let tpm_owner = (!self.tpm.is_empty()).then_some(self.vm);
         let key =
             format!("{} {} {:?} {variables_bytes:?} {tpm_owner:?}", self.xml, host.software, self.inaccessible_dir);
         blake3::hash(key.as_bytes()).into()
     }
 
-    /// Gives the trial domain a copy of the TPM state. Writes only to the trial's own directory. Performs blocking I/O.
+    /// Gives the preflight domain a copy of the TPM state. Writes only to the preflight start's own directory. Performs
+    /// blocking I/O.
     fn copy_tpm_state(&self) -> Result<(), Refusal> {
         let own_dir = tpm_dir(&self.root);
-        // An interrupted trial may have left another VM's state.
+        // An interrupted preflight start may have left another VM's state.
         _ = std::fs::remove_dir_all(&own_dir);
         match tpm_folder(&Element::domain(&self.xml)?) {
             Some(folder) if under_root(&self.root, &folder).starts_with(&own_dir) => {
@@ -114,9 +116,9 @@ impl Trial {
         }
     }
 
-    /// Creates the trial's disks, TPM state and UEFI variable store. Performs blocking I/O.
+    /// Creates the preflight start's disks, TPM state and UEFI variable store. Performs blocking I/O.
     fn make_files(&self, user: u32) -> Result<(), Refusal> {
-        remove_trial_dir(&self.folder);
+        remove_preflight_dir(&self.folder);
         create_folder(&self.folder)?;
         // The UEFI variables are the guest's. `doctor` reports a file system that refuses this for the replica itself.
         _ = privacy::protect(&self.folder, &qemu_access::find_readers(&self.root, user));
@@ -133,7 +135,7 @@ impl Trial {
     }
 }
 
-/// The cached result of a trial.
+/// The cached result of a preflight start.
 #[derive(Clone, Debug)]
 struct CachedOutcome {
     outcome: Outcome,
@@ -157,9 +159,9 @@ impl CachedOutcome {
     }
 }
 
-/// Runs a host's trial starts one at a time, and caches their results.
+/// Runs a host's preflight starts one at a time, and caches their results.
 #[derive(Clone, Debug)]
-pub(super) struct Trials {
+pub(super) struct PreflightStarts {
     virsh: Virsh,
     /// The directory for the XML file that is passed to `virsh`.
     folder: PathBuf,
@@ -167,18 +169,19 @@ pub(super) struct Trials {
     run_lock: Arc<Mutex<()>>,
 }
 
-impl Trials {
+impl PreflightStarts {
     pub(super) fn new(virsh: Virsh, folder: PathBuf) -> Self {
         Self { virsh, folder, outcomes: Arc::default(), run_lock: Arc::default() }
     }
 
-    /// Returns the result of `trial`, or `None` while it is pending. VMs with identical trials share a result.
-    pub(super) async fn outcome(&self, trial: Trial, host: &Host, freshness: Freshness) -> Option<Outcome> {
-        let key = trial.cache_key(host);
+    /// Returns the result of `preflight`, or `None` while it is pending. VMs with identical preflight starts share a
+    /// result.
+    pub(super) async fn outcome(&self, preflight: Preflight, host: &Host, freshness: Freshness) -> Option<Outcome> {
+        let key = preflight.cache_key(host);
         let lookup = || self.outcomes.lock().get(&key).cloned();
         if lookup().is_none_or(|cached| cached.finished_at.elapsed() >= cached.max_age(freshness)) {
             // Spawn a task, so that a cancelled caller cannot leave the domain running.
-            let task = tokio::spawn(self.clone().refresh_outcome(trial, host.clone(), Instant::now()));
+            let task = tokio::spawn(self.clone().refresh_outcome(preflight, host.clone(), Instant::now()));
             if timeout(WAIT_TIMEOUT, task).await.is_err() && freshness == Freshness::Now {
                 return None;
             }
@@ -186,19 +189,19 @@ impl Trials {
         lookup().map(|cached| cached.outcome)
     }
 
-    /// Runs `trial` and caches the result, unless another call has done so since `requested_at`.
-    async fn refresh_outcome(self, trial: Trial, host: Host, requested_at: Instant) {
+    /// Runs `preflight` and caches the result, unless another call has done so since `requested_at`.
+    async fn refresh_outcome(self, preflight: Preflight, host: Host, requested_at: Instant) {
         let _guard = self.run_lock.lock().await;
-        let key = trial.cache_key(&host);
+        let key = preflight.cache_key(&host);
         if self.outcomes.lock().get(&key).is_some_and(|cached| cached.finished_at >= requested_at) {
             return;
         }
-        let folders = [trial.folder.clone(), self.folder.clone()];
-        let tpm_copy = tpm_dir(&trial.root);
-        let outcome = self.run_trial(trial, &host).await.unwrap_or_else(|error| Outcome::Short(error.message));
+        let folders = [preflight.folder.clone(), self.folder.clone()];
+        let tpm_copy = tpm_dir(&preflight.root);
+        let outcome = self.run_and_cache(preflight, &host).await.unwrap_or_else(|error| Outcome::Short(error.message));
         let clean_up = move || {
             for folder in &folders {
-                remove_trial_dir(folder);
+                remove_preflight_dir(folder);
             }
             // libvirt deletes the TPM state with the domain, but not if it has rejected the definition.
             _ = std::fs::remove_dir_all(tpm_copy);
@@ -210,9 +213,9 @@ impl Trials {
         outcomes.insert(key, cached);
     }
 
-    async fn run_trial(&self, trial: Trial, host: &Host) -> Result<Outcome, Refusal> {
+    async fn run_and_cache(&self, preflight: Preflight, host: &Host) -> Result<Outcome, Refusal> {
         let user = host.user;
-        let xml = blocking(move || trial.make_files(user).map(|()| trial.xml)).await?;
+        let xml = blocking(move || preflight.make_files(user).map(|()| preflight.xml)).await?;
         let Err(failure) = self.try_start(xml).await? else { return Ok(Outcome::Starts) };
         let is_unanswered =
             |failure: &Failure| matches!(failure.trouble, Trouble::Silent | Trouble::NoDaemon | Trouble::Busy);
@@ -245,8 +248,8 @@ impl Trials {
     }
 }
 
-/// Deletes a directory of trial files. Errors are ignored, since the next trial tries again.
-fn remove_trial_dir(folder: &Path) {
+/// Deletes a directory of preflight files. Errors are ignored, since the next preflight start tries again.
+fn remove_preflight_dir(folder: &Path) {
     for file in std::fs::read_dir(folder).into_iter().flatten().flatten() {
         _ = durable::remove(&file.path());
     }
@@ -272,7 +275,7 @@ mod tests {
     fn preflight_boot_check_copies_tpm_state_without_touching_real_vms_tpm_directory() {
         let root = tempfile::tempdir().unwrap();
         let tpm = "<devices><tpm><backend type='emulator' version='2.0'/></tpm></devices>";
-        let trial = |uuid: VmId, vm: u128| Trial {
+        let preflight = |uuid: VmId, vm: u128| Preflight {
             xml: format!("<domain><uuid>{uuid}</uuid>{tpm}</domain>"),
             folder: root.path().join(NAME),
             inaccessible_dir: None,
@@ -282,12 +285,12 @@ mod tests {
             tpm: [("tpm2-00.permall".to_owned(), b"keys".to_vec())].into(),
             root: root.path().to_owned(),
         };
-        let own = trial(domain_id(), 1);
+        let own = preflight(domain_id(), 1);
         own.copy_tpm_state().unwrap();
         assert_eq!(std::fs::read(tpm_dir(root.path()).join("tpm2/tpm2-00.permall")).unwrap(), b"keys");
-        assert_ne!(own.cache_key(&Host::default()), trial(domain_id(), 2).cache_key(&Host::default()));
+        assert_ne!(own.cache_key(&Host::default()), preflight(domain_id(), 2).cache_key(&Host::default()));
 
-        trial(own.vm, 1).copy_tpm_state().unwrap();
+        preflight(own.vm, 1).copy_tpm_state().unwrap();
         assert_eq!(std::fs::read_dir(root.path().join("var/lib/libvirt/swtpm")).unwrap().count(), 0);
     }
 }

@@ -5,7 +5,7 @@ use super::tree::Element;
 use crate::libvirt::replicas::host::Host;
 
 /// Turns the test failover domain `test` into a preflight domain, attached to the networks of `failed_over`.
-pub(in crate::libvirt::replicas) fn trial_domain(mut test: Element, failed_over: &Element, host: &Host) -> Element {
+pub(in crate::libvirt::replicas) fn derive_domain(mut test: Element, failed_over: &Element, host: &Host) -> Element {
     test.remove(&["metadata", "title", "description", "genid"]);
     for backing in test.all_mut("memoryBacking") {
         backing.remove(&["hugepages", "allocation"]);

@@ -6,26 +6,26 @@ use std::path::PathBuf;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::DiskTarget;
-use landfall_replica::folder::RunFolder;
+use landfall_replica::folder::InstanceDir;
 use landfall_replica::image::durable;
 use landfall_vm::launching::MACHINE_DISK;
 use landfall_vm::service::StartupImage;
 
 use crate::failover::failed_over::FailedOverVms;
-use crate::failover::hosts::runs::DesiredRun;
+use crate::failover::hosts::instances::InstanceSpec;
 use crate::node::workers::blocking::blocking;
 
-/// The file among a run's images into which the VM's newest definition and TPM state are extracted.
+/// The file among an instance's images into which the VM's newest definition and TPM state are extracted.
 const NEWEST_MACHINE_FILE: &str = "machine.newest.raw";
 
 impl FailedOverVms {
     /// Returns true if `run` was left off at its import, and an operator has started it since.
-    pub(super) fn is_released(&self, run: &DesiredRun) -> bool {
+    pub(super) fn is_released(&self, run: &InstanceSpec) -> bool {
         self.held_runs.lock().contains(&run.id) && self.node.state().vm(run.replica.vm.id).awaits_start().is_none()
     }
 
     /// Returns true if `run` waits for an operator, and remembers it for [`Self::is_released`].
-    pub(super) fn hold_if_imported(&self, run: &DesiredRun) -> bool {
+    pub(super) fn hold_if_imported(&self, run: &InstanceSpec) -> bool {
         let is_waiting = !run.test && self.node.state().vm(run.replica.vm.id).awaits_start().is_some();
         if is_waiting {
             self.held_runs.lock().insert(run.id);
@@ -35,12 +35,12 @@ impl FailedOverVms {
 
     /// Replaces the `machine` disk among `images` with that of the VM's newest own point, if the VM has run before.
     ///
-    /// The run's own `machine` disk is as old as the failover. The definition and TPM state that the VM has had since
-    /// were on the host's system disk.
+    /// The instance's own `machine` disk is as old as the failover. The definition and TPM state that the VM has had
+    /// since were on the host's system disk.
     pub(super) async fn use_newest_definition(
         &self,
-        run: &DesiredRun,
-        folder: &RunFolder,
+        run: &InstanceSpec,
+        folder: &InstanceDir,
         images: &mut [StartupImage],
     ) -> Result<(), Refusal> {
         let (state, vm) = (self.node.state(), run.replica.vm.id);
@@ -72,7 +72,7 @@ impl FailedOverVms {
         Ok(())
     }
 
-    fn report_old_definition(&self, run: &DesiredRun, why: &Refusal) {
+    fn report_old_definition(&self, run: &InstanceSpec, why: &Refusal) {
         let message = format!(
             "{} starts with the definition and TPM state from the start of its failover, because the newer ones cannot \
              be read: {}",

@@ -1,6 +1,6 @@
-//! Lists the rewind journals (trails) on this node, keeps them within their limits, and reports their problems.
+//! Lists the rewind journals on this node, keeps them within their limits, and reports their problems.
 //!
-//! A journal consists of segments (legs), each a base recovery point followed by rewind points (ticks).
+//! A journal consists of segments, each a base recovery point followed by rewind points.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,10 +12,10 @@ use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::Tip;
 use landfall_proto::message::reading::Note;
-use landfall_proto::message::rewind::{TrailListing, Window};
+use landfall_proto::message::rewind::{JournalListing, Window};
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Refusal};
-use landfall_replica::folder::trail::{Tick, Trail};
+use landfall_replica::folder::journal::{Journal, RewindPoint};
 use landfall_store::State;
 use tokio::time::sleep;
 
@@ -48,14 +48,14 @@ impl Points {
         self.stores.folder(&replica.storage, vm).map(|folder| (replica, folder, points))
     }
 
-    pub(crate) async fn list_trail(&self, vm: VmId, window: Window) -> Result<TrailListing, Refusal> {
+    pub(crate) async fn list_journal(&self, vm: VmId, window: Window) -> Result<JournalListing, Refusal> {
         let (replica, folder, points) = self.replica_with_points(vm).await?;
         let gap_ms = self.gap_threshold_ms(&replica);
         let (state, intact) = (self.node.state(), intact_tips(&points));
-        Ok(TrailListing {
+        Ok(JournalListing {
             node: self.node.name.clone(),
             rewind_seconds: state.vm(vm).journal_retention(self.node.retention_clock.now()).map(|span| span.as_secs()),
-            trail: blocking(move || Ok(Trail::of(&folder)?.figures(window, &intact, gap_ms))).await?,
+            journal: blocking(move || Ok(Journal::of(&folder)?.figures(window, &intact, gap_ms))).await?,
             points,
             labels: state.vm(vm).labels(self.node.retention_clock.now()).cloned().collect(),
         })
@@ -68,15 +68,15 @@ impl Points {
 
     /// Returns the newest rewind point that had arrived by `time` and that no failover has abandoned. Fails if `time`
     /// is ambiguous because the clock was set back. Performs blocking I/O.
-    pub(super) fn find_tick(
+    pub(super) fn find_rewind_point(
         &self,
         replica: &Replica,
-        trail: &Trail,
+        journal: &Journal,
         intact: &[Tip],
         time: UnixMillis,
-    ) -> Result<Option<Tick>, Refusal> {
+    ) -> Result<Option<RewindPoint>, Refusal> {
         let vm = replica.vm.id;
-        if trail.has_shown_twice(time, self.gap_threshold_ms(replica)) {
+        if journal.has_shown_twice(time, self.gap_threshold_ms(replica)) {
             let message = format!(
                 "the time is ambiguous because the clock of {} was set back and passed {} twice",
                 self.node.name,
@@ -90,21 +90,24 @@ impl Points {
             return Err(Refusal::new(Class::Refused, codes::TIME_SHOWN_TWICE, message).field("before").remedy(remedy));
         }
         let is_abandoned = holds::abandoned_filter(&self.node.state(), vm, Some(time));
-        Ok(trail.before(time, intact, |sequence| !is_abandoned(sequence)))
+        Ok(journal.before(time, intact, |sequence| !is_abandoned(sequence)))
     }
 
     /// Returns the newest usable rewind point of `vm` that had arrived by `time`, without waiting for the store.
-    pub(crate) async fn tick_before(&self, vm: VmId, time: UnixMillis) -> Result<Point, Refusal> {
+    pub(crate) async fn rewind_point_before(&self, vm: VmId, time: UnixMillis) -> Result<Point, Refusal> {
         let (replica, folder, points) = self.replica_with_points(vm).await?;
         let this = self.clone();
-        let tick =
-            blocking(move || this.find_tick(&replica, &Trail::of(&folder)?, &intact_tips(&points), time)).await?;
-        tick.map(|tick| tick.point()).ok_or_else(|| Refusal::not_found("point", "for the requested time"))
+        let rewind_point =
+            blocking(move || this.find_rewind_point(&replica, &Journal::of(&folder)?, &intact_tips(&points), time))
+                .await?;
+        rewind_point
+            .map(|rewind_point| rewind_point.point())
+            .ok_or_else(|| Refusal::not_found("point", "for the requested time"))
     }
 
     /// Keeps rewind journals within their disk space limits, and deletes them when `rewind` is turned off. Never
     /// returns.
-    pub(crate) async fn watch_trails(&self) {
+    pub(crate) async fn watch_journals(&self) {
         let mut states = self.node.consensus.watch_state();
         while states.wait_for(|state| state.site().rewind_span().is_some()).await.is_ok() {
             loop {
@@ -114,8 +117,8 @@ impl Points {
                 }
                 let (this, state) = (self.clone(), self.node.state());
                 let is_off = state.site().rewind_span().is_none();
-                match blocking(move || this.check_trails(&state)).await {
-                    Ok(notes) => *self.node.vms.trail_notes.lock() = notes,
+                match blocking(move || this.check_journals(&state)).await {
+                    Ok(notes) => *self.node.vms.journal_notes.lock() = notes,
                     Err(refusal) => tracing::warn!(%refusal, "failed to prune a rewind journal; retrying"),
                 }
                 if is_off {
@@ -126,39 +129,39 @@ impl Points {
         std::future::pending().await
     }
 
-    fn check_trails(&self, state: &State) -> Result<Vec<Note>, Refusal> {
+    fn check_journals(&self, state: &State) -> Result<Vec<Note>, Refusal> {
         let Some(rewind) = state.site().rewind_span() else {
             // An imported journal has its own retention.
-            let (trails, now) = (self.space.scan_trails(|_| true), self.node.retention_clock.now());
-            let mut unwanted = trails.iter().filter(|(vm, _)| state.vm(*vm).journal_retention(now).is_none());
-            return unwanted.try_for_each(|(_, trail)| trail.remove()).map(|()| Vec::new());
+            let (journals, now) = (self.space.scan_journals(|_| true), self.node.retention_clock.now());
+            let mut unwanted = journals.iter().filter(|(vm, _)| state.vm(*vm).journal_retention(now).is_none());
+            return unwanted.try_for_each(|(_, journal)| journal.remove()).map(|()| Vec::new());
         };
         let (mut checked, mut notes) = (BTreeSet::new(), Vec::new());
         for replica in state.vms.replicas.values().filter(|replica| replica.is_kept_at(self.node.me)) {
             if checked.insert((&replica.primary, &replica.storage)) {
-                self.space.prune_trails(replica, IfTooSmall::Remove, |limit| {
+                self.space.prune_journals(replica, IfTooSmall::Remove, |limit| {
                     if let Limit::Quota(quota) = limit { quota / QUOTA_HEADROOM_DIVISOR } else { 1 }
                 });
             }
             let Ok(folder) = self.stores.folder(&replica.storage, replica.vm.id) else { continue };
-            let Ok(trail) = Trail::of(&folder) else { continue };
+            let Ok(journal) = Journal::of(&folder) else { continue };
             if self.node.probed_storage.limits_of(&replica.storage).missing.hard_links {
                 // Such a journal only holds points back. `doctor` names the cause.
-                trail.remove()?;
+                journal.remove()?;
                 continue;
             }
-            notes.extend(pruned_warning(replica, &trail, rewind, self.node.outside.clock.wall()));
-            notes.extend(damage_warning(replica.vm.id, &trail));
+            notes.extend(pruned_warning(replica, &journal, rewind, self.node.outside.clock.wall()));
+            notes.extend(damage_warning(replica.vm.id, &journal));
         }
         Ok(notes)
     }
 }
 
 /// Returns a warning if the journal was pruned within the `rewind` period. A journal that is merely new gets none.
-fn pruned_warning(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixMillis) -> Option<Note> {
+fn pruned_warning(replica: &Replica, journal: &Journal, rewind: Duration, now: UnixMillis) -> Option<Note> {
     let age = |at: UnixMillis| now.0.saturating_sub(at.0) / 1000;
-    let (vm, cut_at) = (replica.vm.id, trail.cut_at().filter(|at| age(*at) < rewind.as_secs())?);
-    let reach = format_duration(trail.legs.first().map_or(0, |leg| age(leg.first.at)));
+    let (vm, cut_at) = (replica.vm.id, journal.cut_at().filter(|at| age(*at) < rewind.as_secs())?);
+    let reach = format_duration(journal.segments.first().map_or(0, |segment| age(segment.first.at)));
     Some(Note {
         vm,
         code: codes::TRAIL_SHORT.to_owned(),
@@ -176,13 +179,13 @@ fn pruned_warning(replica: &Replica, trail: &Trail, rewind: Duration, now: UnixM
     })
 }
 
-fn damage_warning(vm: VmId, trail: &Trail) -> Option<Note> {
-    let tick = trail.legs.iter().find_map(|leg| leg.damaged().pop_first())?;
+fn damage_warning(vm: VmId, journal: &Journal) -> Option<Note> {
+    let point = journal.segments.iter().find_map(|segment| segment.damaged().pop_first())?;
     Some(Note {
         vm,
         code: codes::TRAIL_DAMAGED.to_owned(),
         message: format!(
-            "the VM's rewind journal is damaged at point {tick}, so the rewind points from that one to the next \
+            "the VM's rewind journal is damaged at point {point}, so the rewind points from that one to the next \
              recovery point are lost"
         ),
         remedy: format!(

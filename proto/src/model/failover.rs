@@ -1,5 +1,5 @@
-//! The committed state of failovers. A *promotion* is one failover of one VM at the replica cluster. A *departure* is
-//! the primary's side of a planned failover.
+//! The committed state of failovers. A [`Failover`] is the replica cluster's record of one VM's failover. A *departure*
+//! is the primary's side of a planned failover.
 //!
 //! At most one cluster has the right to run a VM. The primary gives up the right with [`FailoverStep::Release`]. The
 //! replica cluster then either takes it ([`FailoverStep::Take`]) or declines it irrevocably
@@ -18,15 +18,15 @@ use crate::refusal::Refusal;
 /// The ID of a failover. It is random, so that IDs created independently never collide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct PromotionId(pub u128);
+pub struct FailoverId(pub u128);
 
-impl fmt::Display for PromotionId {
+impl fmt::Display for FailoverId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
     }
 }
 
-impl std::str::FromStr for PromotionId {
+impl std::str::FromStr for FailoverId {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
@@ -58,7 +58,7 @@ pub enum FailoverKind {
 /// The state of a failover at the replica site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PromotionState {
+pub enum FailoverState {
     /// The VM may run on the replica host, and the failover can still be cancelled.
     Running,
     /// The failover is being cancelled: the replica host stops the VM and saves its writes as an expiring branch.
@@ -71,7 +71,7 @@ pub enum PromotionState {
     Abandoning,
 }
 
-impl PromotionState {
+impl FailoverState {
     /// Returns true if the VM must no longer run under this failover.
     pub fn is_over(self) -> bool {
         matches!(self, Self::Withdrawing | Self::Abandoning)
@@ -80,29 +80,30 @@ impl PromotionState {
 
 /// The replica cluster's record of a failover. While the record exists, the replica remains on the VM's host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Promotion {
+pub struct Failover {
     /// The failover's ID.
-    pub id: PromotionId,
-    /// The promotion that the primary ran under, or `None` if the VM had never failed over before.
-    pub parent: Option<PromotionId>,
+    pub id: FailoverId,
+    /// The failover that the primary ran under, or `None` if the VM had never failed over before.
+    pub parent: Option<FailoverId>,
     /// Whether the failover was planned.
     pub kind: FailoverKind,
     /// The recovery point that the VM started from.
     pub point: PointName,
     /// The node that runs the VM.
-    pub holder: MemberId,
+    #[serde(rename = "holder")]
+    pub host: MemberId,
     /// The `Departure::order` of the planned failover that released the right to run, or `None` if the primary released
     /// nothing.
     pub order: Option<Position>,
     /// The current state.
-    pub state: PromotionState,
+    pub state: FailoverState,
     /// The start time.
     pub started_at: UnixMillis,
     /// The known data loss.
     pub loss: Loss,
 }
 
-impl Promotion {
+impl Failover {
     /// Returns true if the failover created a branch (it had no handover) and is not being ended.
     pub fn is_active_branch(&self) -> bool {
         self.order.is_none() && !self.state.is_over()
@@ -139,9 +140,9 @@ pub struct LossIfDied {
 
 /// A test failover: a copy of the VM that runs from a recovery point while replication continues.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TestRun {
+pub struct TestFailover {
     /// The test's ID, from which the test VM's UUID is derived.
-    pub id: PromotionId,
+    pub id: FailoverId,
     /// The recovery point that the test started from.
     pub point: PointName,
     /// The node that runs the test VM.
@@ -153,8 +154,8 @@ pub struct TestRun {
 /// The primary cluster's record of a planned failover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departure {
-    /// The ID, shared with the resulting promotion at the replica cluster.
-    pub id: PromotionId,
+    /// The ID, shared with the resulting failover at the replica cluster.
+    pub id: FailoverId,
     /// The log position at which the departure was committed, which orders a VM's departures.
     pub order: Position,
     /// The current state.
@@ -194,21 +195,21 @@ pub enum FailoverStep {
         /// The replica's expected epoch.
         epoch: Epoch,
         /// The test's ID.
-        id: PromotionId,
+        id: FailoverId,
         /// The recovery point to start from.
         point: PointName,
     },
     /// Replica side: ends a test failover. Its node stops and removes the test VM.
     EndTest {
         /// The test's ID.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Replica side: starts an unplanned failover, without involving the primary.
-    Promote {
+    Unplanned {
         /// The replica's expected epoch.
         epoch: Epoch,
-        /// The new promotion.
-        id: PromotionId,
+        /// The new failover.
+        id: FailoverId,
         /// The recovery point to start from.
         point: PointName,
         /// The data lost by starting from that point.
@@ -219,56 +220,56 @@ pub enum FailoverStep {
     /// Replica side: checks that the replica host may start the VM now.
     Start {
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Replica side: makes the failover final.
     Complete {
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Replica side: starts cancelling the failover.
     Withdraw {
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Replica side: finishes the cancellation, after the host has stopped the VM and ended its run.
     Withdrawn {
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Primary side: starts a planned failover.
     Depart {
         /// The new departure's ID.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Primary side: releases the right to run the VM, which is off and whose last change set is acknowledged.
     Release {
         /// The ID of the planned failover.
-        id: PromotionId,
+        id: FailoverId,
         /// The last acknowledged recovery point.
         point: PointName,
     },
     /// Primary side: an operator cancels the planned failover.
     Recall {
         /// The ID of the planned failover.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Primary side: records that the replica cluster has taken the right to run.
     Departed {
         /// The ID of the planned failover.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Primary side: keeps the right to run, because it was not yet released or was declined.
     Reinstate {
         /// The ID of the planned failover.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Replica side: takes the right to run that the primary released.
     Take {
         /// The replica's expected epoch.
         epoch: Epoch,
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
         /// The position of the departure in the primary's log (`Departure::order`).
         order: Position,
         /// The primary cluster, verified from its certificate.
@@ -279,7 +280,7 @@ pub enum FailoverStep {
     /// Replica side: irrevocably declines the released right to run.
     Decline {
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
         /// The position of the departure in the primary's log (`Departure::order`).
         order: Position,
         /// The primary cluster, verified from its certificate.
@@ -288,55 +289,55 @@ pub enum FailoverStep {
     /// Replica side: starts reversing the replication.
     Reverse {
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Replica side: finishes the reversal. This cluster is now the primary, and the other cluster has the replica.
     Reversed {
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Replica side: ends replication permanently. The VM now belongs to this cluster.
     Detach {
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Primary side: turns the local VM into a replica for the cluster that now runs it.
     Return {
         /// The failover that is being reversed.
         back: Return,
         /// The earlier failover that the VM ran under before this one, if any.
-        parent: Option<PromotionId>,
+        parent: Option<FailoverId>,
         /// The cluster that runs the VM, verified from its certificate.
         from: Fqdn,
     },
     /// Primary side: records that the VM's old disks were imported as a recovery point.
     Returned {
-        /// The promotion that the VM runs under.
-        id: PromotionId,
+        /// The failover that the VM runs under.
+        id: FailoverId,
     },
     /// Primary side: records a split brain, in which the replica cluster runs a branch.
     Branch(Box<Rival>),
     /// Primary side: records which branch the operator chose to keep.
     Resolve {
         /// The ID of the failover that created the other cluster's branch.
-        id: PromotionId,
+        id: FailoverId,
         /// The side whose branch is kept.
         keep: Side,
     },
     /// Primary side: records that the VM is permanently off here, in favor of the other branch.
     Yielded {
         /// The ID of the failover that created the other cluster's branch.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Primary side: records that the other branch has ended.
     Merged {
         /// The ID of the failover that created the other cluster's branch.
-        id: PromotionId,
+        id: FailoverId,
     },
     /// Replica side: abandons this cluster's branch.
     Abandon {
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
         /// Whether the other cluster made the decision.
         decided_there: bool,
     },
@@ -367,7 +368,7 @@ pub enum FailoverStep {
     /// Replica side: ends the failover after an operator confirmed that its node is permanently lost.
     GiveUp {
         /// The ID of the failover.
-        id: PromotionId,
+        id: FailoverId,
     },
 }
 

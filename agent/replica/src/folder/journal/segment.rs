@@ -1,4 +1,4 @@
-//! The files of one leg (segment) of the rewind journal.
+//! The files of one segment of the rewind journal.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -10,8 +10,8 @@ use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
 use serde::{Deserialize, Serialize};
 
-use super::tick::{RECORD_BYTES, Tick};
-use super::{Trail, record_truncation, write_truncation_time};
+use super::rewind_point::{RECORD_BYTES, RewindPoint};
+use super::{Journal, record_truncation, write_truncation_time};
 use crate::folder::chains::chain;
 use crate::folder::leftover;
 use crate::image::change_set::ChangeSetReader;
@@ -19,7 +19,7 @@ use crate::image::durable::{self, fault};
 use crate::image::extent;
 use crate::image::tree::BLOCK_BYTES;
 
-pub(in crate::folder) const TICKS_EXTENSION: &str = "ticks";
+pub(in crate::folder) const RECORDS_EXTENSION: &str = "ticks";
 pub(in crate::folder) const LOGS_EXTENSION: &str = "logs";
 const DAMAGED_EXTENSION: &str = "damaged";
 
@@ -36,12 +36,12 @@ pub(super) fn parse_base(name: &str) -> Option<u64> {
     digits
         .parse()
         .ok()
-        .filter(|_| digits.len() == 20 && [TICKS_EXTENSION, LOGS_EXTENSION, DAMAGED_EXTENSION].contains(&kind))
+        .filter(|_| digits.len() == 20 && [RECORDS_EXTENSION, LOGS_EXTENSION, DAMAGED_EXTENSION].contains(&kind))
 }
 
 /// Deletes a segment's files. The records are deleted first, which turns the rest into leftovers.
 fn remove(folder: &Path, base: u64) -> Result<(), Refusal> {
-    durable::remove(&folder.join(file_name(base, TICKS_EXTENSION)))?;
+    durable::remove(&folder.join(file_name(base, RECORDS_EXTENSION)))?;
     durable::sync_folder(folder)?;
     durable::remove(&folder.join(file_name(base, DAMAGED_EXTENSION)))?;
     leftover::remove(&folder.join(file_name(base, LOGS_EXTENSION))).map(drop)
@@ -54,30 +54,30 @@ pub(super) fn remove_leftovers(folder: &Path, base: u64) {
     }
 }
 
-/// A segment of the rewind journal: a listed point and the ticks (rewind points) that follow it.
+/// A segment of the rewind journal: a listed point and the rewind points that follow it.
 #[derive(Clone, Debug)]
-pub struct Leg {
+pub struct Segment {
     folder: PathBuf,
     /// The sequence number of the segment's base point.
     pub base: u64,
     /// The first readable record, which is the base point's unless that record is damaged.
-    pub first: Tick,
+    pub first: RewindPoint,
     /// The newest rewind point.
-    pub last: Tick,
+    pub last: RewindPoint,
     /// The number of records up to and including `last`. A crash may have left a torn record after them.
     pub(super) records: u64,
 }
 
-impl Leg {
+impl Segment {
     /// Loads the segment that starts at point `base`, or returns `None` if it has no valid record.
     pub(super) fn load(folder: &Path, base: u64) -> Result<Option<Self>, Refusal> {
-        let path = folder.join(file_name(base, TICKS_EXTENSION));
+        let path = folder.join(file_name(base, RECORDS_EXTENSION));
         let Some(file) = durable::open_if_there(&path)? else { return Ok(None) };
         let read_error = |error| fault("read", &path, &error);
         let record = |number: u64| {
             let mut bytes = [0; RECORD_BYTES];
             let read = file.read_exact_at(&mut bytes, number * RECORD_BYTES as u64).map_err(read_error);
-            read.map(|()| Some((number, Tick::decode(&bytes)?))).transpose()
+            read.map(|()| Some((number, RewindPoint::decode(&bytes)?))).transpose()
         };
         let mut valid_records =
             (0..file.metadata().map_err(read_error)?.len() / RECORD_BYTES as u64).filter_map(record);
@@ -87,10 +87,10 @@ impl Leg {
     }
 
     /// Creates a segment that starts at the listed point `first`.
-    pub(super) fn create(folder: &Path, first: Tick) -> Result<Self, Refusal> {
-        let leg = Self { folder: folder.to_owned(), base: first.tip.sequence, first, last: first, records: 1 };
-        leg.create_logs_folder()?;
-        durable::replace(&leg.path(TICKS_EXTENSION), &first.encode()).map(|()| leg)
+    pub(super) fn create(folder: &Path, first: RewindPoint) -> Result<Self, Refusal> {
+        let segment = Self { folder: folder.to_owned(), base: first.tip.sequence, first, last: first, records: 1 };
+        segment.create_logs_folder()?;
+        durable::replace(&segment.path(RECORDS_EXTENSION), &first.encode()).map(|()| segment)
     }
 
     pub(in crate::folder) fn create_logs_folder(&self) -> Result<(), Refusal> {
@@ -107,61 +107,64 @@ impl Leg {
         self.folder.join(file_name(self.base, kind))
     }
 
-    /// Returns the path of the log of `tick`, relative to the replica's folder.
-    pub(in crate::folder) fn log_name(&self, tick: &Tick) -> String {
-        format!("{}/{}", file_name(self.base, LOGS_EXTENSION), tick.tip.sequence)
+    /// Returns the path of the log of `point`, relative to the replica's folder.
+    pub(in crate::folder) fn log_name(&self, point: &RewindPoint) -> String {
+        format!("{}/{}", file_name(self.base, LOGS_EXTENSION), point.tip.sequence)
     }
 
-    /// Appends `tick`, the result of applying the sealed `log` to the last tick. The log is hard-linked, not copied.
-    pub(super) fn append(&mut self, mut tick: Tick, log: &Path) -> Result<(), Refusal> {
-        tick.cumulative_bytes = self.last.cumulative_bytes;
-        if tick.tip.root != self.last.tip.root {
-            let link = self.folder.join(self.log_name(&tick));
+    /// Appends `point`, the result of applying the sealed `log` to the last rewind point. The log is hard-linked, not
+    /// copied.
+    pub(super) fn append(&mut self, mut point: RewindPoint, log: &Path) -> Result<(), Refusal> {
+        point.cumulative_bytes = self.last.cumulative_bytes;
+        if point.tip.root != self.last.tip.root {
+            let link = self.folder.join(self.log_name(&point));
             durable::remove(&link)?;
             let linked = durable::step("link log").and_then(|()| fs::hard_link(log, &link));
             let file = linked.and_then(|()| fs::metadata(&link)).map_err(|error| fault("link", &link, &error))?;
             durable::sync_folder(&self.path(LOGS_EXTENSION))?;
-            tick.log_bytes = file.len();
+            point.log_bytes = file.len();
             // ZFS reports the blocks of a new file only after some seconds.
-            tick.cumulative_bytes += file.len().max(file.blocks() * 512);
+            point.cumulative_bytes += file.len().max(file.blocks() * 512);
         }
-        let path = self.path(TICKS_EXTENSION);
+        let path = self.path(RECORDS_EXTENSION);
         let file = File::options().write(true).open(&path).map_err(|error| fault("open", &path, &error))?;
         durable::step("write rewind point")
-            .and_then(|()| file.write_all_at(&tick.encode(), self.records * RECORD_BYTES as u64))
+            .and_then(|()| file.write_all_at(&point.encode(), self.records * RECORD_BYTES as u64))
             .map_err(|error| fault("write", &path, &error))?;
         durable::sync(&file, &path)?;
-        (self.last, self.records) = (tick, self.records + 1);
+        (self.last, self.records) = (point, self.records + 1);
         Ok(())
     }
 
     /// Returns the segment's records in order, with `None` for each unreadable record.
-    pub(in crate::folder) fn ticks(&self) -> impl Iterator<Item = Option<Tick>> + use<> {
-        let mut file = File::open(self.path(TICKS_EXTENSION)).ok().map(|file| BufReader::with_capacity(64 << 10, file));
+    pub(in crate::folder) fn rewind_points(&self) -> impl Iterator<Item = Option<RewindPoint>> + use<> {
+        let mut file =
+            File::open(self.path(RECORDS_EXTENSION)).ok().map(|file| BufReader::with_capacity(64 << 10, file));
         (0..self.records).map(move |_| {
             let mut record = [0; RECORD_BYTES];
-            file.as_mut()?.read_exact(&mut record).ok().and_then(|()| Tick::decode(&record))
+            file.as_mut()?.read_exact(&mut record).ok().and_then(|()| RewindPoint::decode(&record))
         })
     }
 
-    /// Opens the log of `tick`.
-    pub(super) fn open_log(&self, tick: &Tick) -> Result<ChangeSetReader, Refusal> {
-        let path = self.folder.join(self.log_name(tick));
+    /// Opens the log of `rewind_point`.
+    pub(super) fn open_log(&self, rewind_point: &RewindPoint) -> Result<ChangeSetReader, Refusal> {
+        let path = self.folder.join(self.log_name(rewind_point));
         let log = ChangeSetReader::open_sealed(&path)?;
         match log.change_set() {
-            Some(set) if set.tip == tick.tip => Ok(log),
+            Some(set) if set.tip == rewind_point.tip => Ok(log),
             _ => Err(chain::damaged_error(&path, "is the journal file of a different rewind point")),
         }
     }
 
-    /// Verifies the log of `tick` from extent `first` until `budget` is spent. Returns the extent to resume at, if any.
+    /// Verifies the log of `rewind_point` from extent `first` until `budget` is spent. Returns the extent to resume at,
+    /// if any.
     pub(in crate::folder) fn verify_log(
         &self,
-        tick: &Tick,
+        rewind_point: &RewindPoint,
         first: u64,
         budget: &mut u64,
     ) -> Result<Option<u64>, Refusal> {
-        let mut log = self.open_log(tick)?;
+        let mut log = self.open_log(rewind_point)?;
         log.skip_to(first)?;
         let mut next = first;
         while *budget > 0 {
@@ -179,7 +182,7 @@ impl Leg {
 
     pub(in crate::folder) fn record_damage(&self, sequence: u64) -> Result<(), Refusal> {
         let mut damaged = self.damaged();
-        if !self.path(TICKS_EXTENSION).exists() || !damaged.insert(sequence) || damaged.len() > DAMAGED_LOGS_MAX {
+        if !self.path(RECORDS_EXTENSION).exists() || !damaged.insert(sequence) || damaged.len() > DAMAGED_LOGS_MAX {
             return Ok(());
         }
         durable::replace(&self.path(DAMAGED_EXTENSION), &serde_json::to_vec(&damaged).unwrap_or_default())
@@ -193,7 +196,7 @@ impl Leg {
     pub fn give_way(&self, now: UnixMillis) -> Result<(), Refusal> {
         // Record the truncation first, so that a crash cannot hide it. On full storage, retry after the deletion.
         let is_recorded = write_truncation_time(&self.folder, now).is_ok();
-        durable::remove(&self.path(TICKS_EXTENSION))?;
+        durable::remove(&self.path(RECORDS_EXTENSION))?;
         remove_leftovers(&self.folder, self.base);
         if !is_recorded {
             record_truncation(&self.folder, now);
@@ -205,11 +208,12 @@ impl Leg {
 /// The position at which the scrub of the rewind journal resumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::folder) struct LogCursor {
-    tick: u64,
+    #[serde(rename = "tick")]
+    sequence: u64,
     extent: u64,
 }
 
-impl Trail {
+impl Journal {
     /// Verifies the logs received up to time `until`, within `budget`. Returns the position to resume at, if any.
     pub(in crate::folder) fn verify_logs(
         &self,
@@ -217,19 +221,20 @@ impl Trail {
         until: UnixMillis,
         budget: &mut u64,
     ) -> Result<Option<LogCursor>, Refusal> {
-        for leg in self.legs.iter().filter(|leg| leg.last.tip.sequence >= from.tick) {
+        for segment in self.segments.iter().filter(|segment| segment.last.tip.sequence >= from.sequence) {
             let mut follows_damage = false;
-            for record in leg.ticks() {
+            for record in segment.rewind_points() {
                 let is_cut_off = std::mem::replace(&mut follows_damage, record.is_none());
-                let Some(tick) = record.filter(|tick| tick.tip.sequence >= from.tick && tick.at <= until) else {
+                let Some(point) = record.filter(|point| point.tip.sequence >= from.sequence && point.at <= until)
+                else {
                     continue;
                 };
-                let number = tick.tip.sequence;
-                let first = if number == from.tick { from.extent } else { 0 };
-                match if tick.log_bytes > 0 { leg.verify_log(&tick, first, budget) } else { Ok(None) } {
-                    Ok(Some(extent)) => return Ok(Some(LogCursor { tick: number, extent })),
+                let number = point.tip.sequence;
+                let first = if number == from.sequence { from.extent } else { 0 };
+                match if point.log_bytes > 0 { segment.verify_log(&point, first, budget) } else { Ok(None) } {
+                    Ok(Some(extent)) => return Ok(Some(LogCursor { sequence: number, extent })),
                     Ok(None) if !is_cut_off => {}
-                    _ => leg.record_damage(number)?,
+                    _ => segment.record_damage(number)?,
                 }
             }
         }
