@@ -1,5 +1,5 @@
 use landfall_proto::id::{Root, UnixMillis};
-use landfall_proto::level::Level;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{
     Boot, Command, FailoverId, FailoverStep, Goal, PointName, Progress, RunOptions, RunStep, RunVm, SiteChange, SiteRun,
 };
@@ -74,4 +74,17 @@ fn long_term_recovery_points_survive_a_raft_snapshot_and_block_replica_removal_b
     assert_eq!(crate::State::from_archive(&bench.state.archive().unwrap()).unwrap(), bench.state);
     bench.ok(Command::RemoveReplica { vm, primary: None });
     assert!(bench.state.vm(vm).kept_point(3).is_none() && bench.state.vms.ended.is_empty());
+}
+
+#[test]
+fn expired_retention_removes_a_replica_only_after_its_replication_has_ended() {
+    let (mut bench, [host, ..]) = Bench::ready();
+    bench.ok(Command::Raise(Level(10)));
+    let (vm, epoch) = (vm(1).id, bench.acknowledged(1, host, &[]));
+    bench.ok(site(SiteChange::Arrived { vm, epoch, point: POINT, keep: true, drop: Vec::new() }));
+    bench.ok(site(SiteChange::RetentionExpired(Form, vm)));
+    bench.ok(Command::RemoveReplica { vm, primary: Some(cap('p')) });
+    assert!(bench.state.vm(vm).replica().is_some());
+    bench.ok(site(SiteChange::RetentionExpired(Form, vm)));
+    assert!(bench.state.vm(vm).replica().is_none() && bench.state.vm(vm).kept_point(3).is_none());
 }
