@@ -104,9 +104,9 @@ pub struct PointsRecord {
     /// The arrival times.
     pub dates: Vec<(PointName, UnixMillis)>,
     /// The periods in which the VM ran at the site, which determine the abandoned points.
-    pub stays: Vec<StayRecord>,
+    pub stays: Vec<Stay>,
     /// The latest fork.
-    pub fork: Option<ForkRecord>,
+    pub fork: Option<Fork>,
     /// The points of cancelled failovers: the first number, the number after the last, and the time of cancellation.
     pub cancelled: Vec<(u64, u64, UnixMillis)>,
     /// The identities of the disks, by the first point to which they apply.
@@ -134,27 +134,34 @@ pub struct KeptRecord {
     pub vm: Option<VmSpec>,
 }
 
-/// A period in which the VM ran at the site.
+/// A period in which a VM ran at this site without creating recovery points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StayRecord {
-    /// The point from which it started.
+pub struct Stay {
+    /// The point from which the VM started.
     pub from: u64,
-    /// When it started.
+    /// The start time, or 0 if it is unknown or the VM has always run here.
     pub since: UnixMillis,
-    /// The first point that descends from this period.
+    /// The first point that descends from this stay, or `None` while the stay continues.
     pub next: Option<u64>,
 }
 
-/// An earlier point that was listed again as the newest.
+impl Stay {
+    /// Returns true if this stay abandoned `point`, so that the VM does not descend from it.
+    pub fn abandons(&self, point: u64) -> bool {
+        point > self.from && self.next.is_none_or(|next| point < next)
+    }
+}
+
+/// A fork of a replica: an existing recovery point that is listed again as the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForkRecord {
-    /// The earlier point.
+pub struct Fork {
+    /// The point that is listed once more.
     pub from: PointName,
-    /// Its new number.
+    /// The new number of the point.
     pub number: u64,
-    /// The run whose points follow, or `None` if those of the home site do.
+    /// The instance of the failed-over VM whose points follow the fork, or `None` if the primary's points do.
     pub run: Option<FailoverId>,
-    /// The number of the first fork since the home site last sent a point.
+    /// The point number of the first fork since the primary last sent a change set.
     pub first: u64,
     /// When the fork was committed.
     pub at: UnixMillis,

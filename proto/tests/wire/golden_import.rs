@@ -9,9 +9,8 @@ use landfall_proto::model::{
     VmPlan, VmSpec,
 };
 use landfall_proto::replica_record::{
-    FailoverRecord, FolderImport, ForkRecord, FoundFolder, FoundFolders, ImportReport, ImportRequest, ImportStep,
-    KeptRecord, LastImagesRecord, LineageRecord, MappingRule, PointsRecord, ReplicaRecord, Resumption, Standing,
-    StartRecord, StayRecord,
+    FailoverRecord, FolderImport, Fork, FoundFolder, FoundFolders, ImportReport, ImportRequest, ImportStep, KeptRecord,
+    LastImagesRecord, LineageRecord, MappingRule, PointsRecord, ReplicaRecord, Resumption, Standing, StartRecord, Stay,
 };
 use landfall_proto::unusual_change::ChangeHold;
 
@@ -73,8 +72,8 @@ fn points() -> PointsRecord {
         kept: vec![KeptRecord { point, at: UnixMillis(31), vm: Some(spec("before")) }],
         labels: vec![Label { point, text: "upgrade".into(), until: UnixMillis(32), undoes: true }],
         dates: vec![(point, UnixMillis(33))],
-        stays: vec![StayRecord { from: 12, since: UnixMillis(34), next: Some(14) }],
-        fork: Some(ForkRecord { from: point, number: 16, run: Some(failover_id()), first: 14, at: UnixMillis(35) }),
+        stays: vec![Stay { from: 12, since: UnixMillis(34), next: Some(14) }],
+        fork: Some(Fork { from: point, number: 16, run: Some(failover_id()), first: 14, at: UnixMillis(35) }),
         cancelled: vec![(8, 10, UnixMillis(36))],
         disks: [(1, vec![KnownDisk { id, target: parse("vda"), image: Some(ImageName([5; 8])) }])].into(),
         rewind_seconds: Some(3600),

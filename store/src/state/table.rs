@@ -133,6 +133,14 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         rows.into_iter().flatten().filter(move |(key, row)| matches(key, row)).map(|(_, row)| Arc::make_mut(row))
     }
 
+    /// Returns the row for `key` mutably, after adding a default one if there is none.
+    pub(crate) fn edit_or_default(&mut self, key: K) -> &mut V
+    where
+        V: Default,
+    {
+        Arc::make_mut(Arc::make_mut(&mut self.rows).entry(key).or_default())
+    }
+
     /// Returns the row for `key` mutably, cloning it first if it is shared.
     pub(crate) fn edit(&mut self, key: &K) -> Option<&mut V> {
         if !self.contains(key) {

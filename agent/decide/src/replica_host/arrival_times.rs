@@ -8,10 +8,10 @@ use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
 use landfall_proto::model::{Dating, PointName, Replica};
+use landfall_proto::replica_record::Stay;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::journal::is_far_ahead;
 use landfall_store::State;
-use landfall_store::state::Stay;
 
 use super::holds;
 use crate::codes;

@@ -4,7 +4,7 @@ use landfall_proto::id::Root;
 use landfall_proto::level::Level;
 use landfall_proto::message::point::Consistency;
 use landfall_proto::model::{Command, FailoverStep, Found, Label, SiteChange};
-use landfall_proto::replica_record::{ForkRecord, ImportStep, KeptRecord, StayRecord};
+use landfall_proto::replica_record::{Fork, ImportStep, KeptRecord, Stay};
 use landfall_proto::unusual_change::ChangeHold;
 use landfall_replica::folder::DiskEntry;
 
@@ -179,7 +179,7 @@ fn imported_failed_over_vm_without_usable_images_resumes_from_recovery_point_wit
 fn imported_vm_whose_disks_left_the_replica_folder_resumes_from_newest_recovery_point() {
     let resumption = |path: &str| {
         let mut record = record(true);
-        record.points.fork = Some(ForkRecord { from: POINT, number: 4, run: Some(RUN), first: 4, at: UnixMillis(7) });
+        record.points.fork = Some(Fork { from: POINT, number: 4, run: Some(RUN), first: 4, at: UnixMillis(7) });
         let running = VmSpec { launch: libvirt_launch(path), ..record.vm.clone() };
         record.failover.as_mut().unwrap().vm = Some(running);
         plan(&folder(Some(record), &[stored_run()])).0.resumption
@@ -254,8 +254,8 @@ fn imported_recovery_point_without_arrival_time_is_dated_between_its_predecessor
 #[test]
 fn import_of_stale_replica_keeps_recovery_points_for_35_days_and_resumes_no_failover() {
     let mut record = record(true);
-    record.points.fork = Some(ForkRecord { from: POINT, number: 4, run: Some(RUN), first: 4, at: UnixMillis(7) });
-    record.points.stays = vec![StayRecord { from: 3, since: UnixMillis(7), next: None }];
+    record.points.fork = Some(Fork { from: POINT, number: 4, run: Some(RUN), first: 4, at: UnixMillis(7) });
+    record.points.stays = vec![Stay { from: 3, since: UnixMillis(7), next: None }];
     record.points.expiry = [(3, UnixMillis(NOW + 90 * DAY))].into();
     for standing in [Standing::Moved, Standing::Ended, Standing::Unfinished] {
         let (import, _) = plan(&FolderFacts { standing, ..folder(Some(record.clone()), &[stored_run()]) });

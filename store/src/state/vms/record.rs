@@ -11,6 +11,7 @@ use landfall_proto::model::{
     HomeDefinition, KeptPoint, KnownDisk, Label, LaunchImage, LossIfDied, PointName, Primary, Proven, Replica,
     ReportedRestore, Return, Rival, TestFailover, UnknownRight, VmPlan,
 };
+use landfall_proto::replica_record::{Fork, Stay};
 
 use crate::state::cluster::Entry;
 use crate::state::part::{ByValue, Keyed};
@@ -19,9 +20,9 @@ use crate::state::site::Site;
 use crate::state::table::Table;
 use crate::state::vms::facts::{FromRow, Lifetime, VmTable, facts};
 use crate::state::vms::values::{
-    CancelledPoints, ChangeHistory, DisableNotice, EndedInstance, Extension, FailedOver, Fork, FormerOptions, Imported,
+    CancelledPoints, ChangeHistory, DisableNotice, EndedInstance, Extension, FailedOver, FormerOptions, Imported,
     Inbound, Instance, LastImages, Origin, Outbound, PendingRewind, PendingStart, PlannedRestart, Rebuild,
-    SavedSendOptions, Stay, StorageMove, TimedPause, VolumeBar,
+    SavedSendOptions, StorageMove, TimedPause, VolumeBar,
 };
 
 facts! {

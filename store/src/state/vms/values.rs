@@ -321,34 +321,6 @@ pub struct ChangeHistory {
     pub loss: Since<10, Option<DataLoss>>,
 }
 
-/// A period in which a VM ran at this site without creating recovery points.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Stay {
-    /// The point from which the VM started.
-    pub from: u64,
-    /// The start time, or 0 if it is unknown or the VM has always run here.
-    pub since: UnixMillis,
-    /// The first point that descends from this stay, or `None` while the stay continues.
-    pub next: Option<u64>,
-}
-
-/// A fork of a replica: an existing recovery point that is listed again as the newest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Fork {
-    /// The point that is listed once more.
-    pub from: PointName,
-    /// The new number of the point.
-    pub number: u64,
-    /// The instance of the failed-over VM whose points follow the fork, or `None` if the primary's points do.
-    pub run: Option<FailoverId>,
-    /// The point number of the first fork since the primary last sent a change set.
-    pub first: u64,
-    /// When the fork was committed.
-    pub at: UnixMillis,
-}
-
 /// The range of recovery points created during a failover that was later cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CancelledPoints {

@@ -25,23 +25,17 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::{Epoch, Position, UnixMillis, VmId};
 use landfall_proto::model::{Answer, DiskId, FailoverId, ImageName, KnownDisk, Outcome, SeenDisk, StayStep, TakenIn};
+use landfall_proto::replica_record::{Fork, Stay};
 
 use crate::limits;
 use crate::state::introduced;
 use crate::state::vms::errors::failover_changed_error;
 use crate::state::vms::facts::Lifetime;
 use crate::state::vms::record::{VmEditor, VmRecord};
-use crate::state::vms::values::{CancelledPoints, Fork, Stay};
+use crate::state::vms::values::CancelledPoints;
 
 /// A placeholder for the newest point when its number is unknown.
 pub(crate) const FROM_NEWEST: u64 = u64::MAX;
-
-impl Stay {
-    /// Returns true if this stay abandoned `point`, so that the VM does not descend from it.
-    pub fn abandons(&self, point: u64) -> bool {
-        point > self.from && self.next.is_none_or(|next| point < next)
-    }
-}
 
 /// The start of the placeholder names. No point has a disk of such a name, so a restore never matches one.
 const EXCLUDED_PREFIX: &str = "landfall-excluded-";
@@ -304,10 +298,9 @@ impl VmEditor<'_> {
         }
         let first = self.vm(vm).first_own_point().unwrap_or(new.number);
         if new.run.is_none() {
-            let mut ranges = self.vms.cancelled.get(&vm).cloned().unwrap_or_default();
+            let ranges = self.vms.cancelled.edit_or_default(vm);
             ranges.drain(..ranges.len().saturating_sub(limits::CANCELLED_FAILOVERS - 1));
             ranges.push(CancelledPoints { first, end: new.number, at: self.entry.at });
-            self.vms.cancelled.put(vm, ranges);
         }
         self.fork_stay(vm, new.from.sequence, new.number);
         self.break_forwarded_history(vm, new.from.sequence);

@@ -190,8 +190,7 @@ impl VmEditor<'_> {
         }
         if let ChangeStep::Measure { since, .. } | ChangeStep::Warn(UnusualChange { since, .. }) = step {
             self.vm(vm).require_replica()?;
-            let history = self.vm(vm).change_history().cloned().unwrap_or_default();
-            self.vms.changes.put(vm, ChangeHistory { since: history.since.or(Some(*since)), ..history });
+            self.vms.changes.edit_or_default(vm).since.get_or_insert(*since);
         }
         if let Some(history) = self.vms.changes.edit(&vm) {
             match step {

@@ -6,13 +6,13 @@
 
 use landfall_proto::id::{Epoch, MemberId, UnixMillis, VmId};
 use landfall_proto::model::{Dating, KeptPoint, Label, PointName, RecoveryStep, Replica};
+use landfall_proto::replica_record::Fork;
 use landfall_proto::{Class, Refusal};
 
 use crate::state::table::check_limit;
 use crate::state::vms::errors::{failover_changed_error, reassigned_error};
 use crate::state::vms::record::Vms;
 use crate::state::vms::record::{VmEditor, VmRecord, VmRecords};
-use crate::state::vms::values::Fork;
 use crate::{codes, limits};
 
 /// The maximum number of labelled points per VM. Each adds one layer to the VM's overlay chains.
@@ -117,10 +117,9 @@ impl Vms {
         if let Some(kept) = kept.filter(|_| !self.kept.contains(&(vm, sequence))) {
             self.kept.put((vm, sequence), kept);
         }
-        let mut arrivals = self.arrivals.get(&vm).cloned().unwrap_or_default();
+        let arrivals = self.arrivals.edit_or_default(vm);
         arrivals.drain(..arrivals.len().saturating_sub(limits::ARRIVALS - 1));
         arrivals.push((sequence, at));
-        self.arrivals.put(vm, arrivals);
     }
 }
 

@@ -446,9 +446,7 @@ impl VmEditor<'_> {
                 .field("vm")
                 .remedy("run the command at the VM's home site, while the VM is failed over to the other site"));
         }
-        let mut consents = self.vms.consents.get(&vm).cloned().unwrap_or_default();
-        consents.insert(consent);
-        self.vms.consents.put(vm, consents);
+        self.vms.consents.edit_or_default(vm).insert(consent);
         Ok(())
     }
 }

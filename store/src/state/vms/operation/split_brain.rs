@@ -297,10 +297,10 @@ impl VmEditor<'_> {
     /// the site has received a failback round.
     pub(crate) fn drop_rival(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if self.vms.rivals.take_if(&vm, |rival| rival.id == id).is_some() {
-            let mut dropped = self.vms.dropped.get(&vm).cloned().unwrap_or_default();
+            let dropped = self.vms.dropped.edit_or_default(vm);
             dropped.push(id);
             dropped.drain(..dropped.len().saturating_sub(limits::DROPPED_BRANCHES));
-            self.vms.dropped.put(vm, dropped);
+
             self.forget_rival(vm);
         }
         Ok(Outcome::Done)

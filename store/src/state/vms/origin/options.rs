@@ -58,9 +58,7 @@ impl VmEditor<'_> {
 
     fn change_plan(&mut self, vm: VmId, change: impl FnOnce(&mut VmPlan)) -> Result<(), Refusal> {
         self.vm(vm).spec().ok_or_else(|| unreplicated_error(vm))?;
-        let mut plan = self.vms.plans.get(&vm).cloned().unwrap_or_default();
-        change(&mut plan);
-        self.vms.plans.put(vm, plan);
+        change(self.vms.plans.edit_or_default(vm));
         Ok(())
     }
 

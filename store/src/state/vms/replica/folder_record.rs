@@ -3,12 +3,10 @@
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::{KeptPoint, PointName, Provenance, Replica};
 use landfall_proto::replica_record::{
-    FailoverRecord, ForkRecord, KeptRecord, LastImagesRecord, LineageRecord, PointsRecord, ReplicaRecord, Standing,
-    StartRecord, StayRecord,
+    FailoverRecord, KeptRecord, LastImagesRecord, LineageRecord, PointsRecord, ReplicaRecord, Standing, StartRecord,
 };
 
 use crate::state::vms::record::VmRecord;
-use crate::state::vms::values::{Fork, Stay};
 
 /// The settings that say how replicas are retained and started. Others may name people or are of no use in a recovery.
 const RECORDED_SETTINGS: [&str; 9] = [
@@ -95,14 +93,14 @@ impl VmRecord<'_> {
             at: *at,
             vm: (*vm != replica.vm).then(|| vm.clone()),
         };
-        let stays = self.stays().iter();
+
         PointsRecord {
             expiry,
             kept: self.kept_points().map(kept).collect(),
             labels: self.labels(now).cloned().collect(),
             dates,
-            stays: stays.map(|&Stay { from, since, next }| StayRecord { from, since, next }).collect(),
-            fork: self.fork().map(|Fork { from, number, run, first, at }| ForkRecord { from, number, run, first, at }),
+            stays: self.stays().to_vec(),
+            fork: self.fork(),
             cancelled: self.cancelled_points().into_iter().flatten().map(|all| (all.first, all.end, all.at)).collect(),
             disks: self.disk_rows().map(|row| (row.first, row.disks.to_vec())).collect(),
             rewind_seconds: self.journal_retention(now).map(|span| span.as_secs()),

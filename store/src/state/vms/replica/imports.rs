@@ -11,8 +11,8 @@ use landfall_proto::id::{ClusterName, Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::model::{DiskId, Failover, FailoverId, KeptPoint, Label, Provenance, Replica, VmPlan, VmSpec};
 use landfall_proto::replica_record::{
-    FailoverRecord, FolderImport, ForkRecord, ImportStep, LastImagesRecord, LineageRecord, MappingRule, PointsRecord,
-    ReplicaRecord, Resumption, StartRecord, StayRecord,
+    FailoverRecord, FolderImport, ImportStep, LastImagesRecord, LineageRecord, MappingRule, PointsRecord,
+    ReplicaRecord, Resumption, StartRecord,
 };
 use landfall_proto::unusual_change::ChangeHold;
 
@@ -23,7 +23,7 @@ use crate::state::vms::history::holds::held_points_max;
 use crate::state::vms::record::{VmEditor, VmRecord, VmRecords};
 use crate::state::vms::replica::placement::new_replica;
 use crate::state::vms::spec::{check_points, check_vm};
-use crate::state::vms::values::{CancelledPoints, Fork, Imported, Instance, LastImages, Stay};
+use crate::state::vms::values::{CancelledPoints, Imported, Instance, LastImages};
 use crate::{codes, limits};
 
 /// The home site of a folder that does not record one. The top-level domain is reserved, so no site has this name.
@@ -325,12 +325,9 @@ impl VmEditor<'_> {
         vms.labels.put(vm, labels.collect());
         vms.dates.put(vm, points.dates.clone());
         if !points.stays.is_empty() {
-            let stays = points.stays.iter().map(|&StayRecord { from, since, next }| Stay { from, since, next });
-            vms.stays.put(vm, stays.collect());
+            vms.stays.put(vm, points.stays.clone());
         }
-        if let Some(ForkRecord { from, number, run, first, at }) = points.fork {
-            vms.forks.put(vm, Fork { from, number, run, first, at });
-        }
+        points.fork.into_iter().for_each(|fork| vms.forks.put(vm, fork));
         let cancelled = points.cancelled.iter().map(|&(first, end, at)| CancelledPoints { first, end, at });
         vms.cancelled.put(vm, cancelled.collect());
         // A disk's ID is a position in the other installation's log, which this site could give to another disk.

@@ -296,11 +296,10 @@ impl VmEditor<'_> {
         } else if let Some(sequence) = retains.filter(|_| self.site.level >= feature::DESCENT) {
             self.hold_replaced_point(request.vm.id, sequence);
         } else if let Some(sequence) = retains {
-            let mut points = self.vms.replaced.get(&request.vm.id).cloned().unwrap_or_default();
+            let points = self.vms.replaced.edit_or_default(request.vm.id);
             points.retain(|(retained_sequence, _)| *retained_sequence != sequence);
             points.drain(..points.len().saturating_sub(MAX_REPLACED_POINTS - 1));
             points.push((sequence, self.entry.at));
-            self.vms.replaced.put(request.vm.id, points);
         }
         self.update_placement(request, None)
     }
