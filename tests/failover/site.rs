@@ -30,9 +30,11 @@ pub fn sites(r_nodes: &[&str], testing: &str) -> (Cluster, Cluster) {
 pub fn make(node: &Node, (name, pause): (&str, &str), wrapper: &[&str]) -> PathBuf {
     let guest = [LANDFALL, "guest", "write", "--offset", GUEST_OFFSET, "--length", GUEST_LENGTH, "--pause-us", pause];
     let vm = VmFolder::new(name).disk("vda", 2 << 20, 1).disk("vdb", 2 << 20, 2);
-    vm.command([wrapper, &guest, &["--disk", "vda.raw", "--disk", "vdb.raw"]].concat())
-        .create_in(&node.vm_path())
-        .unwrap()
+    let command = [wrapper, &guest, &["--disk", "vda.raw", "--disk", "vdb.raw"]].concat();
+    let folder = vm.command(command).create_in(&node.vm_path()).unwrap();
+    // If the host were lost first, the VM would start when it returns, and become a second version.
+    until(node, &["vm", "show", name], "the VM to start", |shown| shown["vm_state"] == "running");
+    folder
 }
 
 pub fn running(cluster: &Cluster, pause: &str) -> usize {
