@@ -61,6 +61,7 @@ pub fn page(tree: &Tree) -> String {
     let Some((head, _)) = tree.text(PAGE).and_then(|page| page.split_once(HEAD)) else { return String::new() };
     let mut exits: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (_, code) in product(tree) {
+        let code = code.replace("vm_error(codes::", "Class::Refused,codes::");
         for (exit, class) in (1..).zip(CLASSES) {
             for rest in code.split(&format!("{class}codes::")).skip(1) {
                 let name = rest.split([',', ')']).next().unwrap_or_default();
