@@ -1,6 +1,7 @@
 //! Declares a part of the state, and derives from that how snapshots store it.
 //!
-//! Each row of a snapshot has the *tag* of its table, which never changes and is never used again.
+//! Each row of a snapshot has the *tag* of its table, which never changes and is never used again. All parts share
+//! the tags, and a new table takes one above the highest.
 
 use landfall_proto::codec;
 use landfall_proto::level::Form;

@@ -1,8 +1,8 @@
 //! Logs that earlier code has applied give the same answers and rows today. Hosts take snapshots at different
 //! positions, so they would diverge if an upgrade changed the effect of an old entry.
 //!
-//! `tests/versions/record` has made the logs. Never record them again to make this test pass. With `LANDFALL_LOGS=FILE`,
-//! it replays the larger set that the script also writes.
+//! `tests/versions/record` has made the logs. Never record a released level again to make this test pass.
+//! With `LANDFALL_LOGS=FILE`, it replays the larger set that the script also writes.
 //!
 //! The file consists of rows. A log is its number of entries, the snapshot from which it starts, and its entries. An
 //! entry is its position, proposal and answer, the snapshot's head after it, the number of rows that it has added or
@@ -21,6 +21,9 @@ use crate::state::State;
 use crate::state::part::split_row;
 use crate::state::sessions::ANSWER_TAG;
 use crate::state::snapshot::Head;
+
+/// The commands that are newer than the recorded logs.
+const NOT_RECORDED: [&str; 0] = [];
 
 /// One recorded entry.
 struct Entry<'a> {
@@ -178,6 +181,6 @@ fn recorded_logs_have_every_command_and_refusals_at_every_level() {
             }
         }
     }
-    assert_eq!(Vec::from_iter(commands.into_iter().chain(changes)), [""; 0], "no recorded log has these");
+    assert_eq!(Vec::from_iter(commands.into_iter().chain(changes)), NOT_RECORDED, "no recorded log has these");
     assert!((1..=10).all(|level| refusals[&Level(level)].len() >= 10), "{refusals:?}");
 }

@@ -118,6 +118,7 @@ mod tests {
             [Cluster::TAGS, SettingsState::TAGS, Peers::TAGS, Trust::TAGS, Runs::TAGS, Vms::TAGS, sessions].concat();
         tags.sort_unstable();
         assert!(tags.is_sorted_by(|one, next| one < next), "{tags:?}");
+        assert!(!tags.iter().any(|tag| (33..100).contains(tag)), "these tags cannot be stored: {tags:?}");
         assert!((0..=32).chain(100..=161).chain([166]).all(|tag| tags.contains(&tag)), "{tags:?}");
     }
 }

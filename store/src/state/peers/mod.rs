@@ -244,6 +244,7 @@ impl Peers {
     }
 
     /// Removes and returns the peer `cap`, with its reports and the protection rule if that names it.
+    /// Its subnet mapping rules stay, so that they apply after pairing again.
     pub(crate) fn unpair(&mut self, cap: &Fqdn) -> Result<Arc<Peer>, Refusal> {
         let remedy = "run `landfall peer list` to see the paired sites";
         let peer = self.by_name.take(cap).ok_or_else(|| Refusal::not_found("peer", cap.as_str()).remedy(remedy))?;

@@ -7,26 +7,26 @@ use landfall_proto::id::{DiskTarget, Fqdn, MemberId, NodeName, VmId};
 
 use crate::state::table::Table;
 
-/// What deletes a fact, at the latest.
+/// How long a fact lasts at most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifetime {
-    /// The VM is neither a primary nor a replica here any more.
+    /// Until the VM is neither a primary nor a replica here. A reversal keeps the fact.
     Replication,
-    /// The VM's replication ends, or is reversed.
+    /// Until the VM's replication ends, or is reversed.
     Direction,
-    /// The VM's replication ends, unless the VM has left this site, its home, and may return.
+    /// Like `Replication`, but also while the VM has left this site, its home, and may return.
     Home,
-    /// The VM's failover to this site ends. A restore then begins another one.
+    /// Until the end of one failover to this site. A restore ends that failover, and begins another.
     Failover,
-    /// The VM is no longer failed over to this site.
+    /// Until the VM is no longer failed over to this site, through any number of restores.
     Outage,
-    /// The replica's points are gone, or are numbered anew.
+    /// Until the replica's points are gone, or are numbered anew.
     Points,
-    /// A command of its own, once the matter is resolved. The end of the replication may leave it.
+    /// Until a command of its own deletes it, which may be after the replication has ended.
     Resolved,
-    /// Expiry, or the limit of its table. It outlasts the replication, as the replica's files do.
+    /// Until it expires, or its table is full. It outlasts the replication, as the replica's files do.
     Pruned,
-    /// Agreement with another site. It outlasts even a self-test, of which nothing else remains.
+    /// Until the matter is settled with another site. It outlasts even a self-test, of which nothing else remains.
     OtherSite,
 }
 

@@ -107,7 +107,7 @@ impl<'a> VmRecord<'a> {
         self.is_leaving_or_branched() || self.is_right_unknown()
     }
 
-    /// Returns true if exactly one host is replicating the VM, which a planned failover requires.
+    /// Returns true if exactly one host is assigned to send the VM, even while paused. A planned failover requires that.
     pub fn is_sent(self) -> bool {
         self.primary()
             .is_some_and(|primary| primary.stopped.is_none() && primary.sender.is_some() && primary.rivals.is_empty())

@@ -1,7 +1,7 @@
 //! Everything that is committed about a VM.
 //!
-//! To remember another fact, add a line below with its [`Lifetime`] and an unused tag. A new table needs `level N` after
-//! its tag, and no row may be written before the site has reached that level.
+//! The groups name the subjects; each fact has its own [`Lifetime`]. CONTRIBUTING.md has the recipe for adding one. No row
+//! of a table with `level N` may be written before the site has reached that level.
 
 use std::collections::BTreeSet;
 
