@@ -460,7 +460,7 @@ pub enum FreezeMethod {
 /// A point-in-time view of a VM's disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frozen {
-    /// The ID to pass to [`VmService::thaw`](crate::VmService::thaw).
+    /// The ID to pass to [`VmService::thaw`].
     pub freeze: FreezeId,
     /// How the view is preserved.
     pub method: FreezeMethod,
