@@ -219,7 +219,7 @@ impl VmEditor<'_> {
     fn record_branch(&mut self, vm: VmId, right: &Right) {
         let Right::Branch { id, parent, point } = *right else { return };
         let Some(from) = self.vms.primaries.get(&vm).map(|primary| primary.to.clone()) else { return };
-        let rival = Rival { id, parent, from, point, since: self.entry.wall, keep: None, yielded: false };
+        let rival = Rival { since: self.entry.wall, ..Rival::new(&from, id, parent, point) };
         // Ignore the error: a branch with a different parent does not conflict with this VM.
         drop(self.record_rival(vm, &rival));
     }

@@ -12,6 +12,7 @@ use landfall_proto::model::{
 use landfall_proto::{Class, Refusal};
 
 use crate::state::table::check_limit;
+use crate::state::vms::facts::rows_of;
 use crate::state::vms::record::{VmEditor, VmRecord, VmRecords};
 use crate::{codes, limits};
 
@@ -43,11 +44,7 @@ impl<'a> VmRecord<'a> {
 
     /// The failover addresses of a VM's adapters, by name.
     pub fn addresses(self) -> impl Iterator<Item = (&'a str, &'a Addresses)> {
-        self.vms
-            .failover_addresses
-            .iter()
-            .filter(move |((row_vm, _), _)| *row_vm == self.id)
-            .map(|((_, name), row)| (&**name, row))
+        rows_of(&self.vms.failover_addresses, self.id).map(|(name, row)| (name.as_str(), row))
     }
 }
 

@@ -326,9 +326,7 @@ impl VmEditor<'_> {
         self.vms.diverged.take(&vm);
         self.vms.dropped.edit(&vm).into_iter().for_each(|ids| ids.retain(|dropped| *dropped != id));
         let keep = Some(Side::There);
-        self.vms
-            .rivals
-            .put(vm, Rival { id, parent, from: site.clone(), point, since: self.entry.wall, keep, yielded: false });
+        self.vms.rivals.put(vm, Rival { since: self.entry.wall, keep, ..Rival::new(site, id, parent, point) });
         self.clear_inbound_refusal(vm);
         Ok(())
     }
