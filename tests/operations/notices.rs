@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_decide::operations::notice::AlertUpdate;
 use landfall_decide::operations::notice_text::{Origin, alert_notice};
 use landfall_kit::process::{Node, eventually};
@@ -138,12 +138,13 @@ fn example_hook_delivers_an_alert_about_500_vms_to_ntfy() {
         eprintln!("skipped: curl is not installed");
         return;
     }
-    let finding = |code: &str, about: &str| Finding {
-        level: Level::Critical,
-        code: code.into(),
-        about: about.into(),
-        message: "the primary site is unreachable. ".repeat(5),
-        remedy: "run `landfall site failover home`".into(),
+    let finding = |code: &str, about: &str| {
+        Problem::critical(
+            code,
+            about,
+            "the primary site is unreachable. ".repeat(5),
+            "run `landfall site failover home`",
+        )
     };
     let vms: std::collections::BTreeSet<String> = (0..500).map(|number| format!("server-{number}")).collect();
     let mut open = vec![finding("peer_silent", "home")];

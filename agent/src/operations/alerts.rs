@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
-use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
+use landfall_api::shapes::doctor::{DoctorReport, Level, Problem};
 use landfall_api::shapes::notice::{
     Channel, DeliveryReport, DeliveryStatus, HeartbeatDue, INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail,
 };
@@ -91,9 +91,9 @@ pub async fn watch_peers(agent: Agent) {
 }
 
 /// Returns the `doctor` findings about unreachable peers and this host's installation.
-pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
+pub(super) fn findings(context: &AgentContext) -> Vec<Problem> {
     let state = context.node.state();
-    let mut findings: Vec<Finding> = context
+    let mut findings: Vec<Problem> = context
         .monitor
         .lock()
         .unreachable
@@ -104,13 +104,7 @@ pub(super) fn findings(context: &AgentContext) -> Vec<Finding> {
     findings.extend(context.monitor.lock().deliveries.findings(context.node.name.as_str()));
     let mut warn = |code: &str, message: &str, remedy: &str| {
         let about = context.node.name.to_string();
-        findings.push(Finding {
-            level: Level::Warning,
-            code: code.into(),
-            about,
-            message: message.into(),
-            remedy: remedy.into(),
-        });
+        findings.push(Problem::warning(code, about, message, remedy));
     };
     if context.node.state().resolved_settings().notify_mail.is_some() && sendmail().is_none() {
         warn(codes::NO_SENDMAIL, "notify_mail is set, but this host cannot send mail", INSTALL_SENDMAIL);
@@ -215,7 +209,7 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
     }
     let report = doctor::run_checks(context, None).await?;
     let (now, after) = (node.outside.clock.wall(), settings.notify_after);
-    let is_leaderless = |finding: &Finding| matches!(finding.code.as_str(), codes::NO_QUORUM | codes::NO_OWNER);
+    let is_leaderless = |finding: &Problem| matches!(finding.code.as_str(), codes::NO_QUORUM | codes::NO_OWNER);
     let (leaderless_causes, causes): (Vec<_>, Vec<_>) = report.causes.into_iter().partition(is_leaderless);
     let mut alerts = monitor.lock();
     let news = alerts.leaderless_alert.check(&leaderless_causes, &leaderless_causes, after, now);

@@ -32,7 +32,7 @@ pub(super) struct HostProbe {
     pub routes: Vec<RouteInUse>,
     pub clock: Option<(String, i64)>,
     pub certificate: Option<(String, UnixMillis)>,
-    pub round_trip: Option<(String, Duration)>,
+    pub round_trip: Option<(doctor::Line, Duration)>,
 }
 
 impl HostProbe {
@@ -88,7 +88,7 @@ async fn probe_host(node: &Node, list: &MemberList, member: &Member, label: &str
         let expires_at = link.certificate().and_then(|leaf| node.trust.view().expires_at(&leaf));
         probe.certificate = expires_at.map(|expires_at| (label.to_owned(), expires_at));
         probe.clock = Some((label.to_owned(), *skew_ms));
-        probe.round_trip = Some((doctor::Line::about(me, label), link.connection().rtt()));
+        probe.round_trip = Some((doctor::Line::new(me, label), link.connection().rtt()));
     }
     let [control, data] = preferred_addresses(member, is_peer);
     probe.record_link([me, label], "control", control, outbound.map(|(_, path, _)| path));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join;
-use landfall_api::shapes::doctor::{DoctorReport, Finding, Level, RouteInUse};
+use landfall_api::shapes::doctor::{DoctorReport, Level, Problem, RouteInUse};
 use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::values::WaitSeconds;
 use landfall_api::shapes::vm::{Health, HealthDetail, VmStatus};
@@ -117,6 +117,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         at: facts.now.into(),
         level: all_findings.first().map_or(Level::Ok, |worst| worst.level),
         checks: facts.check_count(),
+        summary: crate::decide::operations::causes::root_causes(&state, &all_findings),
         causes: crate::decide::operations::causes::root_causes(&state, &all_findings),
         findings: all_findings,
         routes,
@@ -141,7 +142,7 @@ fn add_third_site_findings(state: &State, assessments: Option<Vec<Assessment>>, 
 }
 
 /// Removes the VMs of self-tests from `vms`, so that they cause no findings. Returns advice about them instead.
-fn take_selftests(state: &State, vms: &mut Vec<VmStatus>) -> Vec<Finding> {
+fn take_selftests(state: &State, vms: &mut Vec<VmStatus>) -> Vec<Problem> {
     let selftests = vms.extract_if(.., |vm| is_selftest(vm.uuid));
     selftests.filter_map(|vm| site::selftest::leftover_advice(state, vm.uuid, &vm.name)).collect()
 }
@@ -183,7 +184,7 @@ fn add_probe_results(
 
 /// Adds site-wide findings to `facts` and returns advice. Being unable to fail back is a finding if `site protect` is
 /// enabled, and advice otherwise.
-fn add_site_findings(node: &Node, state: &State, status: Option<&SiteStatus>, facts: &mut Facts) -> Vec<Finding> {
+fn add_site_findings(node: &Node, state: &State, status: Option<&SiteStatus>, facts: &mut Facts) -> Vec<Problem> {
     let mut advice = failback_findings(state);
     if state.peers.protection.is_some() {
         facts.vm_service_findings.append(&mut advice);
@@ -198,25 +199,24 @@ fn add_site_findings(node: &Node, state: &State, status: Option<&SiteStatus>, fa
 }
 
 /// Returns a finding for each replica site that is not authorized to fail VMs back to this site.
-fn failback_findings(state: &State) -> Vec<Finding> {
+fn failback_findings(state: &State) -> Vec<Problem> {
     let primaries = state.vms.primaries.values().filter(|primary| !is_selftest(primary.vm.id));
     let sites: BTreeSet<&Fqdn> = primaries.map(|primary| &primary.to).collect();
     let missing = sites.into_iter().filter(|cap| state.peers.contains(cap)).filter_map(|cap| {
         let refusal = state.site().permit(cap).err()?;
-        Some(Finding {
-            level: Level::Warning,
-            code: codes::NO_WAY_HOME.to_owned(),
-            about: cap.to_string(),
-            message: format!("VMs that fail over to {cap} would be unable to fail back: {}", refusal.message),
-            remedy: refusal.remedy.unwrap_or_default(),
-        })
+        Some(Problem::warning(
+            codes::NO_WAY_HOME,
+            cap.to_string(),
+            format!("VMs that fail over to {cap} would be unable to fail back: {}", refusal.message),
+            refusal.remedy.unwrap_or_default(),
+        ))
     });
     missing.collect()
 }
 
 /// Replaces failed connections towards a site behind NAT with one finding, if no replication needs that direction.
 /// `links` are the probe results between this host and one host of `peer`.
-fn one_way_finding(context: &AgentContext, state: &State, peer: &Fqdn, links: &mut Vec<LinkFact>) -> Option<Finding> {
+fn one_way_finding(context: &AgentContext, state: &State, peer: &Fqdn, links: &mut Vec<LinkFact>) -> Option<Problem> {
     let (own_site, me) = (state.cap()?, context.node.name.as_str());
     let sends = state.vms.primaries.values().any(|primary| primary.to == *peer);
     let receives = state.vms.replicas.values().any(|replica| replica.primary == *peer);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::{DoctorReport, Finding, Level};
+use landfall_api::shapes::doctor::{DoctorReport, Level, Problem};
 use landfall_proto::Refusal;
 use landfall_proto::message::reading::Note;
 use tokio::time::timeout;
@@ -19,13 +19,7 @@ pub(super) async fn check_host(agent: &Agent, no_site: Refusal) -> DoctorReport 
     let service = agent.vms();
     let mut findings = Vec::new();
     let mut add = |level, code: &str, about: &str, message, remedy: &str| {
-        findings.push(Finding {
-            level,
-            code: code.to_owned(),
-            about: about.to_owned(),
-            message,
-            remedy: remedy.to_owned(),
-        });
+        findings.push(Problem::new(level, code, about, message, remedy));
     };
     if let Some(why) = service.state().problem().filter(|_| !agent.config().witness) {
         let remedy = "check that libvirt is running, and read the log with `journalctl -u 'landfall*'`";

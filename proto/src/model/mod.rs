@@ -3,6 +3,7 @@
 //! Changing a field changes the stored format. The golden files in `proto/tests/golden` guard against that.
 
 mod address;
+mod advice;
 mod authorization;
 mod bandwidth;
 mod branch;
@@ -25,6 +26,7 @@ mod site;
 mod vm;
 
 pub use address::{AddressFault, AddressList, Addresses, Family, HostAddress, IpAddr, Subnet, unusable};
+pub use advice::{Action, Advice};
 pub use authorization::{Amendment, AuthorizationEntry, Ticket, TicketKind};
 pub use bandwidth::{Bandwidth, Rate};
 pub use branch::{Divergence, FailoverTime, Return, Right, Rival, SecondVersion, Side, UnknownRight, VersionActivity};

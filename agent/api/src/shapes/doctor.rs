@@ -1,9 +1,10 @@
 //! Types for `doctor`, which reports problems with this host, its site and its peers, along with remedies.
 
-use std::fmt::Display;
+use std::fmt::{self, Display, Formatter};
 
 use landfall_proto::calls::routes::Route;
-use landfall_proto::id::NodeName;
+use landfall_proto::id::{Fqdn, NodeName, VmId};
+use landfall_proto::model::Advice;
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::Utc;
@@ -21,32 +22,74 @@ pub enum Level {
     Critical,
 }
 
-/// A problem found by a health check.
+/// Something that is wrong with a VM, a host or a site. Health, verdicts, `doctor` and alerts all show problems.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline))]
-#[serde(into = "ShownFinding")]
-pub struct Finding {
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Finding"))]
+pub struct Problem {
     /// The severity of the problem.
     pub level: Level,
-    /// A stable identifier for the kind of problem.
+    /// A stable identifier for the kind of problem, listed in docs/codes.md.
     pub code: String,
-    /// The affected host, site or VM.
+    /// The name of the affected host, site or VM.
     pub about: String,
+    /// The two hosts, if the problem is about a network link.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub line: Option<Line>,
     /// A description of the problem.
     pub message: String,
     /// How to fix the problem.
     pub remedy: String,
+    /// The command of `remedy` that fixes the problem, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub action: Option<Advice>,
+    /// The affected VMs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vms: Vec<VmId>,
+    /// The other site that the problem concerns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<Fqdn>,
+    /// The code of another problem that explains this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
 }
 
-impl Finding {
-    /// Returns the link between two hosts that this finding is about, if any.
-    pub fn line(&self) -> Option<Line> {
-        self.about.split_once(Line::ARROW).map(|(from, to)| Line { from: from.to_owned(), to: to.to_owned() })
+impl Problem {
+    /// Creates a problem without an action or a cause.
+    pub fn new(
+        level: Level,
+        code: impl Into<String>,
+        about: impl Display,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        let (code, about, message, remedy) = (code.into(), about.to_string(), message.into(), remedy.into());
+        Self { level, code, about, line: None, message, remedy, action: None, vms: Vec::new(), peer: None, cause: None }
+    }
+
+    /// Creates a problem that needs attention soon.
+    pub fn warning(code: &str, about: impl Display, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::new(Level::Warning, code, about, message, remedy)
+    }
+
+    /// Creates a problem that needs attention now.
+    pub fn critical(code: &str, about: impl Display, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::new(Level::Critical, code, about, message, remedy)
+    }
+
+    /// Sets the command that fixes the problem.
+    #[must_use]
+    pub fn fixed_by(self, action: impl Into<Option<Advice>>) -> Self {
+        Self { action: action.into(), ..self }
+    }
+
+    /// Creates a problem of the link `line`.
+    pub fn of_line(level: Level, code: &str, line: Line, message: String, remedy: impl Into<String>) -> Self {
+        Self { line: Some(line.clone()), ..Self::new(level, code, line, message, remedy) }
     }
 }
 
 /// A network link from one host to another.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Line {
     /// The host that opens the connection.
@@ -56,39 +99,15 @@ pub struct Line {
 }
 
 impl Line {
-    const ARROW: &str = " -> ";
-
-    /// Formats the `about` field of a finding about the link between two hosts.
-    pub fn about(from: impl Display, to: impl Display) -> String {
-        format!("{from}{}{to}", Self::ARROW)
+    /// Creates the link between two hosts or sites.
+    pub fn new(from: impl Display, to: impl Display) -> Self {
+        Self { from: from.to_string(), to: to.to_string() }
     }
 }
 
-/// A problem found by a health check.
-#[derive(Serialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(rename = "Finding"))]
-struct ShownFinding {
-    /// The severity of the problem.
-    level: Level,
-    /// A stable identifier for the kind of problem, listed in docs/codes.md.
-    code: String,
-    /// The affected host, site or VM.
-    about: String,
-    /// The two hosts, if the finding is about a network link.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    line: Option<Line>,
-    /// A description of the problem.
-    message: String,
-    /// How to fix the problem.
-    remedy: String,
-}
-
-impl From<Finding> for ShownFinding {
-    fn from(finding: Finding) -> Self {
-        let line = finding.line();
-        let Finding { level, code, about, message, remedy } = finding;
-        Self { level, code, about, line, message, remedy }
+impl Display for Line {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        write!(out, "{} -> {}", self.from, self.to)
     }
 }
 
@@ -105,16 +124,19 @@ pub struct DoctorReport {
     /// The number of checks that ran.
     pub checks: u32,
     /// All findings, most severe first.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<Problem>,
     /// The root causes among the findings, in the order in which to fix them.
     #[serde(default)]
-    pub causes: Vec<Finding>,
+    pub causes: Vec<Problem>,
+    /// The root causes for display: those that differ only in their VM are joined into one.
+    #[serde(default)]
+    pub summary: Vec<Problem>,
     /// Links that work, but not over UDP at the listed address. These are not errors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteInUse>,
     /// Advice about things that would be missing after a failover. Does not affect `level`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub advice: Vec<Finding>,
+    pub advice: Vec<Problem>,
 }
 
 /// How one node reaches a port of another.
@@ -129,11 +151,4 @@ pub struct RouteInUse {
     pub port: String,
     /// The route in use: `outside`, `heard` or `tcp`.
     pub route: Route,
-}
-
-impl DoctorReport {
-    /// Returns the findings to display: the root causes, or all findings if there are none.
-    pub fn shown(&self) -> &[Finding] {
-        if self.causes.is_empty() { &self.findings } else { &self.causes }
-    }
 }

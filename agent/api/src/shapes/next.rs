@@ -1,9 +1,7 @@
 //! A VM's phase and next step. The agent decides both, and the command line, web interface and alerts display them.
 
-use landfall_proto::model::Side;
+use landfall_proto::model::{Action, Side};
 use serde::{Deserialize, Serialize};
-
-use crate::shapes::failover::FailoverAction;
 
 /// A VM's stage in replication and failover, as seen by the responding site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,54 +49,6 @@ pub enum Need {
     /// Landfall or the other site must act. The step describes what is pending.
     #[serde(other)]
     Waiting,
-}
-
-/// An action that an operator can take on a VM.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum Action {
-    /// `vm enable`.
-    Enable,
-    /// `failover test`.
-    Test,
-    /// `failover test --stop`.
-    StopTest,
-    /// `failover planned`.
-    Planned,
-    /// `failover unplanned`.
-    Unplanned,
-    /// `failover complete`.
-    Complete,
-    /// `failover cancel`.
-    Cancel,
-    /// `failover reverse`.
-    Reverse,
-    /// `failover resolve --keep here`.
-    KeepHere,
-    /// `failover resolve --keep there`.
-    KeepThere,
-    /// An action introduced by a newer version.
-    #[serde(other)]
-    Other,
-}
-
-impl Action {
-    /// Returns the `action` and `keep` of the matching failover request, or `None` for other actions.
-    pub fn request(self) -> Option<(FailoverAction, Option<Side>)> {
-        Some(match self {
-            Self::Test => (FailoverAction::Test, None),
-            Self::StopTest => (FailoverAction::StopTest, None),
-            Self::Planned => (FailoverAction::Planned, None),
-            Self::Unplanned => (FailoverAction::Unplanned, None),
-            Self::Complete => (FailoverAction::Complete, None),
-            Self::Cancel => (FailoverAction::Cancel, None),
-            Self::Reverse => (FailoverAction::Reverse, None),
-            Self::KeepHere => (FailoverAction::Resolve, Some(Side::Here)),
-            Self::KeepThere => (FailoverAction::Resolve, Some(Side::There)),
-            Self::Enable | Self::Other => return None,
-        })
-    }
 }
 
 /// The recommended next step for a VM.

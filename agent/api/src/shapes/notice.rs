@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::shapes::doctor::{Finding, Level};
+use crate::shapes::doctor::{Level, Problem};
 
 /// A poll for a pending alert.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub struct Notice {
     /// The whole message.
     pub text: String,
     /// The unresolved findings, most severe first.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<Problem>,
 }
 
 /// Finds the `sendmail` program in `PATH` or `/usr/sbin`.

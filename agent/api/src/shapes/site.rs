@@ -9,7 +9,7 @@ use landfall_proto::id::{ClusterName, Fqdn, NodeName, VmId};
 use landfall_proto::model::Frequency;
 use serde::{Deserialize, Serialize};
 
-use super::doctor::Finding;
+use super::doctor::Problem;
 use super::failover::{
     BranchExport, BranchExported, BranchStatus, FailbackAllow, FailbackAllowed, LostHost, Restart, RestartedVm,
 };
@@ -315,7 +315,7 @@ pub struct Readiness {
     /// The human-readable verdict.
     pub sentence: String,
     /// Why the site is not ready, worst first. A critical finding means `not_ready`, and a warning `unproven`.
-    pub reasons: Vec<Finding>,
+    pub reasons: Vec<Problem>,
 }
 
 /// How ready a site is.

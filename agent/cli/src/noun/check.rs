@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use hyper::Method;
 use landfall_api::client::Patience;
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::vm::VmStatus;
 use landfall_proto::{Class, Refusal};
 
@@ -38,8 +38,8 @@ pub(crate) async fn run(args: &Check, session: &mut Session<'_>) -> Result<(), E
             Ok(overview) => overview,
             Err(refusal) => return report_unknown(session.console(), &refusal),
         };
-    let findings: Vec<&Finding> =
-        overview.doctor.shown().iter().filter(|finding| !args.accept.contains(&finding.code)).collect();
+    let findings: Vec<&Problem> =
+        overview.doctor.summary.iter().filter(|finding| !args.accept.contains(&finding.code)).collect();
     let level = findings.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
     let summary =
         findings.first().map_or_else(|| overview.describe_rpo(), |first| format!("{}: {}", first.about, first.message));
@@ -47,7 +47,7 @@ pub(crate) async fn run(args: &Check, session: &mut Session<'_>) -> Result<(), E
     let separator = if perf_data.is_empty() { "" } else { " |" };
     let mut text =
         format!("LANDFALL {}: {}{separator}{perf_data}\n", json_name(&level).to_uppercase(), sanitize(&summary));
-    for Finding { code, about, message, remedy, .. } in findings {
+    for Problem { code, about, message, remedy, .. } in findings {
         text += &(sanitize(&format!("{code} {about}: {message}; {remedy}")) + "\n");
     }
     text.extend(

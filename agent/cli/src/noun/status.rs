@@ -3,7 +3,7 @@
 use landfall_api::shapes::cluster::ClusterStatus;
 use landfall_api::shapes::doctor::DoctorReport;
 use landfall_api::shapes::failover;
-use landfall_api::shapes::next::{Action, Phase};
+use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::node::NodeState;
 use landfall_api::shapes::peer::PeerStatus;
 use landfall_api::shapes::site::SiteStatus;
@@ -13,6 +13,7 @@ use landfall_api::shapes::vm::VmStatus;
 use landfall_api::web::Page;
 use landfall_proto::Refusal;
 use landfall_proto::display::format_duration;
+use landfall_proto::model::Action;
 use serde::Serialize;
 
 use super::hops::{self, with_hops};
@@ -127,7 +128,7 @@ impl ToText for Overview {
             .each("takeover", self.takeover_verdicts());
         let facts = with_hops(facts, hops);
         let next = site.iter().flat_map(|site| &site.next).find(|next| next.action != SiteAction::Drill);
-        let Some((top_finding, other_findings)) = doctor.shown().split_first() else {
+        let Some((top_finding, other_findings)) = doctor.summary.split_first() else {
             let unready =
                 site.iter().flat_map(|site| &site.readiness).find(|readiness| readiness.verdict != Verdict::Ready);
             let remedy = unready.and_then(|readiness| readiness.reasons.first()).map(|reason| &reason.remedy);

@@ -3,7 +3,7 @@
 use landfall_proto::id::Fqdn;
 use landfall_proto::{Class, Code, Refusal};
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 
 use crate::codes;
 
@@ -40,18 +40,17 @@ pub fn classify_response(answer: &Result<(), Refusal>) -> PeerNotice {
 }
 
 /// Returns a warning for each pair of VM name and replica site that has not been told that replication was disabled.
-pub fn findings(pending_notices: &[(String, Fqdn)]) -> Vec<Finding> {
-    let finding = |(name, cap): &(String, Fqdn)| Finding {
-        level: Level::Warning,
-        code: codes::REPLICA_LEFT.to_owned(),
-        about: name.clone(),
-        message: format!(
-            "the VM is no longer replicated, but {cap} could not be notified yet and still has the replica"
-        ),
-        remedy: format!(
-            "check that {cap} is reachable, and Landfall will notify it automatically; if that site is \
+pub fn findings(pending_notices: &[(String, Fqdn)]) -> Vec<Problem> {
+    let finding = |(name, cap): &(String, Fqdn)| {
+        Problem::warning(
+            codes::REPLICA_LEFT,
+            name.clone(),
+            format!("the VM is no longer replicated, but {cap} could not be notified yet and still has the replica"),
+            format!(
+                "check that {cap} is reachable, and Landfall will notify it automatically; if that site is \
              permanently lost, run `landfall peer remove {cap}`"
-        ),
+            ),
+        )
     };
     pending_notices.iter().map(finding).collect()
 }

@@ -13,7 +13,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 use serde::{Deserialize, Serialize};
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 
 use crate::codes;
 
@@ -111,13 +111,14 @@ impl DuplicateKeyDetector {
 }
 
 /// Returns a critical `doctor` finding for each pair of reporting node and duplicate key.
-pub fn findings(duplicates: &[(String, DuplicateKey)]) -> Vec<Finding> {
-    let finding = |(heard_by, duplicate): &(String, DuplicateKey)| Finding {
-        level: Level::Critical,
-        code: codes::IDENTITY_TWICE.to_owned(),
-        about: duplicate.who.clone(),
-        message: message(heard_by, &duplicate.addresses),
-        remedy: remedy(&duplicate.who),
+pub fn findings(duplicates: &[(String, DuplicateKey)]) -> Vec<Problem> {
+    let finding = |(heard_by, duplicate): &(String, DuplicateKey)| {
+        Problem::critical(
+            codes::IDENTITY_TWICE,
+            duplicate.who.clone(),
+            message(heard_by, &duplicate.addresses),
+            remedy(&duplicate.who),
+        )
     };
     duplicates.iter().map(finding).collect()
 }

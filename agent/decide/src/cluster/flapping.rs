@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_proto::id::{MemberId, NodeName, UnixMillis};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
@@ -207,19 +207,20 @@ impl QuarantineReport {
 }
 
 /// Returns a `doctor` warning for each quarantined node.
-pub fn findings(quarantined: &[(NodeName, QuarantineReport)]) -> Vec<Finding> {
-    let finding = |(node, quarantined): &(NodeName, QuarantineReport)| Finding {
-        level: Level::Warning,
-        code: codes::NODE_QUARANTINED.to_owned(),
-        about: node.to_string(),
-        message: format!(
-            "the host {}; until then other hosts are preferred for replicas, copies and leadership",
-            quarantined.reason()
-        ),
-        remedy: format!(
-            "check the host's hardware, network and agent log; once the cause is fixed, run `landfall node \
+pub fn findings(quarantined: &[(NodeName, QuarantineReport)]) -> Vec<Problem> {
+    let finding = |(node, quarantined): &(NodeName, QuarantineReport)| {
+        Problem::warning(
+            codes::NODE_QUARANTINED,
+            node.to_string(),
+            format!(
+                "the host {}; until then other hosts are preferred for replicas, copies and leadership",
+                quarantined.reason()
+            ),
+            format!(
+                "check the host's hardware, network and agent log; once the cause is fixed, run `landfall node \
              restore {node}`"
-        ),
+            ),
+        )
     };
     quarantined.iter().map(finding).collect()
 }

@@ -1,6 +1,6 @@
 //! Determines a cluster's compatibility level (format version), and which members prevent it from being raised.
 
-use landfall_api::shapes::doctor::{Finding, Level as Severity};
+use landfall_api::shapes::doctor::{Level as Severity, Problem};
 use landfall_proto::id::NodeName;
 use landfall_proto::level::Level;
 
@@ -37,7 +37,7 @@ pub fn describe_outdated(members: &[MemberVersion], needed: Level) -> String {
 }
 
 /// Returns a `doctor` finding for each member whose level is below the cluster's or another member's.
-pub fn findings(site_level: Level, members: &[MemberVersion]) -> Vec<Finding> {
+pub fn findings(site_level: Level, members: &[MemberVersion]) -> Vec<Problem> {
     let highest = members.iter().map(|member| member.level).max().unwrap_or(site_level);
     let finding_for = |member: &MemberVersion| {
         let (level, code, message) = match member.level {
@@ -62,7 +62,7 @@ pub fn findings(site_level: Level, members: &[MemberVersion]) -> Vec<Finding> {
         };
         let (code, about) = (code.to_owned(), member.node.to_string());
         let remedy = format!("install Landfall {} on that host, then restart its agent", env!("CARGO_PKG_VERSION"));
-        Some(Finding { level, code, about, message, remedy })
+        Some(Problem::new(level, code, about, message, remedy))
     };
     members.iter().filter_map(finding_for).collect()
 }

@@ -20,7 +20,7 @@ use landfall_proto::model::LogMark;
 use landfall_proto::planted::{self, Bug};
 use serde::{Deserialize, Serialize};
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 
 use crate::codes;
 
@@ -122,13 +122,9 @@ pub fn message_with_remedy(node: &NodeName, loss: &LogLoss) -> String {
 }
 
 /// Returns a critical `doctor` finding for each node that was rolled back.
-pub fn findings(rollbacks: &[(NodeName, LogLoss)]) -> Vec<Finding> {
-    let finding = |(node, loss): &(NodeName, LogLoss)| Finding {
-        level: Level::Critical,
-        code: codes::ROLLED_BACK.to_owned(),
-        about: node.to_string(),
-        message: message(node.as_str(), loss),
-        remedy: remedy(node.as_str()),
+pub fn findings(rollbacks: &[(NodeName, LogLoss)]) -> Vec<Problem> {
+    let finding = |(node, loss): &(NodeName, LogLoss)| {
+        Problem::critical(codes::ROLLED_BACK, node.to_string(), message(node.as_str(), loss), remedy(node.as_str()))
     };
     rollbacks.iter().map(finding).collect()
 }

@@ -96,7 +96,7 @@ pub fn is_outdated(state: &State, vm: VmId, host: MemberId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use landfall_api::shapes::next::Action;
+    use landfall_proto::model::Action;
 
     use super::*;
     use crate::vms::two_sites_tests::{Sites, VM};

@@ -235,7 +235,7 @@ fn is_restoring_on(state: &State, vm: VmId, host: MemberId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use landfall_api::shapes::next::Action;
+    use landfall_proto::model::Action;
     use landfall_proto::model::Found;
 
     use super::*;

@@ -1,6 +1,6 @@
 //! `doctor` checks for the floating IP address of the site's client access point (CAP).
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 
 use crate::codes;
 
@@ -33,12 +33,12 @@ impl CapAddressFact {
 }
 
 /// Returns the problems with the floating address, in no particular order.
-pub fn findings(fact: &CapAddressFact) -> Vec<Finding> {
+pub fn findings(fact: &CapAddressFact) -> Vec<Problem> {
     let CapAddressFact { cap, addresses, .. } = fact;
     let mut findings = Vec::new();
     let mut add = |level, code: &str, about: &str, message: String, remedy: &str| {
         let (code, about, remedy) = (code.to_owned(), about.to_owned(), remedy.to_owned());
-        findings.push(Finding { level, code, about, message, remedy });
+        findings.push(Problem::new(level, code, about, message, remedy));
     };
     // A missing leader is reported by a separate finding.
     if let Some((leader, false)) = &fact.owner {

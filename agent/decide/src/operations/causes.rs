@@ -1,7 +1,7 @@
 //! Separates root causes from the findings that follow from them, so that operators see the causes first.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::Replica;
@@ -11,20 +11,19 @@ use crate::codes;
 use crate::failover::peer_vm::excerpt;
 
 /// Returns the finding for a paired site that has been unreachable `since` the given time.
-pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) -> Finding {
+pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) -> Problem {
     let mut remedy =
         "check whether that site is down or only the link is, in which case its VMs are still running".to_owned();
     let can_fail_over = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
     if state.vms.replicas.values().any(can_fail_over) {
         remedy += &format!(". If the site is down, run `landfall site failover {cap}` to start all its VMs here");
     }
-    Finding {
-        level: Level::Critical,
-        code: codes::PEER_SILENT.to_owned(),
-        about: cap.to_string(),
-        message: format!("all hosts of the site have been unreachable since {}", Utc(since)),
+    Problem::critical(
+        codes::PEER_SILENT,
+        cap.to_string(),
+        format!("all hosts of the site have been unreachable since {}", Utc(since)),
         remedy,
-    }
+    )
 }
 
 /// Returns the advice for a paired site that is up, but refuses this site.
@@ -39,18 +38,17 @@ pub fn refusing_peer_remedy(cap: &Fqdn, is_outdated: bool) -> String {
 }
 
 /// Returns the finding for a paired site that refuses this site with the error `why`.
-pub fn refusing_peer_finding(cap: &Fqdn, why: &Refusal) -> Finding {
-    Finding {
-        level: Level::Critical,
-        code: codes::PEER_REFUSES.to_owned(),
-        about: cap.to_string(),
-        message: format!("the site is up, but refuses this site: {}", excerpt(why)),
-        remedy: refusing_peer_remedy(cap, why.code == codes::OLDER_VERSION),
-    }
+pub fn refusing_peer_finding(cap: &Fqdn, why: &Refusal) -> Problem {
+    Problem::critical(
+        codes::PEER_REFUSES,
+        cap.to_string(),
+        format!("the site is up, but refuses this site: {}", excerpt(why)),
+        refusing_peer_remedy(cap, why.code == codes::OLDER_VERSION),
+    )
 }
 
 /// Returns `findings` without those that follow from another finding. VMs that may be down come first.
-pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
+pub fn root_causes(state: &State, findings: &[Problem]) -> Vec<Problem> {
     let subjects_of = |code: &str| {
         findings.iter().filter(|finding| finding.code == code).map(|finding| finding.about.as_str()).collect::<Vec<_>>()
     };
@@ -64,9 +62,10 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
         .map(|member| member.fqdn.as_str())
         .chain(down_hosts.clone())
         .collect();
-    let is_consequence = |finding: &Finding| match finding.code.as_str() {
+    let is_consequence = |finding: &Problem| match finding.code.as_str() {
         codes::UNREACHABLE_CONTROL | codes::UNREACHABLE_DATA | codes::NO_ANSWER => {
-            let ends = finding.line().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
+            let ends =
+                finding.line.clone().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
             ends.iter().any(|end| unreachable_hosts.contains(&end.as_str()))
         }
         codes::PRIMARY_REFUSES => !subjects_of(codes::PEER_REFUSES).is_empty(),
@@ -77,7 +76,7 @@ pub fn root_causes(state: &State, findings: &[Finding]) -> Vec<Finding> {
         codes::POINT_LATE => orphaned_vms.iter().chain(&waiting_vms).any(|vm| *vm == finding.about),
         _ => false,
     };
-    let mut causes: Vec<Finding> = findings.iter().filter(|finding| !is_consequence(finding)).cloned().collect();
+    let mut causes: Vec<Problem> = findings.iter().filter(|finding| !is_consequence(finding)).cloned().collect();
     let is_outage = state.failovers().any(|vm| vm.is_failed_over());
     causes.sort_by_key(|finding| match finding.code.as_str() {
         // Without quorum, no other remedy for a failed-over VM works.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::notice::{Channel, DeliveryAttempt};
 use landfall_proto::id::UnixMillis;
 
@@ -80,34 +80,39 @@ impl Deliveries {
     }
 
     /// Returns a finding for each failing channel of `host`.
-    pub fn findings(&self, host: &str) -> Vec<Finding> {
-        let finding = |(channel, Failure { since, error }): (&Channel, &Failure)| Finding {
-            level: Level::Warning,
-            code: codes::DELIVERY_FAILED.to_owned(),
-            about: host.to_owned(),
-            message: format!("the {} channel has been failing since {}: {error}", channel.name(), Utc(*since)),
-            remedy: if *channel == Channel::Heartbeat {
-                format!("read `journalctl -u landfall-notify` on {host}, and repair the hook before the next heartbeat")
-            } else {
-                format!("read `journalctl -u landfall-notify` on {host}, repair it, and run `landfall notify --test`")
-            },
+    pub fn findings(&self, host: &str) -> Vec<Problem> {
+        let finding = |(channel, Failure { since, error }): (&Channel, &Failure)| {
+            Problem::warning(
+                codes::DELIVERY_FAILED,
+                host,
+                format!("the {} channel has been failing since {}: {error}", channel.name(), Utc(*since)),
+                if *channel == Channel::Heartbeat {
+                    format!(
+                        "read `journalctl -u landfall-notify` on {host}, and repair the hook before the next heartbeat"
+                    )
+                } else {
+                    format!(
+                        "read `journalctl -u landfall-notify` on {host}, repair it, and run `landfall notify --test`"
+                    )
+                },
+            )
         };
         self.failures.iter().map(finding).collect()
     }
 
     /// Returns advice if the alerts of `host` have no recipient but root, whose mail is often not read.
-    pub fn recipient_advice(&self, host: &str, has_mail: bool, now: UnixMillis) -> Option<Finding> {
+    pub fn recipient_advice(&self, host: &str, has_mail: bool, now: UnixMillis) -> Option<Problem> {
         let has_hook = self.hook_seen_at.is_some_and(|seen| now.0.abs_diff(seen.0) < HOOK_SEEN_MS);
         let who =
             if self.mails_root(now) && !self.failures.contains_key(&Channel::Mail) { "only root" } else { "nobody" };
-        (!has_mail && !has_hook).then(|| Finding {
-            level: Level::Warning,
-            code: codes::NO_RECIPIENT.to_owned(),
-            about: host.to_owned(),
-            message: format!("{who} receives this site's alerts: notify_mail is not set, and {host} runs no hook"),
-            remedy: "run `landfall settings set notify_mail=ADDRESS`, or install a hook program at \
-                     /etc/landfall/notify on every host"
-                .to_owned(),
+        (!has_mail && !has_hook).then(|| {
+            Problem::warning(
+                codes::NO_RECIPIENT,
+                host,
+                format!("{who} receives this site's alerts: notify_mail is not set, and {host} runs no hook"),
+                "run `landfall settings set notify_mail=ADDRESS`, or install a hook program at \
+                     /etc/landfall/notify on every host",
+            )
         })
     }
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::{Finding, Level, Line};
+use landfall_api::shapes::doctor::{Level, Line, Problem};
 use landfall_api::shapes::vm::Health;
 use landfall_proto::Refusal;
 use landfall_proto::display::{format_duration, format_size, shell_word};
@@ -37,17 +37,16 @@ const MTU_MIN: u16 = 1300;
 
 /// A collector for findings.
 #[derive(Default)]
-struct Findings(Vec<Finding>);
+struct Findings(Vec<Problem>);
 
 impl Findings {
     fn add(&mut self, level: Level, code: &str, about: &str, message: String, remedy: impl Into<String>) {
-        let (code, about, remedy) = (code.to_owned(), about.to_owned(), remedy.into());
-        self.0.push(Finding { level, code, about, message, remedy });
+        self.0.push(Problem::new(level, code, about, message, remedy));
     }
 }
 
 /// Returns all findings, sorted by descending severity, then by code and subject.
-pub fn findings(facts: &Facts) -> Vec<Finding> {
+pub fn findings(facts: &Facts) -> Vec<Problem> {
     let mut findings = Findings::default();
     check_cluster(&facts.cluster, &mut findings);
     for node in &facts.nodes {
@@ -207,7 +206,7 @@ fn check_node(node: &NodeFact, findings: &mut Findings) {
 
 fn check_links(links: &[LinkFact], findings: &mut Findings) {
     for LinkFact { from, to, port, address, outcome } in links {
-        let about = Line::about(from, to);
+        let about = Line::new(from, to);
         match outcome {
             Err(why) => {
                 let message = format!("{from} cannot reach the {port} port of {to} at {address}: {why}");
@@ -220,14 +219,20 @@ fn check_links(links: &[LinkFact], findings: &mut Findings) {
                          wrong, set `advertise` (or `outside`, for other sites) in the configuration file of {to}"
                     ),
                 };
-                findings.add(Level::Critical, &format!("unreachable_{port}"), &about, message, remedy);
+                findings.0.push(Problem::of_line(
+                    Level::Critical,
+                    &format!("unreachable_{port}"),
+                    about,
+                    message,
+                    remedy,
+                ));
             }
             Ok(Some(mtu)) if *mtu < MTU_MIN => {
                 let message =
                     format!("packets to the {port} port of {to} are limited to {mtu} bytes, which slows transfers");
                 let remedy =
                     "raise the path's MTU to 1500 bytes, or allow ICMP \"packet too big\" through the firewalls";
-                findings.add(Level::Warning, codes::SMALL_MTU, &about, message, remedy);
+                findings.0.push(Problem::of_line(Level::Warning, codes::SMALL_MTU, about, message, remedy));
             }
             Ok(_) => {}
         }

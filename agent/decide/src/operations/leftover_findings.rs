@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_proto::display::format_size;
 
 use crate::codes;
@@ -39,13 +39,13 @@ pub struct Leftover {
 }
 
 /// Returns one warning for each kind of leftover in each storage location.
-pub fn findings(leftovers: &[Leftover]) -> Vec<Finding> {
+pub fn findings(leftovers: &[Leftover]) -> Vec<Problem> {
     let mut groups: BTreeMap<(LeftoverKind, &str), Vec<&Leftover>> = BTreeMap::new();
     leftovers.iter().for_each(|folder| groups.entry((folder.kind, &folder.location)).or_default().push(folder));
     groups.into_iter().map(|((kind, location), folders)| finding(kind, location, &folders)).collect()
 }
 
-fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Finding {
+fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Problem {
     let mut names: Vec<String> = folders.iter().map(|folder| folder.name.clone()).collect();
     names.sort_unstable();
     let names = summarize_names(&names);
@@ -89,13 +89,7 @@ fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Finding
              usable; if you have retired it for good, run `landfall storage remove VM` on this host",
         ),
     };
-    Finding {
-        level: Level::Warning,
-        code: code.to_owned(),
-        about: location.to_owned(),
-        message,
-        remedy: remedy.to_owned(),
-    }
+    Problem::warning(code, location, message, remedy)
 }
 
 #[cfg(test)]

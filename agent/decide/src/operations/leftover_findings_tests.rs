@@ -10,7 +10,7 @@ fn leftover(kind: LeftoverKind, location: &str, name: &str) -> Leftover {
 #[test]
 fn health_check_advises_importing_never_deleting_replica_files_of_another_installation() {
     for kind in [LeftoverKind::Importable, LeftoverKind::Stale, LeftoverKind::Duplicate, LeftoverKind::Renamed] {
-        let Finding { message, remedy, .. } = findings(&[leftover(kind, "r1:default", "web")]).remove(0);
+        let Problem { message, remedy, .. } = findings(&[leftover(kind, "r1:default", "web")]).remove(0);
         assert!(remedy.contains("landfall storage import"), "{remedy}");
         let text = format!("{message} {remedy}");
         assert!(!text.contains("remove") && !text.contains("delet"), "{text}");
@@ -20,7 +20,7 @@ fn health_check_advises_importing_never_deleting_replica_files_of_another_instal
 #[test]
 fn leftover_replica_warning_says_it_may_be_the_only_copy_before_suggesting_removal() {
     let folder = Leftover { has_writes: true, ..leftover(LeftoverKind::Ended, "r1:default", "web") };
-    let Finding { message, remedy, .. } = findings(&[folder]).remove(0);
+    let Problem { message, remedy, .. } = findings(&[folder]).remove(0);
     assert!(message.contains("including branches"), "{message}");
     assert!(remedy.find("only copy").unwrap() < remedy.find("storage remove").unwrap(), "{remedy}");
 }

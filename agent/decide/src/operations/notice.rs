@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_proto::id::UnixMillis;
 use landfall_proto::model::notified::Notified;
 use landfall_proto::refusal::Alert;
@@ -17,7 +17,7 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AlertUpdate {
     /// The unresolved findings, with new ones first.
-    pub open: Vec<Finding>,
+    pub open: Vec<Problem>,
     /// Number of new findings at the start of `open`.
     pub new: usize,
     /// The resolved conditions, each with its duration in seconds.
@@ -38,7 +38,7 @@ pub struct AlertTracker {
     absent: BTreeMap<String, UnixMillis>,
 }
 
-fn condition_key(finding: &Finding) -> String {
+fn condition_key(finding: &Problem) -> String {
     let mut name = format!("{} {}", finding.code, finding.about);
     while name.len() > Notified::MAX {
         name.pop();
@@ -47,7 +47,7 @@ fn condition_key(finding: &Finding) -> String {
 }
 
 /// Returns for how many alert delays `finding` must persist before it alerts, or `None` if it never alerts.
-fn delays_until_alert(finding: &Finding) -> Option<u64> {
+fn delays_until_alert(finding: &Problem) -> Option<u64> {
     match codes::declared_alert(&finding.code) {
         Some(Alert::AlertsAtOnce) => Some(0),
         Some(Alert::Alerts) => Some(1),
@@ -57,7 +57,7 @@ fn delays_until_alert(finding: &Finding) -> Option<u64> {
 }
 
 /// Returns true if the condition `key` is about an unreachable site, which cannot say whether it persists.
-fn is_about_unreachable_site(key: &str, findings: &[Finding]) -> bool {
+fn is_about_unreachable_site(key: &str, findings: &[Problem]) -> bool {
     let about = key.split_once(' ').map(|(_, about)| about);
     findings.iter().any(|finding| finding.code == codes::PEER_SILENT && Some(finding.about.as_str()) == about)
 }
@@ -90,8 +90,8 @@ impl AlertTracker {
     /// reported.
     pub fn check(
         &mut self,
-        findings: &[Finding],
-        causes: &[Finding],
+        findings: &[Problem],
+        causes: &[Problem],
         alert_delay: Duration,
         now: UnixMillis,
     ) -> Option<AlertUpdate> {
@@ -112,7 +112,7 @@ impl AlertTracker {
         let alerting = causes.iter().filter(|finding| delays_until_alert(finding).is_some());
         let (old, mut new): (Vec<_>, Vec<_>) =
             alerting.partition(|finding| notified.contains_key(&condition_key(finding)));
-        let is_immediate = |finding: &Finding| delays_until_alert(finding) == Some(0);
+        let is_immediate = |finding: &Problem| delays_until_alert(finding) == Some(0);
         new.retain(|finding| {
             let waited = age(self.present[&condition_key(finding)]);
             delays_until_alert(finding).is_some_and(|delays| waited >= delays * alert_delay)
@@ -156,19 +156,13 @@ mod tests {
 
     const AFTER: Duration = Duration::from_secs(300);
 
-    fn finding(code: &str, about: u64) -> Finding {
-        Finding {
-            level: Level::Critical,
-            code: code.into(),
-            about: about.to_string(),
-            message: String::new(),
-            remedy: String::new(),
-        }
+    fn finding(code: &str, about: u64) -> Problem {
+        Problem::critical(code, about.to_string(), String::new(), String::new())
     }
 
     /// Returns the minute of each notification, and its numbers of new and resolved problems. The leader changes every
     /// hour.
-    fn notices(minutes: u64, delivered_from: u64, found: impl Fn(u64) -> Vec<Finding>) -> Vec<(u64, usize, usize)> {
+    fn notices(minutes: u64, delivered_from: u64, found: impl Fn(u64) -> Vec<Problem>) -> Vec<(u64, usize, usize)> {
         let (mut watcher, mut all) = (AlertTracker::default(), Vec::new());
         for minute in 0..minutes {
             let (found, now) = (found(minute), UnixMillis(100 * DAY_MS + minute * 60_000));
@@ -183,7 +177,7 @@ mod tests {
         all
     }
 
-    fn down(is: bool) -> Vec<Finding> {
+    fn down(is: bool) -> Vec<Problem> {
         is.then(|| finding("node_down", 1)).into_iter().collect()
     }
 
@@ -201,7 +195,7 @@ mod tests {
 
     #[test]
     fn short_or_damaged_point_in_time_journal_sends_alert_despite_warning_severity() {
-        let warned = |code| notices(10, 0, |_| vec![Finding { level: Level::Warning, ..finding(code, 1) }]).len();
+        let warned = |code| notices(10, 0, |_| vec![Problem { level: Level::Warning, ..finding(code, 1) }]).len();
         assert_eq!(["trail_short", "trail_damaged", "slow_line"].map(warned), [1, 1, 0]);
     }
 

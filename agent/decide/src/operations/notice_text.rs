@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::notice::{HeartbeatDue, Notice};
 use landfall_api::shapes::site::{Readiness, Verdict};
 use landfall_proto::display::format_duration;
@@ -52,7 +52,7 @@ pub struct Origin {
 /// The findings that have one cause.
 struct Cause<'a> {
     /// The finding that describes the cause.
-    first: &'a Finding,
+    first: &'a Problem,
     /// The distinct names of what is affected.
     affected: Vec<&'a str>,
 }
@@ -64,7 +64,7 @@ impl Cause<'_> {
     }
 
     fn headline(&self, vms: &BTreeSet<String>) -> String {
-        let Finding { about, message, .. } = self.first;
+        let Problem { about, message, .. } = self.first;
         let count = self.affected.len();
         match (count, self.is_example(), self.affected.iter().all(|name| vms.contains(*name))) {
             (0 | 1, ..) => format!("{about}: {message}"),
@@ -88,7 +88,7 @@ impl Cause<'_> {
 }
 
 /// Groups `findings` by code, keeping their order. The VMs of an unreachable site are listed under that site.
-fn group_by_cause(findings: &[Finding]) -> Vec<Cause<'_>> {
+fn group_by_cause(findings: &[Problem]) -> Vec<Cause<'_>> {
     let mut causes: Vec<Cause<'_>> = Vec::new();
     for finding in findings {
         let about = finding.about.as_str();
@@ -224,18 +224,18 @@ fn notice_with_footer(Origin { cluster, node }: &Origin, subject: &str, text: &s
 mod tests {
     use super::*;
 
-    fn finding(code: &str, about: &str, message: &str) -> Finding {
+    fn finding(code: &str, about: &str, message: &str) -> Problem {
         let (code, about, message) = (code.to_owned(), about.to_owned(), message.to_owned());
-        Finding { level: Level::Critical, code, about, remedy: message.to_uppercase(), message }
+        Problem::critical(code, about, message, message.to_uppercase())
     }
 
-    fn notice(open: Vec<Finding>, resolved: Vec<(String, u64)>) -> Notice {
+    fn notice(open: Vec<Problem>, resolved: Vec<(String, u64)>) -> Notice {
         let vms = (0..500).map(|vm| format!("vm{vm}")).collect();
         let origin = Origin { cluster: "R".into(), node: "r1".into() };
         alert_notice(&origin, AlertUpdate { new: open.len(), open, resolved }, &vms)
     }
 
-    fn each_vm(code: &str) -> Vec<Finding> {
+    fn each_vm(code: &str) -> Vec<Problem> {
         (0..500).map(|vm| finding(code, &format!("vm{vm}"), "late")).collect()
     }
 

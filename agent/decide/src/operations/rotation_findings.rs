@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::id::UnixMillis;
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 
 use crate::codes;
 
@@ -25,17 +25,12 @@ pub struct RotationFact {
 }
 
 /// Returns a warning for each member or peer that delays the rotation.
-pub fn findings(fact: &RotationFact, now: UnixMillis) -> Vec<Finding> {
+pub fn findings(fact: &RotationFact, now: UnixMillis) -> Vec<Problem> {
     if u128::from(now.0.saturating_sub(fact.begun_at.0)) < GRACE_PERIOD.as_millis() {
         return Vec::new();
     }
-    let finding = |code: &str, about: &str, message: String, remedy: String| Finding {
-        level: Level::Warning,
-        code: code.to_owned(),
-        about: about.to_owned(),
-        message,
-        remedy,
-    };
+    let finding =
+        |code: &str, about: &str, message: String, remedy: String| Problem::warning(code, about, message, remedy);
     let end = format!("the CA rotation will wait until {}", fact.ends_by);
     let finish = "to finish the rotation without waiting, run `landfall cluster rotate-ca --finish`";
     let nodes = fact.nodes.iter().map(|(node, live)| {

@@ -1,27 +1,28 @@
 //! Warns about long-running test failovers. Each pins its recovery point, and thus all data overwritten since.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_proto::id::UnixMillis;
 use landfall_store::State;
 
 use crate::codes;
 
 /// Returns a warning for each test failover that has run for at least a day. `day_ms` is the length of a day.
-pub fn findings(state: &State, now: UnixMillis, day_ms: u64) -> Vec<Finding> {
+pub fn findings(state: &State, now: UnixMillis, day_ms: u64) -> Vec<Problem> {
     let tests = state.failovers().filter_map(|record| Some((record.id, record.test()?)));
     let old = tests.filter(|(_, test)| now.0.saturating_sub(test.started_at.0) >= day_ms);
-    old.map(|(vm, test)| Finding {
-        level: Level::Warning,
-        code: codes::TEST_FORGOTTEN.to_owned(),
-        about: state.vm(vm).replica().map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string()),
-        message: format!(
-            "a test failover has been running since {} and keeps recovery point {} from being pruned, so the \
+    old.map(|(vm, test)| {
+        Problem::warning(
+            codes::TEST_FORGOTTEN,
+            state.vm(vm).replica().map_or_else(|| vm.to_string(), |replica| replica.vm.name.to_string()),
+            format!(
+                "a test failover has been running since {} and keeps recovery point {} from being pruned, so the \
              replica keeps growing",
-            Utc(test.started_at),
-            test.point.sequence
-        ),
-        remedy: format!("if the test is no longer needed, run `landfall failover test {vm} --stop`"),
+                Utc(test.started_at),
+                test.point.sequence
+            ),
+            format!("if the test is no longer needed, run `landfall failover test {vm} --stop`"),
+        )
     })
     .collect()
 }

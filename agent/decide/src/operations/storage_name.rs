@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_proto::Refusal;
 use landfall_proto::id::{NodeName, StorageName};
 
@@ -54,7 +54,7 @@ fn join_names(names: &BTreeSet<StorageName>) -> String {
 }
 
 /// Returns a `doctor` warning for each reference to an unknown storage location.
-pub fn findings(references: &[UnknownStorage]) -> Vec<Finding> {
+pub fn findings(references: &[UnknownStorage]) -> Vec<Problem> {
     let finding_for = |UnknownStorage { referenced_by, name, available }: &UnknownStorage| {
         let available = join_names(available);
         let remedy = match referenced_by.as_str() {
@@ -63,15 +63,12 @@ pub fn findings(references: &[UnknownStorage]) -> Vec<Finding> {
             }
             primary => format!("landfall authorization add '{primary}' --storage NAME; the hosts have: {available}"),
         };
-        Finding {
-            level: Level::Warning,
-            code: codes::UNKNOWN_STORAGE.to_owned(),
-            about: referenced_by.clone(),
-            message: format!(
-                "new replicas are refused because they are assigned to storage '{name}', which no host has"
-            ),
+        Problem::warning(
+            codes::UNKNOWN_STORAGE,
+            referenced_by.clone(),
+            format!("new replicas are refused because they are assigned to storage '{name}', which no host has"),
             remedy,
-        }
+        )
     };
     references.iter().map(finding_for).collect()
 }

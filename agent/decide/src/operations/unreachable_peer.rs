@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::{Finding, Level, Line};
+use landfall_api::shapes::doctor::{Level, Line, Problem};
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::LossIfDied;
 
@@ -61,32 +61,33 @@ pub fn loss_if_died(taken_at: UnixMillis, silent_since: UnixMillis) -> Option<Lo
 }
 
 /// Returns the finding for a `sender` site that replicates to `replica_site` but cannot be reached from it.
-pub fn one_way_finding(sender: &Fqdn, replica_site: &Fqdn) -> Finding {
-    Finding {
-        level: Level::Warning,
-        code: codes::ONE_WAY.to_owned(),
-        about: Line::about(replica_site, sender),
-        message: format!(
+pub fn one_way_finding(sender: &Fqdn, replica_site: &Fqdn) -> Problem {
+    Problem::of_line(
+        Level::Warning,
+        codes::ONE_WAY,
+        Line::new(replica_site, sender),
+        format!(
             "{sender} can connect to {replica_site}, but not the reverse, so VMs are replicated but could not fail \
              back after a failover"
         ),
-        remedy: format!(
+        format!(
             "upgrade the hosts of both sites; or forward the control and data ports (UDP) of each host of \
              {sender}, and set `advertise` to the router's address in that host's configuration file"
         ),
-    }
+    )
 }
 
 /// Returns a finding if the round-trip time of a link is high enough for requests to time out.
-pub fn slow_link_finding(link: String, round_trip: Duration) -> Option<Finding> {
-    (round_trip >= SLOW_ROUND_TRIP).then(|| Finding {
-        level: Level::Warning,
-        code: codes::SLOW_LINE.to_owned(),
-        about: link,
-        message: format!("the link is slow: a round trip takes {:.1}s", round_trip.as_secs_f32()),
-        remedy: "find out what is saturating the link, or enable queue management (SQM) on the router; replication \
-             continues"
-            .to_owned(),
+pub fn slow_link_finding(link: Line, round_trip: Duration) -> Option<Problem> {
+    (round_trip >= SLOW_ROUND_TRIP).then(|| {
+        Problem::of_line(
+            Level::Warning,
+            codes::SLOW_LINE,
+            link,
+            format!("the link is slow: a round trip takes {:.1}s", round_trip.as_secs_f32()),
+            "find out what is saturating the link, or enable queue management (SQM) on the router; replication \
+             continues",
+        )
     })
 }
 

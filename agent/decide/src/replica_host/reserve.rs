@@ -1,6 +1,6 @@
 //! Computes the disk space that replication reserves for failed-over VMs, and warns when that space runs low.
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_proto::display::format_size;
 use landfall_proto::id::MemberId;
 use landfall_proto::message::site::FreeSpace;
@@ -40,7 +40,7 @@ pub fn is_worth_pruning(bytes: u64, threshold: u64) -> bool {
 }
 
 /// Returns a finding if a storage location of `member` has replicas and less free space than its reserve.
-pub fn low_space_finding(state: &State, member: MemberId, space: &FreeSpace) -> Option<Finding> {
+pub fn low_space_finding(state: &State, member: MemberId, space: &FreeSpace) -> Option<Problem> {
     let FreeSpace { storage, free, reserve } = space;
     let replicas =
         || state.vms.replicas.values().filter(|replica| replica.storage == *storage && replica.is_kept_at(member));
@@ -67,7 +67,7 @@ pub fn low_space_finding(state: &State, member: MemberId, space: &FreeSpace) -> 
         ),
     };
     let about = format!("{node}:{storage}");
-    Some(Finding { level, code: code.to_owned(), about, message, remedy: FREE_SPACE_REMEDY.to_owned() })
+    Some(Problem::new(level, code, about, message, FREE_SPACE_REMEDY))
 }
 
 #[cfg(test)]

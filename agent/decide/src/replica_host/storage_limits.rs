@@ -1,7 +1,7 @@
 //! What follows from the limits of a storage location: whether it takes replicas, what `doctor` says, and which
 //! settings are refused.
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_proto::id::{NodeName, StorageName};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::file_system::probe::MissingFeatures;
@@ -87,14 +87,10 @@ impl StorageLimits {
 
     /// Returns the findings about the location `storage` of `host`. Those of level [`Level::Ok`] are only advice.
     /// `needs_rewind` says whether it has replicas that should have a rewind journal.
-    pub fn findings(&self, host: &NodeName, storage: &StorageName, needs_rewind: bool) -> Vec<Finding> {
+    pub fn findings(&self, host: &NodeName, storage: &StorageName, needs_rewind: bool) -> Vec<Problem> {
         let (path, missing) = (&self.path, self.missing);
-        let finding = |level, code: &str, message: String, remedy: String| Finding {
-            level,
-            code: code.to_owned(),
-            about: format!("{host}:{storage}"),
-            message,
-            remedy,
+        let finding = |level, code: &str, message: String, remedy: String| {
+            Problem::new(level, code, format!("{host}:{storage}"), message, remedy)
         };
         if let Err(why) = self.check_usable() {
             let message = format!("the storage location gets no new replicas or copies: {}", why.message);

@@ -4,7 +4,7 @@
 //! spread a large change over several. All times come from this site's clock, because a primary can lie about its own.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::vm::UnusualChangeStatus;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{UnixMillis, VmId};
@@ -209,7 +209,7 @@ fn points_before_loss(state: &State, vm: VmId) -> Vec<u64> {
     holds.filter(|hold| hold.until == ChangeHold::UNTIL_ACKNOWLEDGED).map(|hold| hold.point.sequence).collect()
 }
 
-fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
+fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Problem> {
     let (loss, record) = (data_loss(state, vm)?, state.vm(vm));
     let (spec, holds) = (record.spec()?, state.vm(vm).change_holds(now));
     let parts = Vec::from_iter([describe_loss(loss)].into_iter().chain(holds.iter().map(describe_hold)));
@@ -231,13 +231,7 @@ fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
         steps.push(format!("if {disk} is a scratch disk, run `landfall vm set {vm} --exclude {disk}`{place}"));
     }
     steps.push(format!("to end this warning, run `landfall vm acknowledge {vm}` at {}", state.cap()?));
-    Some(Finding {
-        level: Level::Warning,
-        code: codes::UNUSUAL_CHANGE.to_owned(),
-        about: spec.name.to_string(),
-        message: parts.join("; "),
-        remedy: steps.join("; "),
-    })
+    Some(Problem::warning(codes::UNUSUAL_CHANGE, spec.name.to_string(), parts.join("; "), steps.join("; ")))
 }
 
 /// Returns the figures of the warning that [`finding`] describes.
@@ -258,11 +252,11 @@ pub fn warning_status(state: &State, vm: VmId, now: UnixMillis) -> Option<Unusua
 }
 
 /// Returns the warning about `vm`, unless it was acknowledged or has expired.
-pub fn finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
+pub fn finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Problem> {
     loss_finding(state, vm, now).or_else(|| volume_finding(state, vm, now))
 }
 
-fn volume_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
+fn volume_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Problem> {
     let change = state.vm(vm).change_history()?.warning.filter(|change| now < change.until)?;
     // The primary site can cause a reversal, which must not end the warning.
     let name = state.vm(vm).spec()?.name.to_string();
@@ -285,17 +279,16 @@ fn volume_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Finding> {
         }
         None => format!("run `landfall failover test {vm}` to inspect the VM"),
     };
-    Some(Finding {
-        level: Level::Warning,
-        code: codes::UNUSUAL_CHANGE.to_owned(),
-        about: name,
-        message: parts.join("; "),
-        remedy: format!("{inspect}; if the change was expected, run `landfall vm acknowledge {vm}`"),
-    })
+    Some(Problem::warning(
+        codes::UNUSUAL_CHANGE,
+        name,
+        parts.join("; "),
+        format!("{inspect}; if the change was expected, run `landfall vm acknowledge {vm}`"),
+    ))
 }
 
 /// Returns the warnings about all VMs.
-pub fn findings(state: &State, now: UnixMillis) -> Vec<Finding> {
+pub fn findings(state: &State, now: UnixMillis) -> Vec<Problem> {
     state.vms.replicas.keys().chain(state.vms.primaries.keys()).filter_map(|vm| finding(state, *vm, now)).collect()
 }
 

@@ -15,7 +15,7 @@ pub fn is_resync_ordered(state: &State, sending: &Primary) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use landfall_api::shapes::next::Action;
+    use landfall_proto::model::Action;
 
     use landfall_proto::model::Command;
 

@@ -3,7 +3,7 @@
 //! Growth is handled automatically: the replica is enlarged once both sites have committed the new size. Shrinking is
 //! usually a mistake and would lose the data beyond the new end, so an operator must decide.
 
-use landfall_api::shapes::doctor::{self, Finding};
+use landfall_api::shapes::doctor::{self, Problem};
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{DiskSpec, Frequency};
@@ -25,21 +25,22 @@ pub fn check_limits(disks: &[DiskSpec]) -> Result<(), Refusal> {
 }
 
 /// Advises a longer interval for the VM `name` if its `disks` are so large that frequent cycles stall it noticeably.
-pub(crate) fn stall_advice(name: &str, disks: &[DiskSpec], frequency: Frequency) -> Option<Finding> {
+pub(crate) fn stall_advice(name: &str, disks: &[DiskSpec], frequency: Frequency) -> Option<Problem> {
     let bytes = disks.iter().map(|disk| disk.bytes).fold(0, u64::saturating_add);
     let stall_ms = bytes.saturating_mul(STALL_MS_PER_TIB) >> 40;
     let seconds = u32::from(frequency);
     let advised = u32::from(Frequency::FiveMinutes);
-    (stall_ms >= NOTICEABLE_STALL_MS && seconds < advised).then(|| Finding {
-        level: doctor::Level::Warning,
-        code: codes::LARGE_DISKS_STALL.to_owned(),
-        about: name.to_owned(),
-        message: format!(
-            "with {} of disks, replication can stall the VM's disk I/O for about {stall_ms} ms every {}",
-            format_size(bytes),
-            format_duration(seconds.into())
-        ),
-        remedy: format!("if older recovery points are acceptable, run `landfall vm set VM --frequency {advised}`"),
+    (stall_ms >= NOTICEABLE_STALL_MS && seconds < advised).then(|| {
+        Problem::warning(
+            codes::LARGE_DISKS_STALL,
+            name,
+            format!(
+                "with {} of disks, replication can stall the VM's disk I/O for about {stall_ms} ms every {}",
+                format_size(bytes),
+                format_duration(seconds.into())
+            ),
+            format!("if older recovery points are acceptable, run `landfall vm set VM --frequency {advised}`"),
+        )
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::site::{HostEstimate, SiteEstimate, VmEstimate, kept_bytes};
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Fqdn, NodeName, VmId};
@@ -209,7 +209,7 @@ fn shortage_note(host: &HostEstimate) -> Option<String> {
 }
 
 /// Returns `doctor`'s advice about disk space and bandwidth for the VMs that replicate to `site`.
-pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Finding> {
+pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Problem> {
     let estimate_hint = "run `landfall site protect --dry-run` to see the estimate";
     let space_warnings = estimate.hosts.iter().filter(|host| !host.is_here).filter_map(shortage_note);
     let space_warnings = space_warnings.map(|message| {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::id::NodeName;
 use landfall_proto::model::{Goal, Moment, RunStep, RunVm, SiteRun, StepFile};
 use landfall_proto::planted::{self, Bug};
@@ -66,7 +66,7 @@ pub fn hook_input(state: &State, number: u64, run: &SiteRun, moment: Moment) -> 
 }
 
 /// Returns findings for hook scripts that are unusable or differ between `nodes`. Any node may lead during a disaster.
-pub fn findings(nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Finding> {
+pub fn findings(nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Problem> {
     let mut findings = Vec::new();
     let Some((reference, reference_steps)) = nodes.iter().max_by_key(|(_, steps)| steps.len()) else { return findings };
     let content = |steps: &[StepFile]| BTreeSet::from_iter(steps.iter().map(|step| (step.name.clone(), step.hash)));

@@ -14,7 +14,7 @@ pub mod selftest;
 pub mod space_check;
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::doctor::{self, Finding};
+use landfall_api::shapes::doctor::{self, Problem};
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::run::{RunResult, RunState, RunStatus};
 use landfall_api::shapes::site::{SiteAction, SitePeer, SiteStatus, SiteStep, UnprotectedVm};
@@ -248,14 +248,8 @@ pub fn next_site_step(state: &State, peers: &[SitePeer], unprotected: &[Unprotec
         .min_by_key(|step| step.action)
 }
 
-fn warning(code: &str, about: &impl ToString, message: String, remedy: impl Into<String>) -> Finding {
-    Finding {
-        level: doctor::Level::Warning,
-        code: code.to_owned(),
-        about: about.to_string(),
-        message,
-        remedy: remedy.into(),
-    }
+fn warning(code: &str, about: &impl ToString, message: String, remedy: impl Into<String>) -> Problem {
+    Problem::warning(code, about.to_string(), message, remedy)
 }
 
 /// Joins the first eight `names`, followed by a count of the rest.
@@ -265,7 +259,7 @@ pub fn summarize_names(names: &[String]) -> String {
 }
 
 /// Returns the site-wide `doctor` findings.
-pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Finding> {
+pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Problem> {
     let mut findings = Vec::new();
     for vm in site.unprotected.iter().filter(|vm| site.protection.is_some() && !vm.is_exempt) {
         let why = vm.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
@@ -308,7 +302,7 @@ fn failed_drill_vms(drill: &RunStatus, is_included: impl Fn(VmId) -> bool) -> Ve
     failed.filter(|vm| is_included(vm.uuid)).map(|vm| vm.name.clone()).collect()
 }
 
-fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding> {
+fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Problem> {
     let (cap, mut findings) = (&peer.cap, Vec::new());
     if !peer.without_memory.is_empty() {
         let message =
@@ -369,7 +363,7 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Finding
 
 /// Returns `doctor`'s advice, which does not count as a problem. `runs_commands` is true if this node executes the
 /// launch commands that a primary site supplies.
-pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Finding> {
+pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Problem> {
     let mut findings = Vec::new();
     let staying_vms: Vec<String> =
         site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::run::RunState;
 use landfall_api::shapes::site::{Readiness, SitePeer, SiteStatus, Verdict};
@@ -67,7 +67,7 @@ pub fn affects_verdict(note: &Note) -> bool {
 
 /// Selects the reasons of `verdict` that its primary site cannot see for itself.
 pub fn shared_obstacles(verdict: Readiness) -> Vec<Refusal> {
-    let share = |reason: Finding| {
+    let share = |reason: Problem| {
         let code = SHARED_CODES.into_iter().find(|code| *code == reason.code)?;
         // The local message may name paths, and the VMs of a third site.
         let message = if code == codes::ROOM_SHORT {
@@ -90,7 +90,7 @@ pub struct ReadinessInputs<'a> {
     /// The status of every VM.
     pub vms: &'a [VmStatus],
     /// Findings for storage locations with less free space than their reserve.
-    pub low_space: &'a [Finding],
+    pub low_space: &'a [Problem],
     /// The problems that the VM services report.
     pub notes: &'a [Note],
     /// The obstacles that the replica sites report.
@@ -102,13 +102,13 @@ pub struct ReadinessInputs<'a> {
 /// Collects the reasons why a takeover with one peer is not ready.
 struct ReadinessProblems<'a> {
     peer: &'a SitePeer,
-    reasons: Vec<Finding>,
+    reasons: Vec<Problem>,
 }
 
 impl ReadinessProblems<'_> {
     fn add(&mut self, level: Level, code: &str, message: String, remedy: &str) {
         let about = self.peer.cap.to_string();
-        self.reasons.push(Finding { level, code: code.to_owned(), about, message, remedy: remedy.to_owned() });
+        self.reasons.push(Problem::new(level, code, about, message, remedy));
     }
 
     /// Adds a reason that consists of `prefix` and the VMs' names, unless there are no such VMs.
@@ -150,12 +150,13 @@ impl ReadinessInputs<'_> {
             let is_affected =
                 |vm: &&&VmStatus| is_noted(vm) || vm.health_details.iter().any(|detail| detail.code == code);
             let names: Vec<String> = vms.iter().filter(is_affected).map(|vm| vm.name.clone()).collect();
-            (!names.is_empty()).then(|| Finding {
-                level: Level::Critical,
-                code: code.to_owned(),
-                about: here.to_string(),
-                message: format!("{} {problem}", format_names_with_verb(&names)),
-                remedy: "run `landfall doctor` for the cause".to_owned(),
+            (!names.is_empty()).then(|| {
+                Problem::critical(
+                    code,
+                    here.to_string(),
+                    format!("{} {problem}", format_names_with_verb(&names)),
+                    "run `landfall doctor` for the cause",
+                )
             })
         };
         let reasons = [
@@ -163,7 +164,7 @@ impl ReadinessInputs<'_> {
             reason(codes::SINGLE_COPY, "data on only one host"),
             reason(codes::POINTS_STOPPED, "stopped getting complete recovery points"),
         ];
-        let reasons: Vec<Finding> = reasons.into_iter().flatten().collect();
+        let reasons: Vec<Problem> = reasons.into_iter().flatten().collect();
         let without_point = vms.iter().filter(|vm| !self.state.vm(vm.uuid).makes_own_points());
         let without_point: Vec<String> = without_point.map(|vm| vm.name.clone()).collect();
         let single_copy = replicas().filter(|replica| replica.in_sync.len() == 1);

@@ -1,6 +1,6 @@
 //! Decides when the VM of a self-test expires, and how `doctor` reports one that may have been left behind.
 
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::selftest::{SELFTEST_DAY_DIVISOR, is_selftest};
 use landfall_store::State;
@@ -21,7 +21,7 @@ pub fn expired(state: &State, now: UnixMillis, day_ms: u64) -> Vec<VmId> {
 
 /// Returns advice about `vm` if it is a self-test VM whose home is this site. Only the command knows whether it is still
 /// running, so this is never a finding.
-pub fn leftover_advice(state: &State, vm: VmId, name: &str) -> Option<Finding> {
+pub fn leftover_advice(state: &State, vm: VmId, name: &str) -> Option<Problem> {
     let record = state.vm(vm);
     (is_selftest(vm) && (record.is_home() || record.peer().is_none())).then(|| {
         let remedy = "if no self-test is running, run `landfall site selftest --clean` on the host that started it";

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, MemberId, VmName};
 use landfall_proto::message::space::{DiskLoad, SpaceNeed, VmLoad};
@@ -93,23 +93,21 @@ pub struct ReplicaFailback {
 }
 
 /// Returns a `doctor` warning if `site` lacks the space for the replicas that `vms` need to fail back.
-pub fn failback_space_finding(site: &Fqdn, vms: &[ReplicaFailback]) -> Option<Finding> {
+pub fn failback_space_finding(site: &Fqdn, vms: &[ReplicaFailback]) -> Option<Problem> {
     let shortages = shortages(site, vms.iter().flat_map(|vm| vm.needs.clone()).collect());
     let shortage_list = shortages.chunks(LISTED_MAX).next()?.join("; ");
     let ReplicaFailback { name, why, .. } = vms.first()?;
     let others = if vms.len() > 1 { format!(" ({} more VMs also need one)", vms.len() - 1) } else { String::new() };
-    Some(Finding {
-        level: Level::Warning,
-        code: codes::NO_WAY_HOME.to_owned(),
-        about: site.to_string(),
-        message: format!(
+    Some(Problem::warning(
+        codes::NO_WAY_HOME,
+        site.to_string(),
+        format!(
             "VMs could not fail back after a failover: {shortage_list}. {name} needs a replica at this site to fail \
              back, because {why}{others}"
         ),
-        remedy: "add that much disk space to this site's replica storage (`[[storage]]` in each host's configuration \
-             file)"
-            .to_owned(),
-    })
+        "add that much disk space to this site's replica storage (`[[storage]]` in each host's configuration \
+             file)",
+    ))
 }
 
 /// Returns the maximum growth of the old image `file` when it receives the writes made during an outage.

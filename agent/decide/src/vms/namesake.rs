@@ -123,9 +123,9 @@ pub fn failover_warning(state: &State, vm: VmId) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use landfall_api::shapes::next::Action;
     use landfall_api::shapes::vm::ReplicationState;
     use landfall_proto::id::Position;
+    use landfall_proto::model::Action;
 
     use landfall_proto::model::{Command, Found, Proposal, SiteChange};
 

@@ -8,12 +8,13 @@ mod remedies;
 mod third_site;
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::next::{Action, Need, NextStep};
+use landfall_api::shapes::next::{Need, NextStep};
 use landfall_api::shapes::third_site::VmHops;
 use landfall_api::shapes::values::Step;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, SenderEpoch, UnixMillis};
-use landfall_proto::model::{DepartureState, FailoverState, Side};
+use landfall_proto::model::Action;
+use landfall_proto::model::{Advice, DepartureState, FailoverState, Side};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
 
@@ -102,33 +103,12 @@ pub fn next_step(state: &State, vm: &VmRecord<'_>, observed: &Observed) -> Optio
     Some(next)
 }
 
-/// Returns the command line for `action`, ready to paste into a shell.
-pub fn command(state: &State, vm: &VmRecord<'_>, action: Action) -> String {
-    let (verb, flags) = match action {
-        Action::Test => ("test", " --wait"),
-        Action::StopTest => ("test", " --stop"),
-        Action::Planned => ("planned", " --wait"),
-        Action::Unplanned => ("unplanned", " --wait"),
-        Action::Complete => ("complete", ""),
-        Action::Cancel => ("cancel", " --wait"),
-        Action::Reverse => ("reverse", " --wait"),
-        Action::KeepHere => ("resolve", " --keep here --wait"),
-        Action::KeepThere => ("resolve", " --keep there --wait"),
-        Action::Enable | Action::Other => ("status", ""),
-    };
-    format!("landfall failover {verb} {}{flags}", vm_argument(state, vm))
-}
-
-/// Returns the VM's name for use in a command if it is unique and needs no quoting, and otherwise its UUID.
-fn vm_argument(state: &State, vm: &VmRecord<'_>) -> String {
-    let specs =
-        || state.vms.replicas.values().map(|each| &each.vm).chain(state.vms.primaries.values().map(|each| &each.vm));
-    let is_plain = |name: &&str| {
-        !name.starts_with('-')
-            && name.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter))
-            && specs().all(|other| other.id == vm.id || other.name.as_str() != *name)
-    };
-    vm.spec().map(|spec| spec.name.as_str()).filter(is_plain).map_or_else(|| vm.id.to_string(), str::to_owned)
+/// Advises `action` for `vm`. The command waits for its result, if it can.
+pub fn advice(vm: &VmRecord<'_>, action: Action) -> Advice {
+    match action {
+        Action::StopTest | Action::Complete | Action::Other => vm.advise(action),
+        _ => vm.advise(action).wait(),
+    }
 }
 
 fn waiting_step(sentence: String) -> NextStep {
@@ -157,7 +137,7 @@ struct StepAdvisor<'a> {
 
 impl StepAdvisor<'_> {
     fn command(&self, action: Action) -> String {
-        format!("`{}`", command(self.state, self.vm, action))
+        advice(self.vm, action).to_string()
     }
 
     fn describe_site(&self, site: Side) -> String {
@@ -178,7 +158,7 @@ impl StepAdvisor<'_> {
         let sentence = match self.state.vm(self.vm.id).gone_since() {
             Some(_) => {
                 let vm_site = self.describe_site(if site == Side::Here { Side::There } else { Side::Here });
-                let disable = format!("`landfall vm disable {}`", vm_argument(self.state, self.vm));
+                let disable = format!("`landfall vm disable {}`", self.vm.argument());
                 format!(
                     "if the VM was deleted on purpose, run {disable} at {vm_site}; if not, bring it up at {at}: \
                      {command}"
@@ -359,7 +339,7 @@ impl StepAdvisor<'_> {
                     "{peer} does not answer; once that site is back, run `landfall status` to see the next step"
                 );
                 if state == FailoverState::Completed {
-                    let vm = vm_argument(self.state, self.vm);
+                    let vm = self.vm.argument();
                     sentence += &format!("; if that site is permanently lost, run `landfall vm disable {vm}`");
                 }
                 waiting_step(sentence)

@@ -2,7 +2,8 @@
 //! for a VM about which the sites disagree.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::next::{Action, NextStep};
+use landfall_api::shapes::next::NextStep;
+use landfall_proto::model::Action;
 use landfall_proto::model::Side;
 
 use super::{ReversalStatus, StepAdvisor, due_step, waiting_step};
@@ -33,7 +34,7 @@ impl StepAdvisor<'_> {
             return None;
         }
         if self.state.vm(self.vm.id).sending()?.paused.is_some() {
-            let resume = format!("`landfall vm resume {}`", super::vm_argument(self.state, self.vm));
+            let resume = format!("`landfall vm resume {}`", self.vm.argument());
             return Some(due_step(
                 Side::Here,
                 None,
@@ -75,7 +76,7 @@ impl StepAdvisor<'_> {
 
     /// Returns the step for a replica whose primary site refuses this one. That site is up, so it suggests no failover.
     pub(super) fn refused_step(&self) -> NextStep {
-        let vm = super::vm_argument(self.state, self.vm);
+        let vm = self.vm.argument();
         let sentence = format!("run `landfall vm show {vm}` at {} to see where the VM replicates now", self.peer);
         due_step(Side::There, None, sentence)
     }

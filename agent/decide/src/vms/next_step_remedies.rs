@@ -1,12 +1,13 @@
 //! Instructions for a failed-over VM that should fail back, has lost its host or its images, or is about to move to
 //! another host.
 
-use landfall_api::shapes::next::{Action, NextStep};
+use landfall_api::shapes::next::NextStep;
 use landfall_proto::id::VmId;
+use landfall_proto::model::Action;
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::{Observed, vm_argument};
+use super::Observed;
 
 /// Formats `next` as a remedy. If it is one step of a failback, suggests the command that performs all of them.
 pub(in crate::vms) fn step_remedy(state: &State, vm: &VmRecord<'_>, seen: &Observed, next: &NextStep) -> String {
@@ -61,7 +62,7 @@ pub fn force_cancel_remedy(vm: VmId) -> String {
 pub fn describe_restart(state: &State, vm: VmId) -> Option<String> {
     let to = &state.cluster.members.get(&state.vm(vm).planned_restart()?.to)?.node;
     let cancel_command =
-        format!("landfall vm move {} --to {} --restart", vm_argument(state, &state.vm(vm)), host_name(state, vm));
+        format!("landfall vm move {} --to {} --restart", state.vm(vm).argument(), host_name(state, vm));
     Some(format!("the VM will shut down and start on {to}; to cancel the move, run `{cancel_command}`"))
 }
 

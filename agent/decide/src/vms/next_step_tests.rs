@@ -48,7 +48,8 @@ fn reachable() -> Vec<Sites> {
             let vm = sites.states[at].vm(VM);
             let is_branch = vm.failover().is_some_and(|failover| failover.order.is_none());
             let can_resolve = is_branch || vm.rival().is_some() || vm.unknown_right().is_some();
-            let verbs = VERBS.into_iter().filter(|verb| can_resolve || verb.request().unwrap().1.is_none());
+            let verbs =
+                VERBS.into_iter().filter(|verb| can_resolve || !matches!(verb, Action::KeepHere | Action::KeepThere));
             // Test failovers combined with a recovery would double the time without covering more code.
             let verbs = verbs.filter(|verb| !sites.recovered || *verb != Action::Test);
             open.extend(verbs.filter_map(|verb| sites.given(at, verb).ok()));

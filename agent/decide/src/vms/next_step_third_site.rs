@@ -1,8 +1,9 @@
 //! The suggested next steps that a VM's third site changes. `tests/third_site/rules.rs` checks these remedies.
 
-use landfall_api::shapes::next::{Action, Need, NextStep};
+use landfall_api::shapes::next::{Need, NextStep};
 use landfall_api::shapes::third_site::{HopRole, HopState, VmHops};
 use landfall_api::shapes::values::Step;
+use landfall_proto::model::Action;
 use landfall_proto::model::{FailoverState, Side};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};

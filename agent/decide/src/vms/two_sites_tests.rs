@@ -1,8 +1,9 @@
 //! For tests of decisions: two paired sites with one VM, and what their agents and operators can do to it.
 
-use landfall_api::shapes::next::Action;
+use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Fingerprint, Position, Root, UnixMillis, VmId};
 use landfall_proto::level::Level;
+use landfall_proto::model::Action;
 use landfall_proto::model::{
     AuthorizationEntry, CaLine, Command, DepartureState, DiskSpec, FailoverId, FailoverState, FailoverStep, Found,
     Frequency, HandOff, Launch, Member, Outcome, Peer, PointName, Proposal, Rival, Side, Timing, VmSpec,
@@ -119,7 +120,19 @@ impl Sites {
     }
 
     pub fn step_of(&self, at: usize, action: Action) -> Result<FailoverStep, Refusal> {
-        let ((verb, keep), cap) = (action.request().unwrap(), self.states[at].cap().unwrap());
+        let (verb, keep) = match action {
+            Action::KeepHere => (FailoverAction::Resolve, Some(Side::Here)),
+            Action::KeepThere => (FailoverAction::Resolve, Some(Side::There)),
+            Action::Test => (FailoverAction::Test, None),
+            Action::StopTest => (FailoverAction::StopTest, None),
+            Action::Planned => (FailoverAction::Planned, None),
+            Action::Unplanned => (FailoverAction::Unplanned, None),
+            Action::Complete => (FailoverAction::Complete, None),
+            Action::Cancel => (FailoverAction::Cancel, None),
+            Action::Reverse => (FailoverAction::Reverse, None),
+            other => panic!("{other:?} is not a step of a failover"),
+        };
+        let cap = self.states[at].cap().unwrap();
         let right = self.states[1 - at].vm(self.vm).right_for(cap);
         let choice =
             FailoverParams { point: Some(POINT), right, ..FailoverParams::new(FailoverId(self.ids + 1), keep, false) };

@@ -2,17 +2,18 @@
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::failover::{self, LossIfDied};
-use landfall_api::shapes::next::{self, Action, NextStep};
+use landfall_api::shapes::next::{self, NextStep};
 use landfall_api::shapes::values::Step;
 use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::InstanceFigures;
+use landfall_proto::model::Action;
 use landfall_proto::model::{DepartureState, FailoverState, Side};
 use landfall_store::State;
 use landfall_store::state::{LastImages, Phase, VmRecord};
 
-use super::next_step::{Observed, command, next_step, step_remedy};
+use super::next_step::{Observed, advice, next_step, step_remedy};
 use super::reason::{Reasons, Verdict};
 use super::versions::describe_second;
 use super::{failed_over, hops, namesake};
@@ -313,7 +314,7 @@ fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicat
             if reports.seen.old_disks_at.is_some() || is_second_best { Action::Other } else { Action::Unplanned };
         let message =
             format!("the VM's primary site {site} has been unreachable since {since}; a failover loses {loss}");
-        reasons.critical(codes::PRIMARY_SILENT, message, command(state, vm, action));
+        reasons.critical(codes::PRIMARY_SILENT, message, advice(vm, action).command);
     }
     reasons.into_verdict(replication_state)
 }

@@ -1,6 +1,6 @@
 //! Applies the limits of the site's storage locations to `doctor` and to changes of settings.
 
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::Refusal;
 use landfall_proto::id::{NodeName, StorageName, VmId};
 use landfall_store::State;
@@ -22,7 +22,7 @@ fn is_used(state: &State, storage: &StorageName) -> bool {
 }
 
 /// Returns the findings and the advice about every location.
-pub fn findings(node: &Node, state: &State) -> Vec<Finding> {
+pub fn findings(node: &Node, state: &State) -> Vec<Problem> {
     let needs_rewind = |storage: &StorageName| state.site().rewind_span().is_some() && is_used(state, storage);
     let of_location = |(host, location): (NodeName, StorageSpace)| {
         location.limits.findings(&host, &location.name, needs_rewind(&location.name))

@@ -1,6 +1,6 @@
 //! Estimates the disk space that this site needs for arriving VMs: on request of the other site, and for `doctor`.
 
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
@@ -18,7 +18,7 @@ use crate::vms::context::AgentContext;
 use crate::vms::requests::join_bounded;
 
 /// Returns a `doctor` finding if this site lacks the space for VMs that could only fail back through a replica.
-pub async fn findings(context: &AgentContext) -> Vec<Finding> {
+pub async fn findings(context: &AgentContext) -> Vec<Problem> {
     let state = context.node.state();
     let ask = async |primary: &Primary| {
         let vm = primary.vm.id;

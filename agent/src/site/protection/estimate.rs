@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::site::{EstimateRequest, SiteEstimate};
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, UnixMillis, VmId};
@@ -40,7 +40,7 @@ pub async fn estimate_site(context: &AgentContext, request: EstimateRequest) -> 
 }
 
 /// Returns `doctor` advice on capacity shortfalls, for VMs that have replicated long enough for a reliable estimate.
-pub async fn advice(context: &AgentContext) -> Vec<Finding> {
+pub async fn advice(context: &AgentContext) -> Vec<Problem> {
     let state = context.node.state();
     let cutoff = UnixMillis(context.node.outside.clock.wall().0.saturating_sub(OBSERVATION_SECONDS_MIN * 1000));
     let established = state.vms.primaries.values().filter(|primary| primary.created_at < cutoff);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::storage::StorageSpace;
 use landfall_proto::id::MemberId;
 use landfall_proto::message::site::{FreeSpace, MemberAnswer, MemberRequest};
@@ -19,7 +19,7 @@ use crate::vms::context::AgentContext;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a finding for each storage location whose free space is below its reserve.
-pub async fn findings(context: &AgentContext) -> Vec<Finding> {
+pub async fn findings(context: &AgentContext) -> Vec<Problem> {
     let state = context.node.state();
     let locations =
         measure(context, |member| state.vms.replicas.values().any(|replica| replica.is_kept_at(member))).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::Refusal;
 use landfall_proto::id::MemberId;
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
@@ -78,7 +78,7 @@ async fn run_script(node: &Node, call: StepCall) -> StepOutcome {
 }
 
 /// Returns `doctor` findings about the hook scripts of the hosts that could become the leader.
-pub async fn findings(context: &AgentContext) -> Vec<Finding> {
+pub async fn findings(context: &AgentContext) -> Vec<Problem> {
     let state = context.node.state();
     let should_query = |member: MemberId| state.cluster.members.get(&member).is_some_and(|member| !member.witness);
     let query_host = async |member: MemberId| match ask_node(context, member, MemberRequest::Steps, LIST_TIMEOUT).await

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::Refusal;
 use landfall_proto::extension::{Cascade, ClaimReport, ExtensionAnswer, ExtensionRequest};
 use landfall_proto::id::{Fqdn, VmId};
@@ -143,7 +143,7 @@ pub(crate) async fn refuse_claimed(context: &AgentContext, vm: &VmSpec) -> Resul
 }
 
 /// Returns a finding for each site that claims VMs which are defined here without a record.
-pub(crate) async fn unrecorded_findings(context: &AgentContext) -> Vec<Finding> {
+pub(crate) async fn unrecorded_findings(context: &AgentContext) -> Vec<Problem> {
     let vms = collect_inventory(&context.node).await.vms;
     let mut names = BTreeMap::<UnrecordedClaim, Vec<String>>::new();
     for (vm, claim) in unrecorded_claims(context, &Vec::from_iter(vms.keys().copied())).await {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use landfall_api::shapes::doctor::{Finding, Level as Severity};
+use landfall_api::shapes::doctor::{Level as Severity, Problem};
 use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::model::Primary;
 use landfall_proto::selftest::is_selftest;
@@ -53,7 +53,7 @@ pub(crate) async fn snapshot_loss_warning(node: &Node, vm: VmId) -> Option<Strin
 }
 
 /// Returns the `doctor` findings: notes that need action, and reasons why other sites could not start this site's VMs.
-pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
+pub(crate) async fn findings(node: &Node) -> Vec<Problem> {
     let state = node.state();
     let names = committed_names(&state);
     let is_relevant = |(_, note): &(NodeName, Note)| note.code != BOOT_FILES;
@@ -63,14 +63,14 @@ pub(crate) async fn findings(node: &Node) -> Vec<Finding> {
             _ => (names.get(&vm).cloned().unwrap_or_else(|| vm.to_string()), format!("on {host}: {message}")),
         };
         let level = if code == codes::WORKER_PANICKED { Severity::Critical } else { Severity::Warning };
-        Finding { level, code, about, message, remedy }
+        Problem::new(level, code, about, message, remedy)
     };
     let (notes, remote) = tokio::join!(collect(node, None), replica_site_findings(node, &state));
     notes.into_iter().filter(is_relevant).map(finding).chain(remote).collect()
 }
 
 /// Returns a finding for each VM whose replica site would reject a planned failover.
-async fn replica_site_findings(node: &Node, state: &State) -> Vec<Finding> {
+async fn replica_site_findings(node: &Node, state: &State) -> Vec<Problem> {
     let is_replicating = |primary: &&Primary| {
         primary.stopped.is_none() && !is_selftest(primary.vm.id) && !state.vm(primary.vm.id).is_leaving_or_branched()
     };
@@ -80,17 +80,12 @@ async fn replica_site_findings(node: &Node, state: &State) -> Vec<Finding> {
         else {
             return None;
         };
-        Some(Finding {
-            level: Severity::Warning,
-            code: codes::REPLICA_NOT_STARTABLE.to_owned(),
-            about: primary.vm.name.to_string(),
-            message: refusal.message,
-            remedy: format!(
-                "at {}: {}",
-                primary.to,
-                refusal.remedy.as_deref().unwrap_or("run `landfall doctor` for details")
-            ),
-        })
+        Some(Problem::warning(
+            codes::REPLICA_NOT_STARTABLE,
+            primary.vm.name.to_string(),
+            refusal.message,
+            format!("at {}: {}", primary.to, refusal.remedy.as_deref().unwrap_or("run `landfall doctor` for details")),
+        ))
     });
     stream::iter(queries.collect::<Vec<_>>())
         .buffered(CONCURRENT_QUERIES)

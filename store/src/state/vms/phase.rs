@@ -1,7 +1,7 @@
 //! A VM's phase, and the conditions that safety checks ask about.
 
 use landfall_proto::id::Fqdn;
-use landfall_proto::model::{DepartureState, FailoverState, Side, VmSpec};
+use landfall_proto::model::{Action, Advice, DepartureState, FailoverState, Side, VmSpec};
 
 use crate::state::vms::record::VmRecord;
 
@@ -71,6 +71,23 @@ impl<'a> VmRecord<'a> {
     /// Returns the VM's specification, if it is replicated.
     pub fn spec(self) -> Option<&'a VmSpec> {
         self.primary().map(|primary| &primary.vm).or(self.replica().map(|replica| &replica.vm))
+    }
+
+    /// Returns the VM's name for use in a command if it is unique and needs no quoting, and otherwise its UUID.
+    pub fn argument(self) -> String {
+        let replicas = self.vms.replicas.values().map(|each| &each.vm);
+        let mut specs = replicas.chain(self.vms.primaries.values().map(|each| &each.vm));
+        let is_plain = |name: &&str| {
+            !name.starts_with('-')
+                && name.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter))
+                && specs.all(|other| other.id == self.id || other.name.as_str() != *name)
+        };
+        self.spec().map(|spec| spec.name.as_str()).filter(is_plain).map_or_else(|| self.id.to_string(), str::to_owned)
+    }
+
+    /// Advises `action` for this VM.
+    pub fn advise(self, action: Action) -> Advice {
+        action.of(self.argument())
     }
 
     /// Returns the cluster that the VM replicates to or from.

@@ -12,12 +12,12 @@ pub fn doctor_report() -> DoctorReport {
         level: Level::Critical,
         checks: 31,
         causes: Vec::new(),
-        findings: vec![Finding {
-            level: Level::Critical,
-            code: "unreachable_data".to_owned(),
-            about: "p1.contoso.com -> r1".to_owned(),
-            message: "p1.contoso.com cannot reach the data port of r1 at 10.0.0.11:7444: no answer".to_owned(),
-            remedy: "allow UDP to 10.0.0.11:7444 through firewalls and NAT in both directions".to_owned(),
-        }],
+        summary: Vec::new(),
+        findings: vec![Problem::critical(
+            "unreachable_data",
+            "p1.contoso.com -> r1",
+            "p1.contoso.com cannot reach the data port of r1 at 10.0.0.11:7444: no answer",
+            "allow UDP to 10.0.0.11:7444 through firewalls and NAT in both directions",
+        )],
     }
 }

@@ -1,6 +1,6 @@
 //! The input data for `doctor`'s checks.
 
-use landfall_api::shapes::doctor::{Finding, Level as Severity};
+use landfall_api::shapes::doctor::{Level as Severity, Problem};
 use landfall_api::shapes::vm::HealthDetail;
 use landfall_proto::id::{Fqdn, NodeName, StorageName, UnixMillis};
 use landfall_proto::level::Level;
@@ -35,7 +35,7 @@ pub struct Facts {
     /// The name and health problems of each VM.
     pub vms: Vec<(String, Vec<HealthDetail>)>,
     /// Findings reported by the VM services.
-    pub vm_service_findings: Vec<Finding>,
+    pub vm_service_findings: Vec<Problem>,
     /// The VM, adapter and IP family of each static address that has no failover address.
     pub unmapped_adapters: Vec<(String, String, Family)>,
     /// The CA rotation in progress, if any.

@@ -1,6 +1,6 @@
 //! Turns the reasons for a `not_ready` verdict into `doctor` findings, so that they reach `check` and the alerts.
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::site::SitePeer;
 use landfall_api::shapes::vm::{Health, ReplicationState, VmStatus};
@@ -11,7 +11,7 @@ use crate::site::summarize_names;
 
 impl ReadinessInputs<'_> {
     /// Returns a warning for each reason for `not_ready` whose cause is not among the `known` findings.
-    pub fn findings(&self, known: &[Finding]) -> Vec<Finding> {
+    pub fn findings(&self, known: &[Problem]) -> Vec<Problem> {
         let mut findings = Vec::new();
         // This site's unprotected VMs and free space are the same obstacle for every peer.
         let mut reported: Vec<(bool, String)> = Vec::new();
@@ -36,7 +36,7 @@ impl ReadinessInputs<'_> {
                     codes::MISSING_HERE if receives => "add what is missing; each VM's own finding names it".to_owned(),
                     _ => reason.remedy.clone(),
                 };
-                findings.push(Finding { level: Level::Warning, message, remedy, ..reason });
+                findings.push(Problem { level: Level::Warning, message, remedy, ..reason });
             }
         }
         findings
@@ -45,10 +45,10 @@ impl ReadinessInputs<'_> {
     /// Returns what remains to be said about `reason`, or `None` if its cause is `known` or needs no action.
     fn unreported_part(
         &self,
-        reason: &Finding,
+        reason: &Problem,
         vms: &[&VmStatus],
         receives: bool,
-        known: &[Finding],
+        known: &[Problem],
     ) -> Option<String> {
         let has_any = |words: &[&str]| known.iter().any(|finding| words.contains(&finding.code.as_str()));
         let is_late = |vm: &VmStatus| vm.health_details.iter().any(|detail| detail.code == codes::POINT_LATE);

@@ -20,7 +20,7 @@ struct Site {
     state: State,
     status: SiteStatus,
     vm: VmStatus,
-    low_space: Vec<Finding>,
+    low_space: Vec<Problem>,
     notes: Vec<Note>,
     obstacles: PeerObstacles,
     now: UnixMillis,
@@ -73,16 +73,12 @@ impl Site {
     }
 
     /// Returns the root causes that `doctor` reports.
-    fn causes(&self) -> Vec<Finding> {
+    fn causes(&self) -> Vec<Problem> {
         let peer = &self.status.peers[0];
         let mut others = crate::site::findings(&self.state, &self.status, self.now);
         others.extend(self.low_space.iter().cloned());
-        others.extend(self.notes.iter().filter(|note| note.is_finding()).map(|note| Finding {
-            level: Level::Warning,
-            code: note.code.clone(),
-            about: self.vm.name.clone(),
-            message: note.message.clone(),
-            remedy: note.remedy.clone(),
+        others.extend(self.notes.iter().filter(|note| note.is_finding()).map(|note| {
+            Problem::warning(note.code.clone(), self.vm.name.clone(), note.message.clone(), note.remedy.clone())
         }));
         others.extend(peer.silent_since.map(|since| unreachable_peer_finding(&self.state, &peer.cap, since.0)));
         let mut findings = doctor::findings(&Facts {
@@ -132,13 +128,7 @@ impl Site {
     fn use_reserve(&mut self) {
         let code = codes::RESERVE_USED.to_owned();
         let about = "n1:default".to_owned();
-        self.low_space.push(Finding {
-            level: Level::Warning,
-            code,
-            about,
-            message: String::new(),
-            remedy: String::new(),
-        });
+        self.low_space.push(Problem::warning(code, about, String::new(), String::new()));
     }
 
     fn remove_network(&mut self) {
@@ -156,7 +146,7 @@ impl Site {
 }
 
 /// Returns the codes of each alert, with the default `notify_after` and a check every minute.
-fn alerts<'a>(minutes: u64, causes_at: impl Fn(u64) -> &'a [Finding]) -> Vec<Vec<String>> {
+fn alerts<'a>(minutes: u64, causes_at: impl Fn(u64) -> &'a [Problem]) -> Vec<Vec<String>> {
     let mut tracker = AlertTracker::default();
     let mut sent = Vec::new();
     for minute in 0..minutes {

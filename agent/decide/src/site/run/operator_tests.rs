@@ -1,8 +1,9 @@
 //! For the model of runs: the commands of an operator as `site::commands` checks them, and what each site advises.
 
-use landfall_api::shapes::next::{Action, Need};
+use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::{SiteAction, SitePeer};
 use landfall_proto::Code;
+use landfall_proto::model::Action;
 use landfall_proto::model::{RunOptions, SiteChange};
 use landfall_store::state::{Phase, VmRecord};
 

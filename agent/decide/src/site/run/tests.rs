@@ -1,7 +1,7 @@
 use landfall_proto::model::{Boot, FailoverId, RunOptions};
 
-use landfall_api::shapes::next::Action;
 use landfall_api::shapes::run::RunState;
+use landfall_proto::model::Action;
 
 use super::*;
 use crate::codes;

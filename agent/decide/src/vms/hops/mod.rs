@@ -10,7 +10,7 @@ mod tests;
 
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::third_site::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
 use landfall_proto::Refusal;
 use landfall_proto::display::format_duration;
@@ -53,7 +53,7 @@ pub struct Assessment {
     /// The status for display.
     pub hops: VmHops,
     /// The same problems as in `hops`, each about the site that it concerns.
-    problems: Vec<Finding>,
+    problems: Vec<Problem>,
 }
 
 /// Where the VM's data goes.

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use landfall_api::shapes::doctor::{Finding, Level};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::third_site::VmHops;
 use landfall_api::shapes::vm::{Health, HealthDetail};
 use landfall_proto::display::format_duration;
@@ -20,15 +20,15 @@ use crate::site::run_view::format_vm_count;
 use crate::site::summarize_names;
 use crate::vms::health_rules::{forwarding_interval, late_after};
 
-fn warning(code: &str, site: &Fqdn, message: String, remedy: String) -> Finding {
-    Finding { level: Level::Warning, code: code.to_owned(), about: site.to_string(), message, remedy }
+fn warning(code: &str, site: &Fqdn, message: String, remedy: String) -> Problem {
+    Problem::warning(code, site.to_string(), message, remedy)
 }
 
-fn critical(code: &str, site: &Fqdn, message: String, remedy: String) -> Finding {
-    Finding { level: Level::Critical, ..warning(code, site, message, remedy) }
+fn critical(code: &str, site: &Fqdn, message: String, remedy: String) -> Problem {
+    Problem { level: Level::Critical, ..warning(code, site, message, remedy) }
 }
 
-pub(super) fn to_detail(vm: VmId, problem: &Finding) -> HealthDetail {
+pub(super) fn to_detail(vm: VmId, problem: &Problem) -> HealthDetail {
     HealthDetail {
         code: problem.code.clone(),
         severity: if problem.level == Level::Critical { Health::Critical } else { Health::Warning },
@@ -40,7 +40,7 @@ pub(super) fn to_detail(vm: VmId, problem: &Finding) -> HealthDetail {
 
 impl ThreeSites<'_> {
     /// Returns the VM's problems, worst first.
-    pub(super) fn problems(&self, hops: &VmHops) -> Vec<Finding> {
+    pub(super) fn problems(&self, hops: &VmHops) -> Vec<Problem> {
         let mut problems = Vec::from_iter(self.split_brain().or_else(|| self.superseded_failover()));
         if self.flow() != Flow::Off {
             problems.extend(self.outage_mark().or_else(|| self.refused_cascade()).or_else(|| self.second_hop(hops)));
@@ -51,7 +51,7 @@ impl ThreeSites<'_> {
     }
 
     /// Reports the sites that also run the VM, or whose failover bars it here.
-    fn split_brain(&self) -> Option<Finding> {
+    fn split_brain(&self) -> Option<Problem> {
         let (HopFacts { state, vm, views, .. }, home) = (self.facts, &self.cascade.home);
         // This site may have given its version up since it asked.
         let is_conflict = |site: &&Fqdn| {
@@ -85,7 +85,7 @@ impl ThreeSites<'_> {
     }
 
     /// At Near or Far: reports a failover that has missed the choice of another version. It blocks the next failover.
-    fn superseded_failover(&self) -> Option<Finding> {
+    fn superseded_failover(&self) -> Option<Problem> {
         let Cascade { home, near, far, .. } = self.cascade;
         let site =
             [near, far].into_iter().find(|site| self.role != CascadeRole::Home && self.has_superseded_claim(site))?;
@@ -101,7 +101,7 @@ impl ThreeSites<'_> {
     }
 
     /// Reports Far's outage mark if Near, which would clear it, does not answer, or if Home does not know its failover.
-    fn outage_mark(&self) -> Option<Finding> {
+    fn outage_mark(&self) -> Option<Problem> {
         let (HopFacts { state, vm, .. }, Cascade { home, near, far, .. }) = (self.facts, self.cascade);
         let mark = self.report(far)?.mark.filter(|_| self.role != CascadeRole::Near && !self.claims(far))?;
         let give_up = format!("`landfall site resolve --keep {home}` at {far}");
@@ -129,7 +129,7 @@ impl ThreeSites<'_> {
     }
 
     /// At Home: reports a site that refuses the cascade. That is expected during a failover.
-    fn refused_cascade(&self) -> Option<Finding> {
+    fn refused_cascade(&self) -> Option<Problem> {
         let (HopFacts { state, vm, .. }, Cascade { near, far, .. }) = (self.facts, self.cascade);
         let is_in_failover = state.vm(vm).is_leaving_or_branched() || self.claims(near) || self.claims(far);
         if self.role != CascadeRole::Home || is_in_failover {
@@ -144,7 +144,7 @@ impl ThreeSites<'_> {
     }
 
     /// Reports why Far or Near gets no new points. Far learns that from the health of its replica.
-    fn second_hop(&self, hops: &VmHops) -> Option<Finding> {
+    fn second_hop(&self, hops: &VmHops) -> Option<Problem> {
         let (HopFacts { state, vm, .. }, Cascade { home, near, far, .. }) = (self.facts, self.cascade);
         let check = format!("run `landfall doctor` at {near} and at {far}, and check the bandwidth between them");
         match self.flow() {
@@ -177,7 +177,7 @@ impl ThreeSites<'_> {
     }
 
     /// Reports that `site` cannot be asked. The VM's own peer has findings of its own.
-    fn lost_contact(&self, site: &Fqdn) -> Option<Finding> {
+    fn lost_contact(&self, site: &Fqdn) -> Option<Problem> {
         let (HopFacts { state, vm, views, .. }, home) = (self.facts, &self.cascade.home);
         if self.is_here(site) || state.vm(vm).peer() == Some(site) {
             return None;
@@ -209,7 +209,7 @@ pub fn awaits_extension(state: &State, vm: VmId) -> bool {
 }
 
 /// Returns the VMs that the protection rule should have extended, each with its problem.
-fn unextended_vms(state: &State) -> Vec<(String, Finding)> {
+fn unextended_vms(state: &State) -> Vec<(String, Problem)> {
     let Some((far, rule)) = state.peers.rule_extension().zip(state.peers.protection.as_ref()) else {
         return Vec::new();
     };
@@ -223,20 +223,20 @@ fn unextended_vms(state: &State) -> Vec<(String, Finding)> {
 }
 
 /// Returns one `doctor` finding for each cause and site, with the VMs that it affects.
-pub fn findings(state: &State, assessments: &[Assessment]) -> Vec<Finding> {
+pub fn findings(state: &State, assessments: &[Assessment]) -> Vec<Problem> {
     let mut problems = unextended_vms(state);
     for Assessment { hops, problems: own } in assessments {
         // The health of a replicated VM includes its split brain. An adopted one has no health.
         let is_news =
-            |problem: &&Finding| problem.code != codes::CLAIMED_ELSEWHERE || state.vm(hops.uuid).peer().is_none();
+            |problem: &&Problem| problem.code != codes::CLAIMED_ELSEWHERE || state.vm(hops.uuid).peer().is_none();
         problems.extend(own.iter().filter(is_news).map(|problem| (hops.name.clone(), problem.clone())));
     }
-    let mut causes = BTreeMap::<(String, String), (Finding, Vec<String>)>::new();
+    let mut causes = BTreeMap::<(String, String), (Problem, Vec<String>)>::new();
     for (name, problem) in problems {
         let key = (problem.code.clone(), problem.about.clone());
         causes.entry(key).or_insert((problem, Vec::new())).1.push(name);
     }
-    let with_names = |(first, names): (Finding, Vec<String>)| Finding {
+    let with_names = |(first, names): (Problem, Vec<String>)| Problem {
         message: format!("{} ({}: {})", first.message, format_vm_count(names.len()), summarize_names(&names)),
         ..first
     };
@@ -244,7 +244,7 @@ pub fn findings(state: &State, assessments: &[Assessment]) -> Vec<Finding> {
 }
 
 /// Lowers the `findings` about the links to a site to warnings if no first hop needs that site. Keeps them sorted.
-pub fn soften_third_site_findings(state: &State, findings: &mut [Finding]) {
+pub fn soften_third_site_findings(state: &State, findings: &mut [Problem]) {
     let is_in_cascade =
         |site: &Fqdn| state.vm_records().extensions().any(|(_, row)| row.cascade.sites().contains(&site));
     let is_needed = |site: &Fqdn| {
@@ -258,7 +258,7 @@ pub fn soften_third_site_findings(state: &State, findings: &mut [Finding]) {
         .collect();
     let link_codes = [codes::UNREACHABLE_CONTROL, codes::UNREACHABLE_DATA, codes::PEER_LIST_OLD];
     for finding in findings.iter_mut().filter(|finding| link_codes.contains(&finding.code.as_str())) {
-        let ends = finding.line().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
+        let ends = finding.line.clone().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
         if ends.iter().any(|end| names.contains(&end.as_str())) {
             finding.level = Level::Warning;
         }

@@ -1,6 +1,6 @@
 //! Adapts the advice about a paired site to those of its VMs that have a third site.
 
-use landfall_api::shapes::doctor::Finding;
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::{SiteAction, SiteStatus, SiteStep};
 use landfall_api::shapes::third_site::{HopRole, VmHops};
@@ -72,7 +72,7 @@ pub fn amend_site_steps(state: &State, assessments: &[Assessment], vms: &[VmStat
 }
 
 /// Replaces the remedy for an unreachable site in `findings` if a third site changes it.
-pub fn amend_remedies(state: &State, assessments: &[Assessment], vms: &[VmStatus], findings: &mut [Finding]) {
+pub fn amend_remedies(state: &State, assessments: &[Assessment], vms: &[VmStatus], findings: &mut [Problem]) {
     for finding in findings.iter_mut().filter(|finding| finding.code == codes::PEER_SILENT) {
         let Some(peer) = state.peers.keys().find(|cap| cap.as_str() == finding.about) else { continue };
         if let Some(step) = step_for_peer(state, (assessments, vms), (peer, true), Some(finding.remedy.as_str())) {

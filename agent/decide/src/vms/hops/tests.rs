@@ -1,10 +1,11 @@
 //! Tests the verdicts, problems and advice at each of the three sites.
 
 use landfall_api::shapes::doctor::Level;
-use landfall_api::shapes::next::{Action, Need};
+use landfall_api::shapes::next::Need;
 use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_proto::Class;
 use landfall_proto::extension::{ExtensionStep, OutageMark};
+use landfall_proto::model::Action;
 use landfall_proto::model::{Command, FailoverId, FailoverStep, Rival};
 
 use super::*;
