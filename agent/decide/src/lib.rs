@@ -9,6 +9,7 @@
 #![doc(hidden)]
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod assessment;
 pub mod cluster;
 pub mod codes;
 pub mod failover;

@@ -21,11 +21,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use super::{clusters, doctor};
 use crate::agent::Agent;
 use crate::codes;
+use crate::decide::operations::notice_text;
 use crate::decide::operations::unreachable_peer::{self, PING_INTERVAL, UnresponsivePeer};
-use crate::decide::operations::{causes, notice_text};
 use crate::node::network::peer_contact;
 use crate::node::network::peers::{self, NoAnswer};
-use crate::site::report::overview;
 use crate::vms::context::AgentContext;
 
 /// Tracks which peers are unreachable. Never returns.
@@ -90,18 +89,9 @@ pub async fn watch_peers(agent: Agent) {
     }
 }
 
-/// Returns the `doctor` findings about unreachable peers and this host's installation.
+/// Returns the problems of this host's installation.
 pub(super) fn findings(context: &AgentContext) -> Vec<Problem> {
-    let state = context.node.state();
-    let mut findings: Vec<Problem> = context
-        .monitor
-        .lock()
-        .unreachable
-        .iter()
-        .map(|(cap, since)| causes::unreachable_peer_finding(&state, cap, *since))
-        .collect();
-    findings.extend(context.monitor.lock().refusing.iter().map(|(cap, why)| causes::refusing_peer_finding(cap, why)));
-    findings.extend(context.monitor.lock().deliveries.findings(context.node.name.as_str()));
+    let mut findings = Vec::from_iter(context.monitor.lock().deliveries.findings(context.node.name.as_str()));
     let mut warn = |code: &str, message: &str, remedy: &str| {
         let about = context.node.name.to_string();
         findings.push(Problem::warning(code, about, message, remedy));
@@ -157,7 +147,7 @@ pub(super) async fn record_deliveries(context: &AgentContext, report: DeliveryRe
     }
     let origin =
         notice_text::Origin { cluster: clusters::status(node)?.cluster.to_string(), node: node.name.to_string() };
-    Ok(notice_text::heartbeat(&origin, &Box::pin(overview::status_with_readiness(context)).await.readiness))
+    Ok(notice_text::heartbeat(&origin, &Box::pin(doctor::site_status(context)).await?.readiness))
 }
 
 /// Returns the names of the VMs that this site sends or receives.

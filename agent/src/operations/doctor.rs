@@ -1,17 +1,13 @@
-//! Implements `doctor`: collects, within a time limit, the facts that `decide::operations::doctor` evaluates.
+//! Implements `site status` and `doctor`. Both assess the same facts, to which `doctor` adds the results of its probes.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join;
 use landfall_api::shapes::doctor::{DoctorReport, Level, Problem, RouteInUse};
 use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::values::WaitSeconds;
-use landfall_api::shapes::vm::{Health, HealthDetail, VmStatus};
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
-use landfall_proto::message::reading::Note;
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 use landfall_vm::config::VmServiceKind;
@@ -21,28 +17,25 @@ use super::connectivity::{HostProbe, probe_all_hosts};
 use super::{authorization, cap_address, clusters, storage};
 use crate::cluster::membership::rollback;
 use crate::cluster::owner::flapping;
-use crate::codes;
+use crate::decide::assessment::causes::summarize;
+use crate::decide::assessment::{Assessment, assess};
 use crate::decide::failover::network::plan_for_replica;
-use crate::decide::operations::doctor::{ClusterFact, Facts, LinkFact, NodeFact, StorageFact, findings};
+use crate::decide::operations::doctor::{ClusterFact, HostFacts, LinkFact, NodeFact, StorageFact};
 use crate::decide::operations::rotation_findings::RotationFact;
 use crate::decide::operations::{stale_tests, unreachable_peer};
 use crate::decide::replica_host::placement::Candidate;
 use crate::decide::replica_host::unusual_change;
 use crate::decide::site;
-use crate::decide::site::readiness::{PeerObstacles, ReadinessInputs};
-use crate::decide::vms::hops::{self, Assessment};
 use crate::gossip::facts::Facts as NodeFacts;
-
 use crate::latest::Latest;
 use crate::node::members::levels::member_versions;
 use crate::node::{Node, members::member_view};
 use crate::site::plan::space_check;
 use crate::site::protection::estimate;
-use crate::site::report::{free_space, overview};
+use crate::site::report::overview::{self, fact, known};
 use crate::site::run::hook_scripts;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::claims;
-use crate::vms::status;
 use crate::vms::status::notes;
 
 /// The default time limit, enough for two failed handshakes in a row plus a margin.
@@ -51,106 +44,53 @@ pub const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
 /// How long new settings normally take to reach every VM service, and to show in gossip.
 const SETTINGS_GRACE_MS: u64 = 10_000;
 
+/// Returns the site's status, and whether each site could take over from the other.
+pub async fn site_status(context: &AgentContext) -> Result<SiteStatus, Refusal> {
+    let hosts = local_facts(context, &context.node.state())?;
+    let facts = overview::gather(context, None).await;
+    Ok(assess(&context.node.state(), &facts, &hosts).site)
+}
+
 /// Runs all checks. Checks that take longer than `wait` are abandoned.
 pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
     let deadline = Instant::now() + wait.map_or(Duration::from_secs(DEFAULT_TIMEOUT_SECONDS), WaitSeconds::duration);
-    let node = &context.node;
+    let (node, limit) = (&context.node, Some(deadline));
     let state = node.state();
-    let mut facts = local_facts(node, &state)?;
-    // Read peer reachability before listing VMs, so that an outage that ends meanwhile still explains their health.
-    let alerts = super::alerts::findings(context);
-    let cap_probes = cap_address::probe_addresses(node, &state, deadline);
-    let (estimates, hooks, low_space, run_space, claimed, site, notes, probes, mut vms, cap, leftovers, asked) = tokio::join!(
+    let mut hosts = local_facts(context, &state)?;
+    let (mut facts, estimates, hooks, run_space, claimed, unstartable, probes, cap, leftovers) = tokio::join!(
+        overview::gather(context, limit),
         timeout_at(deadline, Box::pin(estimate::advice(context))),
-        timeout_at(deadline, Box::pin(hook_scripts::findings(context))),
-        timeout_at(deadline, Box::pin(free_space::findings(context))),
-        timeout_at(deadline, Box::pin(space_check::findings(context))),
-        timeout_at(deadline, Box::pin(claims::unrecorded_findings(context))),
-        timeout_at(deadline, overview::status(context)),
-        timeout_at(deadline, notes::findings(node)),
+        fact("hook scripts", limit, Box::pin(hook_scripts::findings(context))),
+        fact("space for failovers", limit, Box::pin(space_check::findings(context))),
+        fact("other sites' VMs", limit, Box::pin(claims::unrecorded_findings(context))),
+        fact("replicas' hosts", limit, notes::replica_site_findings(node, &state)),
         probe_all_hosts(node, &state, deadline),
-        timeout_at(deadline, status::list(context)),
-        cap_probes,
+        cap_address::probe_addresses(node, &state, deadline),
         timeout_at(deadline, storage::leftover_replicas(context)),
-        join(
-            Box::pin(takeover_reports(context, deadline)),
-            timeout_at(deadline, Box::pin(status::hops::assess_all(context)))
-        )
     );
-    let low_space = low_space.unwrap_or_default();
-    let (branches, vm_notes) = notes.into_iter().flatten().partition(|note| note.code == codes::BRANCH_KEPT);
-    facts.vm_service_findings = [vm_notes, alerts, low_space.clone(), hooks.unwrap_or_default()].concat();
-    facts.vm_service_findings.extend([run_space, claimed].into_iter().flatten().flatten());
-    facts.vm_service_findings.extend(stale_tests::findings(&state, facts.now, node.config.testing.day_ms()));
-    facts.vm_service_findings.extend(unusual_change::findings(&state, node.retention_clock.now()));
-    let (storage_advice, storage_problems): (Vec<_>, Vec<_>) =
-        storage::limits::findings(node, &state).into_iter().partition(|finding| finding.level == Level::Ok);
-    facts.vm_service_findings.extend(storage_problems);
-    let site_advice = add_site_findings(node, &state, site.as_ref().ok(), &mut facts);
-    let mut advice = [site_advice, estimates.unwrap_or_default(), branches, storage_advice].concat();
-    advice.extend(vms.iter_mut().flat_map(|vms| take_selftests(&state, vms)));
-    match leftovers {
-        Ok(Ok(leftovers)) => facts.leftovers = leftovers,
-        Ok(Err(_)) | Err(_) => facts.timed_out.push("storage list".to_owned()),
-    }
-    if let Some(fact) = &mut facts.cap_address {
+    hosts.problems.extend(
+        [hooks, run_space, claimed, unstartable].into_iter().flat_map(|found| known(found, &mut facts.unknown)),
+    );
+    hosts.leftovers = known(leftovers.ok().and_then(Result::ok).ok_or("storage list"), &mut facts.unknown);
+    if let Some(fact) = &mut hosts.cap_address {
         fact.connect_results = cap;
     }
-    let mut routes = add_probe_results(context, &state, probes, &mut facts);
-    match &vms {
-        Ok(vms) => facts.vms = vms.iter().map(health_problems).collect(),
-        Err(_) => facts.timed_out.push("vm list".to_owned()),
-    }
-    let (asked, third_sites) = asked;
-    add_third_site_findings(&state, third_sites.ok(), vms.as_deref().unwrap_or_default(), &mut facts);
-    if let (Ok(site), Ok(vms)) = (&site, &vms) {
-        let ((peer_obstacles, notes), now) = (&asked, facts.now);
-        let inputs = ReadinessInputs { state: &state, site, vms, low_space: &low_space, notes, peer_obstacles, now };
-        let obstacles = inputs.findings(&findings(&facts));
-        facts.vm_service_findings.extend(obstacles);
-    }
-    let mut all_findings = findings(&facts);
-    hops::soften_third_site_findings(&state, &mut all_findings);
+    let mut routes = add_probe_results(context, &state, probes, &mut hosts);
     routes.sort();
+    let Assessment { site, problems, causes, mut advice } = assess(&state, &facts, &hosts);
+    let runs_commands = node.config.vm_service.as_ref().is_some_and(|service| service.kind == VmServiceKind::Directory);
+    advice.extend(site::advice(&state, &site, runs_commands).into_iter().chain(estimates.unwrap_or_default()));
     Ok(DoctorReport {
         node: node.name.clone(),
-        at: facts.now.into(),
-        level: all_findings.first().map_or(Level::Ok, |worst| worst.level),
-        checks: facts.check_count(),
-        summary: crate::decide::operations::causes::root_causes(&state, &all_findings),
-        causes: crate::decide::operations::causes::root_causes(&state, &all_findings),
-        findings: all_findings,
+        at: hosts.now.into(),
+        level: problems.first().map_or(Level::Ok, |worst| worst.level),
+        checks: hosts.check_count().saturating_add(facts.vms.len() as u32),
+        summary: summarize(&site, &causes),
+        causes,
+        findings: problems,
         routes,
         advice,
     })
-}
-
-/// Returns what the replica sites and the VM services report for the takeover verdict, if they answer by `deadline`.
-async fn takeover_reports(context: &AgentContext, deadline: Instant) -> (PeerObstacles, Vec<Note>) {
-    let (obstacles, notes) = tokio::join!(
-        timeout_at(deadline, Box::pin(overview::ask_replica_sites(context))),
-        timeout_at(deadline, notes::collect(&context.node, None))
-    );
-    (obstacles.unwrap_or_default(), notes.unwrap_or_default().into_iter().map(|(_, note)| note).collect())
-}
-
-/// Adds the findings about third sites to `facts`. `assessments` is `None` if they have timed out.
-fn add_third_site_findings(state: &State, assessments: Option<Vec<Assessment>>, vms: &[VmStatus], facts: &mut Facts) {
-    let Some(assessments) = assessments else { return facts.timed_out.push("third sites".to_owned()) };
-    hops::amend_remedies(state, &assessments, vms, &mut facts.vm_service_findings);
-    facts.vm_service_findings.extend(hops::findings(state, &assessments));
-}
-
-/// Removes the VMs of self-tests from `vms`, so that they cause no findings. Returns advice about them instead.
-fn take_selftests(state: &State, vms: &mut Vec<VmStatus>) -> Vec<Problem> {
-    let selftests = vms.extract_if(.., |vm| is_selftest(vm.uuid));
-    selftests.filter_map(|vm| site::selftest::leftover_advice(state, vm.uuid, &vm.name)).collect()
-}
-
-/// Returns the name of `vm`, and its warnings and errors.
-pub(super) fn health_problems(vm: &VmStatus) -> (String, Vec<HealthDetail>) {
-    let is_problem = |detail: &&HealthDetail| matches!(detail.severity, Health::Warning | Health::Critical);
-    (vm.name.clone(), vm.health_details.iter().filter(is_problem).cloned().collect())
 }
 
 /// Adds the results of the host probes to `facts`. Returns the routes that the probes found in use.
@@ -158,20 +98,18 @@ fn add_probe_results(
     context: &AgentContext,
     state: &State,
     probes: Vec<(String, Fqdn, Option<HostProbe>)>,
-    facts: &mut Facts,
+    facts: &mut HostFacts,
 ) -> Vec<RouteInUse> {
     let mut routes = Vec::new();
     for (label, cap, probe) in probes {
         match probe {
             Some(mut probe) => {
                 let one_way = one_way_finding(context, state, &cap, &mut probe.links);
-                facts
-                    .vm_service_findings
-                    .extend(one_way.filter(|finding| !facts.vm_service_findings.contains(finding)));
+                facts.problems.extend(one_way.filter(|finding| !facts.problems.contains(finding)));
                 facts.links.extend(probe.links);
                 routes.extend(probe.routes);
                 facts
-                    .vm_service_findings
+                    .problems
                     .extend(probe.round_trip.and_then(|(link, time)| unreachable_peer::slow_link_finding(link, time)));
                 facts.clocks.extend(probe.clock);
                 facts.certificates.extend(probe.certificate);
@@ -180,38 +118,6 @@ fn add_probe_results(
         }
     }
     routes
-}
-
-/// Adds site-wide findings to `facts` and returns advice. Being unable to fail back is a finding if `site protect` is
-/// enabled, and advice otherwise.
-fn add_site_findings(node: &Node, state: &State, status: Option<&SiteStatus>, facts: &mut Facts) -> Vec<Problem> {
-    let mut advice = failback_findings(state);
-    if state.peers.protection.is_some() {
-        facts.vm_service_findings.append(&mut advice);
-    }
-    if let Some(status) = status {
-        let runs_commands =
-            node.config.vm_service.as_ref().is_some_and(|service| service.kind == VmServiceKind::Directory);
-        facts.vm_service_findings.extend(site::findings(state, status, facts.now));
-        advice.extend(site::advice(state, status, runs_commands));
-    }
-    advice
-}
-
-/// Returns a finding for each replica site that is not authorized to fail VMs back to this site.
-fn failback_findings(state: &State) -> Vec<Problem> {
-    let primaries = state.vms.primaries.values().filter(|primary| !is_selftest(primary.vm.id));
-    let sites: BTreeSet<&Fqdn> = primaries.map(|primary| &primary.to).collect();
-    let missing = sites.into_iter().filter(|cap| state.peers.contains(cap)).filter_map(|cap| {
-        let refusal = state.site().permit(cap).err()?;
-        Some(Problem::warning(
-            codes::NO_WAY_HOME,
-            cap.to_string(),
-            format!("VMs that fail over to {cap} would be unable to fail back: {}", refusal.message),
-            refusal.remedy.unwrap_or_default(),
-        ))
-    });
-    missing.collect()
 }
 
 /// Replaces failed connections towards a site behind NAT with one finding, if no replication needs that direction.
@@ -233,7 +139,8 @@ fn one_way_finding(context: &AgentContext, state: &State, peer: &Fqdn, links: &m
 }
 
 /// Collects the facts that are available locally, from the committed state and gossip.
-fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
+fn local_facts(context: &AgentContext, state: &State) -> Result<HostFacts, Refusal> {
+    let node = &context.node;
     let status = clusters::status(node)?;
     let live = member_view::liveness(node);
     let is_live = |member: &MemberId| live.get(member).copied().unwrap_or_default();
@@ -245,8 +152,9 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
     let now = node.outside.clock.wall();
     let are_settings_new = state.settings.history.iter().any(|change| is_recent_change(change.at, now));
     let notices = state.vms.disable_notices.iter().filter(|((vm, _), _)| !is_selftest(*vm));
-    Ok(Facts {
+    Ok(HostFacts {
         now,
+        problems: local_problems(context, state),
         cluster: ClusterFact {
             cap: status.cap.to_string(),
             has_leader: status.owner.is_some(),
@@ -295,8 +203,17 @@ fn local_facts(node: &Node, state: &State) -> Result<Facts, Refusal> {
                 plan.unmapped_families().map(|family| (vm.clone(), adapter.clone(), family)).collect::<Vec<_>>()
             })
             .collect(),
-        ..Facts::default()
+        ..HostFacts::default()
     })
+}
+
+fn local_problems(context: &AgentContext, state: &State) -> Vec<Problem> {
+    let node = &context.node;
+    let mut problems = super::alerts::findings(context);
+    problems.extend(stale_tests::findings(state, node.outside.clock.wall(), node.config.testing.day_ms()));
+    problems.extend(unusual_change::findings(state, node.retention_clock.now()));
+    problems.extend(storage::limits::findings(node, state));
+    problems
 }
 
 /// Returns the expiry time of this host's certificate.

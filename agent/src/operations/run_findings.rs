@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::run::{RunSelector, RunState};
 use landfall_proto::Refusal;
 use landfall_proto::id::Fqdn;
@@ -13,7 +14,6 @@ use crate::Agent;
 use crate::decide::site::run_view::run_state;
 use crate::site::commands;
 use crate::vms::context::AgentContext;
-use crate::vms::status::{self, notes};
 
 /// How often the leader checks for a finished run whose findings are not yet recorded.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -56,21 +56,17 @@ fn has_other_sites(state: &State, peer: &Fqdn) -> bool {
 /// Runs the checks now, and records their findings for `run`.
 pub(super) async fn record_run_findings(context: &AgentContext, run: u64) -> Result<Vec<(String, String)>, Refusal> {
     let (report, state) = (doctor::run_checks(context, None).await?, context.node.state());
-    let findings = report.causes.into_iter().chain(report.advice);
-    let mut findings: Vec<_> = findings.map(|found| (found.about, found.code, found.message)).collect();
+    let mut findings: Vec<_> = report.causes.into_iter().chain(report.advice).collect();
     if let Some(peer) = state.runs.get(&run).map(|run| &run.peer).filter(|peer| has_other_sites(&state, peer)) {
-        // `doctor` refers to a VM by its name, which another site may use too.
-        findings.retain(|(about, ..)| about == peer.as_str());
-        let (vms, notes) = tokio::join!(Box::pin(status::list(context)), notes::collect(&context.node, None));
-        for vm in vms.iter().filter(|vm| state.vm(vm.uuid).peer() == Some(peer)) {
-            let details = doctor::health_problems(vm).1.into_iter().map(|detail| (detail.code, detail.message));
-            let notes = notes.iter().filter(|(_, note)| note.vm == vm.uuid);
-            let problems = details.chain(notes.map(|(_, note)| (note.code.clone(), note.message.clone())));
-            findings.extend(problems.map(|(code, message)| (format!("{peer} / {}", vm.name), code, message)));
-        }
+        findings.retain(|found| {
+            found.about == peer.as_str() || (found.peer.as_ref() == Some(peer) && !found.vms.is_empty())
+        });
+        // `findings_for` recognizes a site's findings by their beginning.
+        let of_vms = findings.iter_mut().filter(|found| found.about != peer.as_str());
+        of_vms.for_each(|found| found.about = format!("{peer} / {}", found.about));
     }
     let truncate = |text: String| text.chars().take(FINDING_CHARS_MAX).collect::<String>();
-    let entry = |(about, code, message)| (truncate(format!("{about} ({code})")), truncate(message));
+    let entry = |Problem { about, code, message, .. }| (truncate(format!("{about} ({code})")), truncate(message));
     let findings: Vec<_> = findings.into_iter().take(FINDINGS_MAX).map(entry).collect();
     // Ignore a failed commit, so that the report is available even without a quorum.
     drop(context.node.proposer.commit_change(SiteChange::Findings(run, findings.clone())).await);

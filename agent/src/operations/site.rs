@@ -60,7 +60,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 #[async_trait]
 impl SiteOperations for Agent {
     async fn site_overview(&self) -> Result<SiteStatus, Refusal> {
-        Ok(overview::status_with_readiness(&self.context()?).await)
+        Box::pin(super::doctor::site_status(&self.context()?)).await
     }
 
     async fn vm_summaries(&self) -> Result<Vec<VmSummary>, Refusal> {

@@ -42,6 +42,9 @@ pub struct Problem {
     /// The command of `remedy` that fixes the problem, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub action: Option<Advice>,
+    /// For the problem of a VM: the command to try first. Only the VM's own status shows it.
+    #[serde(skip)]
+    pub command: String,
     /// The affected VMs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<VmId>,
@@ -63,7 +66,8 @@ impl Problem {
         remedy: impl Into<String>,
     ) -> Self {
         let (code, about, message, remedy) = (code.into(), about.to_string(), message.into(), remedy.into());
-        Self { level, code, about, line: None, message, remedy, action: None, vms: Vec::new(), peer: None, cause: None }
+        let (line, action, command, vms, peer, cause) = Default::default();
+        Self { level, code, about, line, message, remedy, action, command, vms, peer, cause }
     }
 
     /// Creates a problem that needs attention soon.
@@ -80,6 +84,23 @@ impl Problem {
     #[must_use]
     pub fn fixed_by(self, action: impl Into<Option<Advice>>) -> Self {
         Self { action: action.into(), ..self }
+    }
+
+    /// Sets the other site that the problem concerns.
+    #[must_use]
+    pub fn with_peer(self, peer: &Fqdn) -> Self {
+        Self { peer: Some(peer.clone()), ..self }
+    }
+
+    /// Returns the remedy, unless `command` is all that is known.
+    pub fn known_remedy(&self) -> Option<&str> {
+        Some(self.remedy.as_str()).filter(|remedy| !remedy.is_empty())
+    }
+
+    /// Returns both ends of the problem's link, or else its subject.
+    pub fn hosts(&self) -> impl Iterator<Item = &str> {
+        let ends = self.line.as_ref().map_or([&self.about; 2], |line| [&line.from, &line.to]);
+        ends.into_iter().map(String::as_str)
     }
 
     /// Creates a problem of the link `line`.

@@ -182,12 +182,9 @@ pub fn vm_status() -> VmStatus {
         state: ReplicationState::Replicating,
         health: Health::Warning,
         health_reasons: vec!["the newest recovery point is 200 s old".to_owned()],
-        health_details: vec![HealthDetail {
-            code: "point_late".to_owned(),
-            severity: Health::Warning,
-            message: "the newest recovery point is 200 s old".to_owned(),
+        health_details: vec![Problem {
             command: format!("landfall vm show {VM}"),
-            remedy: None,
+            ..Problem::warning("point_late", "", "the newest recovery point is 200 s old", "")
         }],
         connection_point: Some(name("p-broker-cap.contoso.com")),
         primary_host: Some("p1.contoso.com".to_owned()),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use landfall_proto::Refusal;
 use landfall_proto::id::{ClusterName, Fqdn, NodeName, VmId};
-use landfall_proto::model::Frequency;
+use landfall_proto::model::{Advice, Frequency};
 use serde::{Deserialize, Serialize};
 
 use super::doctor::Problem;
@@ -49,7 +49,7 @@ macro_rules! declare {
 site_operations!(declare);
 
 /// A site's protection and peers, as shown by `site status`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteStatus {
     /// The protection rule that replicates every VM, or null if there is none.
@@ -138,6 +138,9 @@ pub struct SiteStep {
     pub action: SiteAction,
     /// Human-readable instructions, including the command.
     pub sentence: String,
+    /// The command of `sentence`, if it can be run now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advice: Option<Advice>,
 }
 
 /// A `site` subcommand. The variants are in order of decreasing urgency.

@@ -11,6 +11,7 @@
 use landfall_proto::id::{Fqdn, VmId};
 use serde::{Deserialize, Serialize};
 
+use super::doctor::Problem;
 use super::site::SiteProtect;
 use super::vm::HealthDetail;
 
@@ -94,7 +95,9 @@ pub struct VmHops {
     /// A sentence that says where to fail over, or why not to.
     pub advice: String,
     /// The problems that concern the third site, worst first. `doctor` reports them too.
-    pub problems: Vec<HealthDetail>,
+    #[serde(with = "HealthDetail")]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<HealthDetail>"))]
+    pub problems: Vec<Problem>,
 }
 
 impl VmHops {

@@ -8,10 +8,13 @@ use std::str::FromStr;
 use landfall_proto::id::{DiskTarget, Epoch, Fqdn, NodeName, SenderEpoch, StorageName, TrustGroup, VmId};
 use landfall_proto::message::control::{Compared, Consistency, Point, Statistics};
 use landfall_proto::message::reading::{GuestFreeze, ReadingFigures};
+use landfall_proto::model::Advice;
 use landfall_proto::model::{Adapter, Bandwidth, Frequency};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::doctor::{Level, Problem};
 
 use super::third_site::VmHops;
 use crate::codes;
@@ -98,6 +101,40 @@ pub struct HealthDetail {
     /// How to fix the problem, or null if `command` is enough to fix or diagnose it.
     #[serde(default)]
     pub remedy: Option<String>,
+    /// The command of `remedy` that fixes the problem, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub action: Option<Advice>,
+}
+
+impl From<Level> for Health {
+    fn from(level: Level) -> Self {
+        match level {
+            Level::Ok => Self::NotApplicable,
+            Level::Warning => Self::Warning,
+            Level::Critical => Self::Critical,
+        }
+    }
+}
+
+impl HealthDetail {
+    /// Writes the problems of a VM in this shape.
+    pub(super) fn serialize<S: Serializer>(problems: &[Problem], out: S) -> Result<S::Ok, S::Error> {
+        out.collect_seq(problems.iter().cloned().map(|problem| {
+            let remedy = problem.known_remedy().map(str::to_owned);
+            let Problem { code, level, message, command, action, .. } = problem;
+            Self { code, severity: level.into(), message, command, remedy, action }
+        }))
+    }
+
+    /// Reads the problems of a VM in this shape.
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<Problem>, D::Error> {
+        let problem = |Self { code, severity, message, command, remedy, action }| {
+            let level = [Level::Critical, Level::Warning].into_iter().find(|level| severity == (*level).into());
+            let problem = Problem::new(level.unwrap_or(Level::Ok), code, "", message, remedy.unwrap_or_default());
+            Problem { command, action, ..problem }
+        };
+        Ok(Vec::<Self>::deserialize(input)?.into_iter().map(problem).collect())
+    }
 }
 
 /// A row of `vm list`.
@@ -117,7 +154,9 @@ pub struct VmStatus {
     /// Human-readable reasons why `health` is not normal.
     pub health_reasons: Vec<String>,
     /// The structured form of `health_reasons`, in the same order.
-    pub health_details: Vec<HealthDetail>,
+    #[serde(with = "HealthDetail")]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<HealthDetail>"))]
+    pub health_details: Vec<Problem>,
     /// The CAP or FQDN of the other site: the replica site for a primary, and the primary site for a replica.
     pub connection_point: Option<Fqdn>,
     /// The host that runs or sends the VM.
@@ -185,6 +224,11 @@ pub struct VmStatus {
 }
 
 impl VmStatus {
+    /// Returns true if the VM has a problem with this `code`.
+    pub fn has_problem(&self, code: &str) -> bool {
+        self.health_details.iter().any(|problem| problem.code == code)
+    }
+
     /// Returns true if a failover has a recovery point to start from.
     pub fn has_usable_point(&self) -> bool {
         self.recoverable_rpo_seconds.is_some() || self.age_unknown

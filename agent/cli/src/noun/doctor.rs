@@ -58,7 +58,7 @@ fn format_findings(report: &DoctorReport, style: &Style) -> String {
             style.paragraph(&format!("{:10}", json_name(&finding.level)), &printable(&message))
                 + &style.paragraph("  remedy  ", &printable(&finding.remedy))
         });
-        let omitted = report.findings.len() - report.summary.len();
+        let omitted = report.findings.iter().filter(|finding| finding.cause.is_some()).count();
         let omitted = (omitted > 0)
             .then(|| format!("{omitted} more findings are caused by the problems above. Add --wide to show them.\n"));
         return paragraphs.chain(omitted).collect::<Vec<_>>().join("\n");

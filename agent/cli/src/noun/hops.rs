@@ -76,7 +76,7 @@ pub(super) async fn print_for_vm(vm: &VmSelector, session: &mut Session<'_>) -> 
     let problems = all.iter().flat_map(|hops| &hops.problems);
     let problems = problems.filter(|problem| problem.code != codes::CLAIMED_ELSEWHERE);
     let facts = problems.fold(with_hops(Facts::default(), &all), |facts, problem| {
-        facts.fact("reason", &problem.message).each("remedy", &problem.remedy)
+        facts.fact("reason", &problem.message).fact("remedy", &problem.remedy)
     });
     let console = session.console();
     Ok(console.write_data(format!("\n{}", facts.text(&console.style)).as_bytes())?)

@@ -68,10 +68,17 @@ impl Overview {
     /// Describes the worst RPO among the VMs: how much data would be lost if their site failed now.
     pub(super) fn describe_rpo(&self) -> String {
         let vms_at_risk = self.vms.iter().filter_map(|vm| Some((vm.rpo()?, vm)));
+        let is_forwarded = |vm: &&VmHops| vm.state == HopState::Active && vm.near.claims && !vm.far.claims;
+        let is_failed_over = |vm: &&VmStatus| {
+            matches!(vm.phase, Some(Phase::FailedOver | Phase::Reversing | Phase::Left | Phase::Branched))
+        };
+        let (forwarded, failed_over) =
+            (self.hops.iter().filter(is_forwarded).count(), self.vms.iter().filter(is_failed_over).count());
         match vms_at_risk.max_by_key(|(age, vm)| (*age, &vm.name)) {
-            None if self.hops.iter().any(|vm| vm.state == HopState::Active && vm.near.claims && !vm.far.claims) => {
-                "the failed-over VMs are replicated only to their third site".to_owned()
+            None if forwarded > 0 && forwarded < failed_over => {
+                format!("only {forwarded} of the {failed_over} failed-over VMs have a replica, at their third site")
             }
+            None if forwarded > 0 => "the failed-over VMs are replicated only to their third site".to_owned(),
             None if self.host_loss().is_some() => "no VM is being replicated to another site".to_owned(),
             None => "no VM is being replicated".to_owned(),
             Some((_, vm)) if vm.age_unknown => format!("unknown for {}, because a clock is wrong", vm.name),
@@ -138,7 +145,8 @@ impl ToText for Overview {
         };
         // In a split brain (each site has its own version of the VM), advise choosing a version, not a failback.
         let must_choose = |vm: &VmStatus| {
-            vm.name == top_finding.about && vm.next.as_ref().is_some_and(|step| step.action == Some(Action::KeepThere))
+            top_finding.vms.contains(&vm.uuid)
+                && vm.next.as_ref().is_some_and(|step| step.action == Some(Action::KeepThere))
         };
         let is_choosing = style.is_brief() && vms.iter().any(must_choose);
         let next = next.filter(|next| !is_choosing || next.action != SiteAction::Failback);
@@ -162,7 +170,7 @@ impl ToText for Overview {
 /// `doctor` finding, which is then about the unreachable primary site.
 fn describe_restart(vm: &VmStatus) -> Option<String> {
     let restart = vm.health_details.iter().find(|detail| detail.code == codes::RESTARTING)?;
-    Some(format!("{}: {}", vm.name, restart.remedy.as_ref()?))
+    Some(format!("{}: {}", vm.name, restart.remedy))
 }
 
 /// Formats the number of VMs in each phase.

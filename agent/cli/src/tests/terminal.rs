@@ -107,7 +107,7 @@ fn vm_show_prints_bandwidth_in_kbit_per_second_and_a_suggested_fix_only_once() {
     // 3 MiB in ten minutes.
     vm.status.last_point_at = Some(Utc(UnixMillis(samples::at().0.0 + 600_000)));
     vm.status.next = next(Need::Due, "bring it up");
-    vm.status.health_details[0].remedy = Some("bring it up".to_owned());
+    vm.status.health_details[0].remedy = "bring it up".to_owned();
     let shown = vm.text(&terminal());
     assert!(shown.contains("bandwidth     41 kbit/s on average"), "{shown}");
     assert_eq!(shown.matches("bring it up").count(), 1, "{shown}");

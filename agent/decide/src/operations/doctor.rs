@@ -1,4 +1,4 @@
-//! Turns previously gathered facts about a node, its cluster and its peers into `doctor` findings.
+//! Finds the problems of a site's hosts, their storage, and their links to each other and to other sites.
 //!
 //! A warning means that something works now but will fail soon or after the next outage. A critical finding means that
 //! something does not work.
@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use landfall_api::shapes::doctor::{Level, Line, Problem};
-use landfall_api::shapes::vm::Health;
 use landfall_proto::Refusal;
 use landfall_proto::display::{format_duration, format_size, shell_word};
 use landfall_proto::endpoint::DialError;
 use landfall_proto::id::{Fqdn, UnixMillis};
+use landfall_store::State;
 
 use crate::cluster::peer_list::LIST_LIFETIME;
 use crate::cluster::{disable_notice, duplicate_keys, flapping, levels, rollback};
@@ -19,10 +19,11 @@ use crate::operations::leftover_findings;
 use crate::operations::{cap_address_findings, rotation_findings, storage_name};
 use crate::replica_host::placement::RESERVE_BYTES;
 use crate::vms::health_rules::excessive_skew;
+use crate::vms::hops;
 
 mod facts;
 
-pub use facts::{ClusterFact, Facts, LinkFact, NodeFact, StorageFact};
+pub use facts::{ClusterFact, HostFacts, LinkFact, NodeFact, StorageFact};
 
 /// Remaining certificate lifetime that causes a warning. Renewal is half a day overdue by then.
 const CERTIFICATE_WARNING_TIME: Duration = Duration::from_secs(3 * 24 * 3600);
@@ -45,8 +46,8 @@ impl Findings {
     }
 }
 
-/// Returns all findings, sorted by descending severity, then by code and subject.
-pub fn findings(facts: &Facts) -> Vec<Problem> {
+/// Returns the problems that `facts` show.
+pub fn findings(state: &State, facts: &HostFacts) -> Vec<Problem> {
     let mut findings = Findings::default();
     check_cluster(&facts.cluster, &mut findings);
     for node in &facts.nodes {
@@ -61,8 +62,10 @@ pub fn findings(facts: &Facts) -> Vec<Problem> {
     findings.0.extend(disable_notice::findings(&facts.pending_notices));
     findings.0.extend(storage_name::findings(&facts.unknown_storage));
     findings.0.extend(leftover_findings::findings(&facts.leftovers));
-    findings.0.extend(facts.vm_service_findings.iter().cloned());
-    check_links(&facts.links, &mut findings);
+    findings.0.extend(facts.problems.iter().cloned());
+    let optional_hosts = hops::optional_hosts(state);
+    let level_for = |host: &str| if optional_hosts.contains(&host) { Level::Warning } else { Level::Critical };
+    check_links(&facts.links, level_for, &mut findings);
     for (host, until) in &facts.certificates {
         check_certificate(host, *until, facts.now, &mut findings);
     }
@@ -70,19 +73,7 @@ pub fn findings(facts: &Facts) -> Vec<Problem> {
         check_clock(host, *ahead, &mut findings);
     }
     for (cap, confirmed) in &facts.peers {
-        check_peer_list(cap, *confirmed, facts.now, &mut findings);
-    }
-    for (name, details) in &facts.vms {
-        for detail in details {
-            let level = if detail.severity == Health::Critical { Level::Critical } else { Level::Warning };
-            // The reader of a finding has already run `doctor`.
-            let command = match detail.command.as_str() {
-                "landfall doctor" => "landfall event tail --no-follow",
-                command => command,
-            };
-            let remedy = detail.remedy.clone().unwrap_or_else(|| format!("try first: {command}"));
-            findings.add(level, &detail.code, name, detail.message.clone(), remedy);
-        }
+        check_peer_list(cap, *confirmed, facts.now, level_for(cap.as_str()), &mut findings);
     }
     for (vm, adapter, family) in &facts.unmapped_adapters {
         let message =
@@ -94,18 +85,14 @@ pub fn findings(facts: &Facts) -> Vec<Problem> {
         );
         findings.add(Level::Warning, codes::STATIC_ADAPTER, vm, message, remedy);
     }
-    for what in &facts.timed_out {
-        let message = "the check timed out with no answer".to_owned();
-        findings.add(
-            Level::Warning,
-            codes::NO_ANSWER,
-            what,
-            message,
-            "run `landfall doctor --timeout 30s` to give the checks more time",
-        );
-    }
-    findings.0.sort_by(|a, b| (std::cmp::Reverse(a.level), a).cmp(&(std::cmp::Reverse(b.level), b)));
+    findings.0.extend(facts.timed_out.iter().map(|what| timeout_finding(what)));
     findings.0
+}
+
+/// Returns the problem that the facts about `what` were not gathered in time.
+pub fn timeout_finding(what: &str) -> Problem {
+    let remedy = "run `landfall doctor --timeout 30s` to give the checks more time";
+    Problem::warning(codes::NO_ANSWER, what, "the check timed out with no answer", remedy)
 }
 
 fn check_clock(host: &str, ahead_ms: i64, findings: &mut Findings) {
@@ -204,7 +191,7 @@ fn check_node(node: &NodeFact, findings: &mut Findings) {
     }
 }
 
-fn check_links(links: &[LinkFact], findings: &mut Findings) {
+fn check_links(links: &[LinkFact], level_for: impl Fn(&str) -> Level, findings: &mut Findings) {
     for LinkFact { from, to, port, address, outcome } in links {
         let about = Line::new(from, to);
         match outcome {
@@ -219,13 +206,8 @@ fn check_links(links: &[LinkFact], findings: &mut Findings) {
                          wrong, set `advertise` (or `outside`, for other sites) in the configuration file of {to}"
                     ),
                 };
-                findings.0.push(Problem::of_line(
-                    Level::Critical,
-                    &format!("unreachable_{port}"),
-                    about,
-                    message,
-                    remedy,
-                ));
+                let level = level_for(from).min(level_for(to));
+                findings.0.push(Problem::of_line(level, &format!("unreachable_{port}"), about, message, remedy));
             }
             Ok(Some(mtu)) if *mtu < MTU_MIN => {
                 let message =
@@ -256,10 +238,10 @@ fn check_certificate(host: &str, until: UnixMillis, now: UnixMillis, findings: &
     findings.add(level, codes::CERTIFICATE_EXPIRES, host, message, remedy);
 }
 
-fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, findings: &mut Findings) {
+fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, expired: Level, findings: &mut Findings) {
     let age = Duration::from_millis(now.0.saturating_sub(confirmed.0));
     let level = match age {
-        age if age > LIST_LIFETIME => Level::Critical,
+        age if age > LIST_LIFETIME => expired,
         age if age > PEER_LIST_WARNING_AGE => Level::Warning,
         _ => return,
     };
@@ -274,7 +256,6 @@ fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, findings:
 
 #[cfg(test)]
 mod tests {
-    use landfall_api::shapes::vm::HealthDetail;
     use landfall_proto::model::Family;
     use proptest::prelude::*;
 
@@ -284,6 +265,10 @@ mod tests {
 
     const DAY: u64 = 24 * 3_600_000;
     const NOW: UnixMillis = UnixMillis(1000 * DAY);
+
+    fn findings(facts: &HostFacts) -> Vec<Problem> {
+        super::findings(&State::default(), facts)
+    }
 
     fn node(name: &str) -> NodeFact {
         let space = StorageFact {
@@ -306,9 +291,9 @@ mod tests {
         LinkFact { from: "p1".into(), to: "r1".into(), port: "data", address: "10.0.0.11:7444".into(), outcome }
     }
 
-    fn healthy() -> Facts {
-        Facts {
-            vm_service_findings: Vec::new(),
+    fn healthy() -> HostFacts {
+        HostFacts {
+            problems: Vec::new(),
             now: NOW,
             cluster: ClusterFact {
                 cap: "r.contoso.com".into(),
@@ -322,7 +307,6 @@ mod tests {
             certificates: vec![("r1".into(), UnixMillis(NOW.0 + 4 * DAY))],
             clocks: vec![("r2".into(), 9_000), ("r3".into(), -9_000)],
             peers: vec![("p.contoso.com".parse().unwrap(), UnixMillis(NOW.0 - DAY / 12))],
-            vms: vec![("web".into(), Vec::new())],
             unmapped_adapters: Vec::new(),
             rotation: None,
             cap_address: None,
@@ -342,11 +326,11 @@ mod tests {
         assert_eq!(findings(&healthy()), []);
         assert!(healthy().check_count() > 10);
         let alone = ClusterFact { voters: 1, live_voters: 1, ..healthy().cluster };
-        assert_eq!(findings(&Facts { cluster: alone, ..healthy() }), [], "a standalone server is no fault");
+        assert_eq!(findings(&HostFacts { cluster: alone, ..healthy() }), [], "a standalone server is no fault");
     }
 
     /// Introduces one problem, and returns the single finding that it causes.
-    fn single_finding(mutate: impl FnOnce(&mut Facts)) -> (Level, String, String) {
+    fn single_finding(mutate: impl FnOnce(&mut HostFacts)) -> (Level, String, String) {
         let mut facts = healthy();
         mutate(&mut facts);
         let found = findings(&facts);
@@ -355,24 +339,17 @@ mod tests {
         (found[0].level, found[0].code.clone(), found[0].message.clone())
     }
 
-    fn add_unknown_storage(facts: &mut Facts) {
+    fn add_unknown_storage(facts: &mut HostFacts) {
         let (name, there) = ("defualt".parse().unwrap(), ["default".parse().unwrap()].into());
         facts.unknown_storage =
             vec![storage_name::UnknownStorage { referenced_by: "p.contoso.com".into(), name, available: there }];
     }
 
-    type Mutation = Box<dyn FnOnce(&mut Facts)>;
+    type Mutation = Box<dyn FnOnce(&mut HostFacts)>;
 
     #[test]
     fn health_check_reports_each_problem_once_with_expected_severity() {
         use Level::{Critical, Warning};
-        let detail = |severity| HealthDetail {
-            code: "point_late".into(),
-            severity,
-            message: "late".into(),
-            command: "landfall vm show web".into(),
-            remedy: None,
-        };
         let mutations: Vec<(Level, &str, Mutation)> = vec![
             (Critical, "no_quorum", Box::new(|f| (f.cluster.quorate, f.cluster.live_voters) = (false, 1))),
             (Critical, "no_owner", Box::new(|f| f.cluster.has_leader = false)),
@@ -408,7 +385,6 @@ mod tests {
             (Warning, "clock_skew", Box::new(|f| f.clocks[0].1 = -10_001)),
             (Warning, "peer_list_old", Box::new(|f| f.peers[0].1.0 = NOW.0 - DAY / 8)),
             (Critical, "peer_list_old", Box::new(|f| f.peers[0].1.0 = NOW.0 - DAY - 1)),
-            (Warning, "point_late", Box::new(move |f| f.vms[0].1 = vec![detail(Health::Warning)])),
             (
                 Warning,
                 "static_adapter",
@@ -423,39 +399,15 @@ mod tests {
         }
     }
 
-    #[test]
-    fn doctor_command_does_not_suggest_running_itself_for_a_vm_problem_without_known_fix() {
-        let detail = HealthDetail {
-            code: "cannot_send".into(),
-            severity: Health::Critical,
-            message: "no answer".into(),
-            command: "landfall doctor".into(),
-            remedy: None,
-        };
-        let mut facts = healthy();
-        facts.vms[0].1 = vec![detail];
-        assert_eq!(findings(&facts)[0].remedy, "try first: landfall event tail --no-follow");
-    }
-
-    #[test]
-    fn health_check_results_are_sorted_by_severity() {
-        let mut facts = healthy();
-        facts.timed_out = vec!["a".into()];
-        facts.nodes[1].live = false;
-        facts.clocks[0].1 = 20_000;
-        let codes: Vec<String> = findings(&facts).into_iter().map(|finding| finding.code).collect();
-        assert_eq!(codes, ["node_down", "clock_skew", "no_answer"]);
-    }
-
     proptest! {
         #[test]
-        fn any_set_of_problems_is_reported_once_each_in_severity_order(
+        fn any_set_of_problems_is_reported_once_each(
             down in prop::collection::vec(any::<bool>(), 1..6),
             silent in 0usize..4,
             clocks in prop::collection::vec(-20_000i64..20_000, 0..5),
         ) {
             let nodes = down.iter().zip(1..).map(|(down, number)| NodeFact { live: !down, ..node(&format!("r{number}")) });
-            let facts = Facts {
+            let facts = HostFacts {
                 nodes: nodes.collect(),
                 timed_out: vec!["r9".to_owned(); silent],
                 clocks: clocks.iter().map(|ahead| ("r8".to_owned(), *ahead)).collect(),
@@ -464,7 +416,6 @@ mod tests {
             let skewed = clocks.iter().filter(|ahead| excessive_skew(**ahead).is_some()).count();
             let found = findings(&facts);
             prop_assert_eq!(found.len(), down.iter().filter(|down| **down).count() + silent + skewed);
-            prop_assert!(found.windows(2).all(|pair| pair[0].level >= pair[1].level));
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Reports for operators: `doctor` findings, their root causes, and alert notifications.
 
 pub mod cap_address_findings;
-pub mod causes;
 pub mod delivery;
 pub mod doctor;
 pub mod leftover_findings;

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
+use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{Level, Line, Problem};
+use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, UnixMillis};
-use landfall_proto::model::LossIfDied;
+use landfall_proto::model::{Action, LossIfDied, Replica};
+use landfall_store::State;
 
 use crate::codes;
+use crate::failover::peer_vm::excerpt;
 
 /// How often each agent pings its peers, and therefore how often a live peer is heard from.
 pub const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -58,6 +62,36 @@ pub fn classify_peer(failing_since: UnixMillis, heard_ago: Option<Duration>, now
 /// Returns `None` if the point is newer than that: the clocks then differ, and the loss would be understated.
 pub fn loss_if_died(taken_at: UnixMillis, silent_since: UnixMillis) -> Option<LossIfDied> {
     Some(LossIfDied { at: silent_since, millis: silent_since.0.checked_sub(taken_at.0)? })
+}
+
+/// Returns the finding for a paired site that has been unreachable `since` the given time.
+pub fn unreachable_peer_finding(state: &State, cap: &Fqdn, since: UnixMillis) -> Problem {
+    let mut remedy =
+        "check whether that site is down or only the link is, in which case its VMs are still running".to_owned();
+    let can_fail_over = |replica: &Replica| replica.primary == *cap && !state.vm(replica.vm.id).is_failed_over();
+    if state.vms.replicas.values().any(can_fail_over) {
+        remedy += &format!(". If the site is down, run {} to start all its VMs here", Action::SiteFailover.of(cap));
+    }
+    let message = format!("all hosts of the site have been unreachable since {}", Utc(since));
+    Problem::critical(codes::PEER_SILENT, cap, message, remedy).with_peer(cap)
+}
+
+/// Returns the advice for a paired site that is up, but refuses this site.
+pub fn refusing_peer_remedy(cap: &Fqdn, is_outdated: bool) -> String {
+    if is_outdated {
+        return Refusal::INSTALL.to_owned();
+    }
+    format!(
+        "run `landfall peer list` at {cap}; if this site is missing there, pair the sites again, starting with `landfall \
+         peer invite --authorize`"
+    )
+}
+
+/// Returns the finding for a paired site that refuses this site with the error `why`.
+pub fn refusing_peer_finding(cap: &Fqdn, why: &Refusal) -> Problem {
+    let message = format!("the site is up, but refuses this site: {}", excerpt(why));
+    let remedy = refusing_peer_remedy(cap, why.code == codes::OLDER_VERSION);
+    Problem::critical(codes::PEER_REFUSES, cap, message, remedy).with_peer(cap)
 }
 
 /// Returns the finding for a `sender` site that replicates to `replica_site` but cannot be reached from it.

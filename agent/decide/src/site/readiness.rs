@@ -1,24 +1,26 @@
 //! Decides whether one site could take over from another. This is the only source of readiness verdicts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::run::RunState;
-use landfall_api::shapes::site::{Readiness, SitePeer, SiteStatus, Verdict};
-use landfall_api::shapes::vm::{Health, VmStatus};
+use landfall_api::shapes::site::{Readiness, SitePeer, Verdict};
+use landfall_api::shapes::vm::{ReplicationState, VmStatus};
 use landfall_proto::display::format_duration;
-use landfall_proto::id::{Fqdn, UnixMillis};
+use landfall_proto::id::Fqdn;
 use landfall_proto::message::reading::Note;
+use landfall_proto::model::{Action, Advice};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::launching::Starter;
 
+use super::next_step::for_peer;
 use super::run_view::format_vm_count;
 use super::summarize_names;
+use crate::assessment::SiteFacts;
 use crate::codes;
 
-mod findings;
 #[cfg(test)]
 mod tests;
 
@@ -85,18 +87,10 @@ pub fn shared_obstacles(verdict: Readiness) -> Vec<Refusal> {
 pub struct ReadinessInputs<'a> {
     /// The committed state.
     pub state: &'a State,
-    /// The status of the site and its peers.
-    pub site: &'a SiteStatus,
-    /// The status of every VM.
-    pub vms: &'a [VmStatus],
-    /// Findings for storage locations with less free space than their reserve.
-    pub low_space: &'a [Problem],
-    /// The problems that the VM services report.
-    pub notes: &'a [Note],
-    /// The obstacles that the replica sites report.
-    pub peer_obstacles: &'a PeerObstacles,
-    /// The current time.
-    pub now: UnixMillis,
+    /// The facts about the site.
+    pub facts: &'a SiteFacts,
+    /// The problems that have been found so far, which may explain a reason.
+    pub problems: &'a [Problem],
 }
 
 /// Collects the reasons why a takeover with one peer is not ready.
@@ -106,9 +100,10 @@ struct ReadinessProblems<'a> {
 }
 
 impl ReadinessProblems<'_> {
-    fn add(&mut self, level: Level, code: &str, message: String, remedy: &str) {
-        let about = self.peer.cap.to_string();
-        self.reasons.push(Problem::new(level, code, about, message, remedy));
+    fn add(&mut self, level: Level, code: &str, message: String, remedy: &str) -> Reason<'_> {
+        let cap = &self.peer.cap;
+        self.reasons.push(Problem::new(level, code, cap, message, remedy).with_peer(cap));
+        Reason(self.reasons.last_mut())
     }
 
     /// Adds a reason that consists of `prefix` and the VMs' names, unless there are no such VMs.
@@ -118,11 +113,28 @@ impl ReadinessProblems<'_> {
         prefix: &str,
         vm_names: impl Iterator<Item = &'a String>,
         remedy: &str,
-    ) {
+    ) -> Reason<'_> {
         let names: Vec<String> = vm_names.cloned().collect();
-        if !names.is_empty() {
-            self.add(level, code, format!("{prefix} {}", summarize_names(&names)), remedy);
+        match names.is_empty() {
+            true => Reason(None),
+            false => self.add(level, code, format!("{prefix} {}", summarize_names(&names)), remedy),
         }
+    }
+}
+
+/// The reason that has just been added, if any.
+struct Reason<'a>(Option<&'a mut Problem>);
+
+impl Reason<'_> {
+    /// Names the problem that explains the reason. `doctor` and the alerts then report only that one.
+    fn caused_by<'c>(mut self, code: impl Into<Option<&'c str>>) -> Self {
+        let code = code.into();
+        self.0.iter_mut().for_each(|reason| reason.cause = code.map(str::to_owned));
+        self
+    }
+
+    fn fixed_by(self, action: Advice) {
+        self.0.into_iter().for_each(|reason| reason.action = Some(action.clone()));
     }
 }
 
@@ -132,23 +144,59 @@ fn format_names_with_verb(names: &[String]) -> String {
 }
 
 impl ReadinessInputs<'_> {
+    fn vms(&self) -> impl Iterator<Item = &VmStatus> {
+        self.facts.vms.iter().map(|vm| &vm.status)
+    }
+
+    /// Returns the first of `codes` that is among the known problems.
+    fn known(&self, codes: &[&'static str]) -> Option<&'static str> {
+        codes.iter().copied().find(|code| self.problems.iter().any(|problem| problem.code == *code))
+    }
+
+    /// Returns a warning for each reason for `not_ready` that has no known cause, so that it reaches `check` and the
+    /// alerts.
+    pub fn findings(&self) -> Vec<Problem> {
+        let mut findings = Vec::new();
+        // This site's unprotected VMs and free space are the same obstacle for every peer.
+        let mut reported = BTreeSet::new();
+        for (peer, receives) in self.facts.site.peers.iter().flat_map(|peer| [(peer, true), (peer, false)]) {
+            // The VMs are only old disks, or were left behind when the other VMs of a lost site were started here.
+            let is_failed_over =
+                self.vms_in_direction(peer, receives).iter().all(|vm| vm.phase == Some(Phase::Returning))
+                    || (peer.failed_over > 0 && peer.silent_since.is_some());
+            let Some(verdict) = self.verdict(peer, receives).filter(|_| !is_failed_over) else { continue };
+            let local_code = if receives { codes::ROOM_SHORT } else { codes::VM_UNPROTECTED };
+            let is_news = |reason: &Problem| {
+                reason.level == Level::Critical
+                    && reason.cause.is_none()
+                    && (reason.code != local_code || reported.insert(local_code))
+            };
+            findings.extend(verdict.reasons.into_iter().filter(is_news).map(|reason| Problem {
+                level: Level::Warning,
+                message: format!("{}: {}", verdict.sentence, reason.message),
+                ..reason
+            }));
+        }
+        findings
+    }
+
     /// Returns one verdict for each direction in which VMs replicate.
     pub fn verdicts(&self) -> Vec<Readiness> {
         let both_directions = |peer| [true, false].into_iter().filter_map(move |receives| self.verdict(peer, receives));
-        self.site.peers.iter().flat_map(both_directions).collect()
+        self.facts.site.peers.iter().flat_map(both_directions).collect()
     }
 
     /// Returns whether the data of failed-over VMs would survive the loss of a host, or `None` if there are no such
     /// VMs.
     pub fn host_loss_verdict(&self) -> Option<Readiness> {
-        let vms: Vec<&VmStatus> = self.vms.iter().filter(|vm| self.state.vm(vm.uuid).is_failed_over()).collect();
+        let vms: Vec<&VmStatus> = self.vms().filter(|vm| self.state.vm(vm.uuid).is_failed_over()).collect();
         let replicas = || vms.iter().filter_map(|vm| self.state.vm(vm.uuid).replica());
         let interval = replicas().map(|replica| u32::from(replica.frequency)).max()?;
         let here = self.state.cap()?;
         let reason = |code: &str, problem: &str| {
-            let is_noted = |vm: &VmStatus| self.notes.iter().any(|note| note.vm == vm.uuid && note.code == code);
-            let is_affected =
-                |vm: &&&VmStatus| is_noted(vm) || vm.health_details.iter().any(|detail| detail.code == code);
+            let is_noted =
+                |vm: &VmStatus| self.facts.notes.iter().any(|(_, note)| note.vm == vm.uuid && note.code == code);
+            let is_affected = |vm: &&&VmStatus| is_noted(vm) || vm.has_problem(code);
             let names: Vec<String> = vms.iter().filter(is_affected).map(|vm| vm.name.clone()).collect();
             (!names.is_empty()).then(|| {
                 Problem::critical(
@@ -198,7 +246,7 @@ impl ReadinessInputs<'_> {
                 && vm.phase.is_some_and(|phase| phases.contains(&phase))
                 && !is_disabled
         };
-        self.vms.iter().filter(is_relevant).collect()
+        self.vms().filter(is_relevant).collect()
     }
 
     fn verdict(&self, peer: &SitePeer, receives: bool) -> Option<Readiness> {
@@ -212,7 +260,7 @@ impl ReadinessInputs<'_> {
         if receives {
             self.check_local_resources(&mut problems, &vms);
         } else {
-            self.add_peer_obstacles(&mut problems);
+            self.add_peer_obstacles(&mut problems, &vms);
         }
         self.check_drills(&mut problems, &vms, receives);
         let mut reasons = problems.reasons;
@@ -235,7 +283,7 @@ impl ReadinessInputs<'_> {
     }
 
     fn check_replication(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus], receives: bool) {
-        let (peer, local_unprotected) = (problems.peer, self.site.unprotected.iter().filter(|vm| !vm.is_exempt));
+        let (peer, local_unprotected) = (problems.peer, self.facts.site.unprotected.iter().filter(|vm| !vm.is_exempt));
         // The count is missing until the peer has sent it.
         let peer_unprotected =
             self.state.peers.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
@@ -244,43 +292,38 @@ impl ReadinessInputs<'_> {
         if count > 0 {
             let remedy =
                 format!("run `landfall site protect` at {site}, or `vm disable` for each VM that needs no replica");
-            problems.add(
-                Level::Critical,
-                codes::VM_UNPROTECTED,
-                format!("there is no replica of {} of {site}", format_vm_count(count)),
-                &remedy,
-            );
+            let message = format!("there is no replica of {} of {site}", format_vm_count(count));
+            let protect = Action::SiteProtect.bare();
+            problems
+                .add(Level::Critical, codes::VM_UNPROTECTED, message, &remedy)
+                .caused_by((!receives && self.facts.site.protection.is_some()).then_some(codes::VM_UNPROTECTED))
+                .fixed_by(if receives { protect.at(&peer.cap) } else { protect });
         }
-        let names = |predicate: fn(&VmStatus) -> bool| vms.iter().filter(move |vm| predicate(vm)).map(|vm| &vm.name);
         let doctor = "run `landfall doctor` for the cause";
-        let has_no_point = |vm: &VmStatus| !vm.has_usable_point() || vm.phase == Some(Phase::Returning);
-        problems.add_for_vms(
-            (Level::Critical, codes::NO_POINT),
-            "there is no recovery point of",
-            names(has_no_point),
-            doctor,
-        );
-        let is_late = |vm: &VmStatus| vm.health_details.iter().any(|detail| detail.code == codes::POINT_LATE);
-        problems.add_for_vms(
-            (Level::Critical, codes::POINT_LATE),
-            "replication is behind schedule for",
-            names(is_late),
-            doctor,
-        );
-        // That site is up, and sends nothing here.
-        let is_refused = |vm: &VmStatus| vm.health_details.iter().any(|detail| detail.code == codes::PRIMARY_REFUSES);
-        problems.add_for_vms(
-            (Level::Critical, codes::PRIMARY_REFUSES),
-            "the primary site refuses this site's requests about",
-            names(is_refused),
-            doctor,
-        );
-        problems.add_for_vms(
-            (Level::Critical, codes::VM_CRITICAL),
-            "a critical error affects",
-            names(is_broken),
-            doctor,
-        );
+        let without_point = vms.iter().filter(|vm| !vm.has_usable_point() || vm.phase == Some(Phase::Returning));
+        let (explained, stuck): (Vec<&VmStatus>, Vec<_>) =
+            without_point.partition(|vm| cause_of_missing_point(vm).is_some());
+        for (vms, remedy) in [(stuck, "run `landfall vm show VM` for the cause"), (explained, doctor)] {
+            problems
+                .add_for_vms(
+                    (Level::Critical, codes::NO_POINT),
+                    "there is no recovery point of",
+                    vms.iter().map(|vm| &vm.name),
+                    remedy,
+                )
+                .caused_by(vms.first().and_then(|vm| cause_of_missing_point(vm)));
+        }
+        for (code, prefix) in [
+            (codes::POINT_LATE, "replication is behind schedule for"),
+            (codes::PRIMARY_REFUSES, "the primary site refuses this site's requests about"),
+        ] {
+            let names = vms.iter().filter(|vm| vm.has_problem(code)).map(|vm| &vm.name);
+            problems.add_for_vms((Level::Critical, code), prefix, names, doctor).caused_by(code);
+        }
+        let broken = vms.iter().filter(|vm| critical_error(vm).is_some()).map(|vm| &vm.name);
+        problems
+            .add_for_vms((Level::Critical, codes::VM_CRITICAL), "a critical error affects", broken, doctor)
+            .caused_by(vms.iter().find_map(|vm| critical_error(vm)));
     }
 
     /// Adds a reason if hosts refuse VMs whose start commands come from an untrusted site.
@@ -288,27 +331,30 @@ impl ReadinessInputs<'_> {
         let untrusted_site = |vm: &VmStatus| {
             let replica = self.state.vm(vm.uuid).replica()?;
             let is_refused = matches!(Starter::of(&replica.vm.launch.command), Starter::Program(_))
-                && vm.health_details.iter().any(|detail| detail.code == codes::REPLICA_FAULT)
+                && vm.has_problem(codes::REPLICA_FAULT)
                 && !self.state.vm_records().is_definition_trusted(replica);
             self.state.vm_records().untrusted_sender(replica).filter(|_| is_refused)
         };
         let Some(site) = vms.iter().find_map(|vm| untrusted_site(vm)) else { return };
-        problems.add_for_vms(
-            (Level::Critical, codes::NOT_TRUSTED),
-            &format!("{site} is not trusted to run the start commands of"),
-            vms.iter().filter(|vm| untrusted_site(vm) == Some(site)).map(|vm| &vm.name),
-            &format!(
-                "if its administrators may have root access here, run `landfall authorization add {site} --trusted`"
-            ),
-        );
+        problems
+            .add_for_vms(
+                (Level::Critical, codes::NOT_TRUSTED),
+                &format!("{site} is not trusted to run the start commands of"),
+                vms.iter().filter(|vm| untrusted_site(vm) == Some(site)).map(|vm| &vm.name),
+                &format!(
+                    "if its administrators may have root access here, run `landfall authorization add {site} --trusted`"
+                ),
+            )
+            .caused_by(codes::REPLICA_FAULT);
     }
 
-    fn add_peer_obstacles(&self, problems: &mut ReadinessProblems<'_>) {
+    fn add_peer_obstacles(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus]) {
         let peer = problems.peer;
-        let Some(answer) = self.peer_obstacles.get(&peer.cap) else { return };
+        let Some(answer) = self.facts.peer_obstacles.get(&peer.cap) else { return };
         let remedy = format!("run `landfall doctor` at {} for the details", peer.cluster);
         let Some(obstacles) = answer else {
-            return problems.add(Level::Warning, codes::NO_ANSWER, format!("{} did not answer", peer.cluster), &remedy);
+            problems.add(Level::Warning, codes::NO_ANSWER, format!("{} did not answer", peer.cluster), &remedy);
+            return;
         };
         for code in SHARED_CODES {
             let is_new = problems.reasons.iter().all(|reason| reason.code != code);
@@ -316,31 +362,41 @@ impl ReadinessInputs<'_> {
             let is_risk = code == codes::DRILL_OVERDUE || BOOT_RISKS.iter().any(|(risk, ..)| *risk == code);
             let level = if is_risk { Level::Warning } else { Level::Critical };
             let message = obstacle.message.chars().filter(|letter| !letter.is_control()).take(PEER_MESSAGE_MAX);
-            problems.add(level, code, message.collect(), &remedy);
+            let is_late = || vms.iter().any(|vm| vm.has_problem(codes::POINT_LATE)).then_some(codes::POINT_LATE);
+            problems.add(level, code, message.collect(), &remedy).caused_by(match code {
+                codes::VM_CRITICAL => is_late(),
+                codes::ROOM_SHORT => self.known(&[codes::PAUSED_FOR_ROOM]),
+                _ => None,
+            });
         }
     }
 
     fn check_local_resources(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus]) {
         let short = problems.peer.without_memory.iter();
-        problems.add_for_vms(
-            (Level::Critical, codes::SITE_TOO_SMALL),
-            "there is not enough memory to start",
-            short,
-            "add memory or a host",
-        );
-        if let Some(short) = self.low_space.first() {
-            problems.add(Level::Critical, codes::ROOM_SHORT, short.message.clone(), &short.remedy);
+        problems
+            .add_for_vms(
+                (Level::Critical, codes::SITE_TOO_SMALL),
+                "there is not enough memory to start",
+                short,
+                "add memory or a host",
+            )
+            .caused_by(codes::SITE_TOO_SMALL);
+        if let Some(short) = self.facts.low_space.first() {
+            problems
+                .add(Level::Critical, codes::ROOM_SHORT, short.message.clone(), &short.remedy)
+                .caused_by(self.known(&[codes::STORAGE_LOW, codes::STORAGE_FULL, codes::FAILOVER_ROOM_LOW]));
         }
         let names_with = |codes: &'static [&str]| {
-            let is_affected =
-                move |vm: &&&VmStatus| self.notes.iter().any(|note| note.vm == vm.uuid && codes.contains(&&*note.code));
+            let is_affected = move |vm: &&&VmStatus| {
+                self.facts.notes.iter().any(|(_, note)| note.vm == vm.uuid && codes.contains(&&*note.code))
+            };
             vms.iter().filter(is_affected).map(|vm| &vm.name)
         };
         problems.add_for_vms(
             (Level::Critical, codes::MISSING_HERE),
             "a network, device or file is missing for",
             names_with(MISSING),
-            "run `landfall doctor` to see which one",
+            "add what is missing; `landfall doctor` names it for each VM",
         );
         for (code, prefix, causes) in BOOT_RISKS {
             problems.add_for_vms(
@@ -360,34 +416,56 @@ impl ReadinessInputs<'_> {
         let failed =
             drill.iter().flat_map(|drill| super::failed_drill_vms(drill, |id| vms.iter().any(|vm| vm.uuid == id)));
         let failed: Vec<String> = failed.collect();
-        problems.add_for_vms(
-            (Level::Critical, codes::DRILL_FAILED),
-            "the last drill failed for",
-            failed.iter(),
-            "run `landfall site report` for the cause",
-        );
-        // Drills do not boot VMs that are off.
-        let is_running =
-            |vm: &VmStatus| self.state.vm(vm.uuid).plan().is_none_or(|plan| plan.profile.off_since.is_none());
-        let is_proven =
-            |vm: &VmStatus| vm.proven_at.is_some_and(|at| self.now.0.saturating_sub(at.0.0) <= PROOF_DAYS * DAY_MS);
-        let unproven = || vms.iter().filter(|vm| !is_proven(vm) && is_running(vm));
+        problems
+            .add_for_vms(
+                (Level::Critical, codes::DRILL_FAILED),
+                "the last drill failed for",
+                failed.iter(),
+                "run `landfall site report` for the cause",
+            )
+            .caused_by(codes::DRILL_FAILED);
+        // Drills do not boot VMs that have been off for a day.
+        let is_in_use = |vm: &VmStatus| {
+            let off_since = self.state.vm(vm.uuid).plan().and_then(|plan| plan.profile.off_since);
+            off_since.is_none_or(|since| self.facts.now.0.saturating_sub(since.0) < self.facts.day_ms)
+        };
+        let is_proven = |vm: &VmStatus| {
+            vm.proven_at.is_some_and(|at| self.facts.now.0.saturating_sub(at.0.0) <= PROOF_DAYS * DAY_MS)
+        };
+        let unproven = || vms.iter().filter(|vm| !is_proven(vm) && is_in_use(vm));
         let prefix = match unproven().any(|vm| vm.proven_at.is_some()) {
             true => format!("no drill in the last {PROOF_DAYS} days has booted"),
             false => "no drill has booted".to_owned(),
         };
-        problems.add_for_vms((Level::Warning, codes::VM_UNPROVEN), &prefix, unproven().map(|vm| &vm.name), &remedy);
+        let drill = match receives {
+            true => for_peer(self.state, Action::SiteDrill, &peer.cap),
+            false => self.state.cap().into_iter().fold(Action::SiteDrill.bare(), Advice::peer).at(&peer.cap),
+        };
+        problems
+            .add_for_vms((Level::Warning, codes::VM_UNPROVEN), &prefix, unproven().map(|vm| &vm.name), &remedy)
+            .fixed_by(drill.clone());
         if peer.drill_overdue_since.is_some() && receives {
-            problems.add(Level::Warning, codes::DRILL_OVERDUE, "a scheduled drill has not run".to_owned(), &remedy);
+            problems
+                .add(Level::Warning, codes::DRILL_OVERDUE, "a scheduled drill has not run".to_owned(), &remedy)
+                .fixed_by(drill);
         }
     }
 }
 
-/// Returns true if a critical error affects `vm`. An unreachable or unpaired primary site does not count, since that is
+/// Returns the code of a critical error of `vm`. An unreachable or unpaired primary site does not count, since that is
 /// when a takeover is needed.
-fn is_broken(vm: &VmStatus) -> bool {
-    let critical = vm.health_details.iter().filter(|detail| detail.severity == Health::Critical);
+fn critical_error(vm: &VmStatus) -> Option<&str> {
+    let critical = vm.health_details.iter().filter(|problem| problem.level == Level::Critical);
     critical
-        .map(|detail| detail.code.as_str())
-        .any(|code| ![codes::PRIMARY_SILENT, codes::PEER_REMOVED].contains(&code))
+        .map(|problem| problem.code.as_str())
+        .find(|code| ![codes::PRIMARY_SILENT, codes::PEER_REMOVED].contains(code))
+}
+
+/// Returns the code of the problem that explains why `vm` has no recovery point, if one does.
+fn cause_of_missing_point(vm: &VmStatus) -> Option<&str> {
+    use ReplicationState::{InitialReplication, ReadyForInitialReplication, Resynchronizing, Seeding};
+    let is_under_way = vm.phase == Some(Phase::Returning)
+        || matches!(vm.state, ReadyForInitialReplication | InitialReplication | Resynchronizing | Seeding);
+    let error = vm.health_details.iter().find(|problem| problem.level == Level::Critical);
+    error.map(|problem| problem.code.as_str()).or(is_under_way.then_some(codes::INITIAL_COPY_INCOMPLETE))
 }

@@ -164,7 +164,7 @@ fn add_data_at_risk(reasons: &mut Reasons, state: &State, replica: &Replica, hos
             Utc(since)
         );
         reasons.warning(codes::POINTS_STOPPED, message, reasons.vm_command("show"));
-        reasons.set_remedy(Some(format!("run `{}` to resume replication", reasons.vm_command("resume"))));
+        reasons.advise_resume();
     } else if is_late(replica, age) {
         let lost = format_duration(reports.failover_loss.and_then(|(lost, _)| lost).unwrap_or(age));
         let message = format!(

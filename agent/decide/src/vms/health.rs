@@ -261,7 +261,7 @@ pub fn primary_health<N: Display>(
     if primary.paused.is_some() {
         let command = reasons.vm_command("resume");
         reasons.warning(codes::PAUSED, "replication is paused at the primary site, so no changes are sent", command);
-        reasons.advise(format!("run `{}` to resume replication", reasons.vm_command("resume")));
+        reasons.advise_resume();
     }
     let Some(sender) = sender else {
         reasons.critical(codes::SENDER_SILENT, "the VM's host does not answer", "landfall node list");
@@ -391,7 +391,7 @@ pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMill
         let command = reasons.vm_command("resume");
         let message = "replication is paused at the replica's site, so no changes are accepted";
         reasons.critical(Code::PausedAtReplica.word(), message, command);
-        reasons.advise(format!("run `{}` to resume replication", reasons.vm_command("resume")));
+        reasons.advise_resume();
     }
     match figures {
         None => {

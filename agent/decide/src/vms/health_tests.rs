@@ -98,7 +98,7 @@ fn health_is_normal_with_fresh_recovery_point_warning_if_late_and_critical_on_fa
 }
 
 fn codes(verdict: &Verdict) -> Vec<(&str, Health)> {
-    verdict.details.iter().map(|detail| (detail.code.as_str(), detail.severity)).collect()
+    verdict.details.iter().map(|detail| (detail.code.as_str(), Health::from(detail.level))).collect()
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn primary_health_lists_each_problem_code_in_severity_order() {
 #[test]
 fn health_report_for_a_failed_replication_transfer_includes_a_remedy() {
     let of = |fault| of_primary(&primary(), Some(&SenderFigures { fault: Some(fault), ..sender(1) }), NOW);
-    let mended = |verdict: &Verdict| verdict.details[0].remedy.clone().unwrap_or_default();
+    let mended = |verdict: &Verdict| verdict.details[0].remedy.clone();
     let blocked = of(Refusal::new(Class::Unreachable, "connection_lost", "no answer").remedy("look again later"));
     let remedy = mended(&blocked);
     assert!(remedy.contains("allow UDP") && remedy.contains(RECEIVER) && !remedy.contains("later"), "{remedy}");
@@ -155,7 +155,7 @@ fn vm_paused_for_seconds_to_capture_disk_changes_gets_a_health_warning() {
     let slow = SenderFigures { frozen_micros: 2_340_000, freeze: Some("stopped".to_owned()), ..sender(1) };
     let verdict = of_primary(&primary(), Some(&slow), NOW);
     assert_eq!(codes(&verdict), [("stood_still", Health::Warning)]);
-    assert!(verdict.reasons()[0].contains("2.3s") && verdict.details[0].remedy.is_some(), "{verdict:?}");
+    assert!(verdict.reasons()[0].contains("2.3s") && verdict.details[0].known_remedy().is_some(), "{verdict:?}");
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn unreplicated_vm_warns_if_broken_but_not_if_image_is_locked() {
     for code in BROKEN_VM_CODES {
         let verdict = of(code);
         assert_eq!((verdict.health, codes(&verdict)), (Health::NotApplicable, vec![(code, Health::Warning)]));
-        assert_eq!(verdict.details[0].remedy.as_deref(), Some("correct it"));
+        assert_eq!(verdict.details[0].known_remedy(), Some("correct it"));
     }
     assert_eq!(codes(&of("image_locked")), [("image_locked", Health::NotApplicable)]);
     assert_eq!(codes(&unreplicated_health(vm().id, None)), []);
@@ -309,7 +309,7 @@ proptest! {
         let worse = [0, 1, 2].map(|at| before[at] || more[at]);
         let (before, after) = (of(before), of(worse));
         prop_assert!(after.health >= before.health && after.details.len() >= before.details.len());
-        prop_assert_eq!(after.health, after.details.first().map_or(Health::Normal, |first| first.severity));
+        prop_assert_eq!(after.health, after.details.first().map_or(Health::Normal, |first| Health::from(first.level)));
     }
 }
 
@@ -318,7 +318,7 @@ fn late_recovery_point_warning_names_its_cause_instead_of_suggesting_the_doctor_
     let late = |primary: &Primary, sender: SenderFigures| {
         let details = of_primary(primary, Some(&sender), NOW).details;
         let detail = details.into_iter().find(|detail| detail.code == "point_late").unwrap();
-        format!("{}; {}", detail.message, detail.remedy.unwrap())
+        format!("{}; {}", detail.message, detail.remedy)
     };
     let paused = late(&Primary { paused: Some(NOW), ..primary() }, sender(961 * 3600));
     assert!(paused.contains("40d01h old, because replication is paused; run `landfall vm resume"), "{paused}");

@@ -180,9 +180,9 @@ impl StepAdvisor<'_> {
         if let Some(host) =
             self.state.vm(self.vm.id).left_behind_on().filter(|_| self.state.vm(self.vm.id).first_own_point().is_some())
         {
+            let failover = Action::SiteFailover.bare().lost_host(host);
             let sentence = format!(
-                "if {host} is off and stays off, run `landfall site failover --lost-host {host}` to start the VM \
-                 from its newest recovery point"
+                "if {host} is off and stays off, run {failover} to start the VM from its newest recovery point"
             );
             return with_alternatives(due_step(Side::Here, None, sentence), choices.iter().copied());
         }
@@ -302,12 +302,7 @@ impl StepAdvisor<'_> {
             }
             FailoverState::Running => with_alternatives(self.reversal_step(state), [Action::Cancel]),
             FailoverState::Completed | FailoverState::Reversing => self.reversal_step(state),
-            FailoverState::Withdrawing => waiting_step(
-                "the VM is being stopped, and what it wrote at this site is kept as a branch (a saved \
-                     version of its disks)"
-                    .to_owned(),
-            ),
-            FailoverState::Abandoning => waiting_step(
+            FailoverState::Withdrawing | FailoverState::Abandoning => waiting_step(
                 "the VM is being stopped, and what it wrote at this site is kept as a branch (a saved \
                      version of its disks)"
                     .to_owned(),

@@ -86,7 +86,7 @@ impl StepAdvisor<'_> {
         due_step(
             site,
             None,
-            format!("the VM's failback is not finished; run `landfall site failback` at {at} to resume it"),
+            format!("the VM's failback is not finished; run {} to resume it", Action::SiteFailback.bare().at(at)),
         )
     }
 
@@ -116,8 +116,8 @@ impl StepAdvisor<'_> {
                     Side::Here,
                     None,
                     format!(
-                        "bring {peer} back online; if that site is lost, run `landfall site failover {peer}` to \
-                         start the VM here {from}"
+                        "bring {peer} back online; if that site is lost, run {} to start the VM here {from}",
+                        Action::SiteFailover.of(peer)
                     ),
                 )
             }

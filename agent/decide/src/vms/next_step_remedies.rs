@@ -1,23 +1,35 @@
 //! Instructions for a failed-over VM that should fail back, has lost its host or its images, or is about to move to
 //! another host.
 
-use landfall_api::shapes::next::NextStep;
+use landfall_api::shapes::next::{Need, NextStep};
 use landfall_proto::id::VmId;
-use landfall_proto::model::Action;
+use landfall_proto::model::{Action, Advice, Side};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::Observed;
+use super::{Observed, advice};
+use crate::site::next_step::for_peer;
 
-/// Formats `next` as a remedy. If it is one step of a failback, suggests the command that performs all of them.
-pub(in crate::vms) fn step_remedy(state: &State, vm: &VmRecord<'_>, seen: &Observed, next: &NextStep) -> String {
+/// Returns `next` as a remedy and its action. If it is one step of a failback, suggests the command that performs all
+/// of them.
+pub(in crate::vms) fn step_remedy(
+    state: &State,
+    vm: &VmRecord<'_>,
+    seen: &Observed,
+    next: &NextStep,
+) -> (String, Option<Advice>) {
     let is_failback_step = matches!(next.action, Some(Action::Complete | Action::KeepHere | Action::Reverse));
     // A failback cannot choose between two versions that were both started on purpose.
-    match is_failback_step && vm.is_failed_over() && !state.vm(vm.id).awaits_choice() {
-        true if seen.peer_silent => "once the VM's primary site is reachable, run `landfall site failback`".to_owned(),
-        true => "run `landfall site failback` to protect the VM again".to_owned(),
-        false => next.sentence.clone(),
+    if let Some(peer) = vm.peer().filter(|_| is_failback_step && vm.is_failed_over() && !vm.awaits_choice()) {
+        let failback = for_peer(state, Action::SiteFailback, peer);
+        return match seen.peer_silent {
+            true => (format!("once the VM's primary site is reachable, run {failback}"), None),
+            false => (format!("run {failback} to protect the VM again"), Some(failback)),
+        };
     }
+    let site = vm.peer().filter(|_| next.site == Side::There).cloned();
+    let action = next.action.filter(|_| next.need == Need::Due).map(|action| Advice { site, ..advice(vm, action) });
+    (next.sentence.clone(), action)
 }
 
 /// Returns instructions for starting the failed-over `vm` when its host is unreachable.
@@ -50,12 +62,12 @@ fn newest_data_remedy(state: &State, vm: VmId) -> String {
         Some(second) => format!("its newest recovery point on {}", second.node),
         None => "the newest recovery point on any remaining host".to_owned(),
     };
-    format!("run `landfall site failover --lost-host {host}` to start the VM from {source}")
+    format!("run {} to start the VM from {source}", Action::SiteFailover.bare().lost_host(host))
 }
 
 /// Returns the last-resort instructions for a failed-over `vm` whose data is lost.
 pub fn force_cancel_remedy(vm: VmId) -> String {
-    format!("run `landfall failover cancel {vm} --force`, which abandons the VM's writes since the failover")
+    format!("run {}, which abandons the VM's writes since the failover", Action::Cancel.of(vm).force())
 }
 
 /// Describes a pending move of the failed-over `vm` to another host, and how to cancel it.

@@ -153,7 +153,7 @@ fn assert_status_of_each_phase(all: &[Sites]) {
                 }
                 _ => next.sentence.as_str(),
             });
-            assert_eq!(detail.remedy.as_deref(), expected);
+            assert_eq!(detail.known_remedy(), expected);
         }
     }
     let rows: Vec<String> = table.iter().map(|(row, steps)| format!("{row} {steps:?}").replace('"', "")).collect();
@@ -183,7 +183,7 @@ fn failed_over_vm_status_suggests_site_failback_command() {
         (None, "run `landfall site failback` to protect the VM again"),
     ] {
         let shown = build_view(&away, &away.vm(VM), &Reports { silent_since, ..Reports::default() }, healthy_verdict());
-        assert_eq!(shown.verdict.details[0].remedy.as_deref(), Some(expected));
+        assert_eq!(shown.verdict.details[0].known_remedy(), Some(expected));
     }
 }
 
@@ -269,7 +269,7 @@ fn failed_over_vm_is_critical_if_stopped_or_host_is_unreachable() {
         |step: Step, fault| Some(InstanceFigures { step: step.word().to_owned(), fault, ..InstanceFigures::default() });
     assert_eq!(shown(run(Step::Running, None), healthy_verdict()).health, Health::Warning);
     let stopped = shown(run(Step::Stopped, None), healthy_verdict()).details.remove(0);
-    assert_eq!((stopped.code.as_str(), stopped.severity), ("failed_over_stopped", Health::Critical));
+    assert_eq!((stopped.code.as_str(), Health::from(stopped.level)), ("failed_over_stopped", Health::Critical));
     assert!(stopped.remedy.unwrap().contains("log"));
     let fault = Refusal::new(landfall_proto::Class::Failed, "start_failed", "qemu is missing").remedy("install it");
     let failed = shown(run(Step::Starting, Some(fault)), healthy_verdict()).details.remove(0);

@@ -38,7 +38,7 @@ pub(in crate::vms) fn third_site_step(state: &State, vm: &VmRecord<'_>, seen: &O
 fn outdated_data_step(hops: &VmHops) -> Option<NextStep> {
     let codes = [codes::FAILOVER_SUPERSEDED, codes::OUTAGE_MARKED];
     let problem = hops.problems.iter().find(|problem| codes.contains(&problem.code.as_str()))?;
-    Some(due_step(Side::There, None, problem.remedy.clone()?))
+    Some(due_step(Side::There, None, problem.remedy.clone()))
 }
 
 impl StepAdvisor<'_> {
@@ -47,16 +47,18 @@ impl StepAdvisor<'_> {
         let is_third = !self.state.vm(self.vm.id).other_bars().is_empty() || other_claimant(self.state, hops).is_some();
         let problem = hops.problems.iter().find(|problem| is_third && problem.code == codes::CLAIMED_ELSEWHERE)?;
         let site = if hops.role == HopRole::Home { Side::Here } else { Side::There };
-        Some(due_step(site, None, problem.remedy.clone()?))
+        Some(due_step(site, None, problem.remedy.clone()))
     }
 
     /// Returns the step for a failover whose version Home must choose before it accepts a failback.
     fn choice_before_failback(&self) -> Option<NextStep> {
         let (home, here) = (self.peer, self.state.cap().filter(|_| self.seen.needs_choice)?);
-        let commands = format!("run `landfall site resolve --keep {here}` at {home}, then `landfall site failback`");
+        let commands =
+            format!("run {}, then {}", Action::SiteResolve.bare().keep(here).at(home), Action::SiteFailback.bare());
         Some(match self.seen.peer_silent {
             true => waiting_step(format!(
-                "once {home} is back, {commands}; if that site is permanently lost, run `landfall site adopt` here"
+                "once {home} is back, {commands}; if that site is permanently lost, run {} here",
+                Action::SiteAdopt.bare()
             )),
             false => due_step(Side::There, None, format!("if the version here is in production, {commands}")),
         })
@@ -67,8 +69,8 @@ impl StepAdvisor<'_> {
         let (home, far) = (self.peer, &hops.far.site);
         (self.seen.peer_silent && self.is_forwarded() && hops.role == HopRole::Near).then(|| {
             waiting_step(format!(
-                "once {home} is back, run `landfall site failback --peer {home}`; until then, the VM is forwarded to {far}; \
-                 if {home} is permanently lost, run `landfall site adopt`, then `landfall site protect --to {far}`"
+                "once {home} is back, run {}; until then, the VM is forwarded to {far}; if {home} is permanently lost, run \
+                 {}, then {}", Action::SiteFailback.bare().peer(home), Action::SiteAdopt.bare(), Action::SiteProtect.bare().to(far)
             ))
         })
     }
@@ -80,9 +82,11 @@ impl StepAdvisor<'_> {
 
     /// Returns the step for a VM that is failed over to Near and forwarded from there, while Home is up.
     pub(super) fn forwarded_failback_step(&self, site: Side) -> NextStep {
-        let sentence = "when a restart of the VM is convenient, run `landfall site failback`; until then, the VM is \
-                        forwarded to its third site";
-        NextStep { need: Need::Optional, ..due_step(site, None, sentence.to_owned()) }
+        let sentence = format!(
+            "when a restart of the VM is convenient, run {}; until then, the VM is forwarded to its third site",
+            Action::SiteFailback.bare()
+        );
+        NextStep { need: Need::Optional, ..due_step(site, None, sentence) }
     }
 
     /// At Home: returns the step for a destination that is unreachable or unpaired.
@@ -117,7 +121,7 @@ impl StepAdvisor<'_> {
         let better = hops.fail_over_at.as_ref().filter(|site| self.state.cap() != Some(*site))?;
         let home = self.peer;
         let sentence = if self.seen.peer_silent {
-            format!("if {home} is down, run `landfall site failover {home}` at {better}, which has the newest data")
+            format!("if {home} is down, run {}, which has the newest data", Action::SiteFailover.of(home).at(better))
         } else if self.seen.may_be_down && self.seen.refusal.is_none() && self.seen.namesake.is_none() {
             let command = self.command(Action::Unplanned);
             format!("if the VM is down, bring it up at {better}, which has the newest data: {command}")

@@ -1,10 +1,11 @@
 //! Collects a VM's health problems, each with a code for scripts, a message and the first command to try.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState};
+use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::{Side, Stop};
+use landfall_proto::model::{Action, Side, Stop};
 
 use crate::codes;
 
@@ -28,7 +29,7 @@ pub struct Verdict {
     /// The overall health.
     pub health: Health,
     /// The reasons for the health, most severe first.
-    pub details: Vec<HealthDetail>,
+    pub details: Vec<Problem>,
 }
 
 impl Verdict {
@@ -41,7 +42,7 @@ impl Verdict {
 /// A collector for the health problems of one VM.
 pub(crate) struct Reasons {
     vm: VmId,
-    details: Vec<HealthDetail>,
+    details: Vec<Problem>,
 }
 
 impl Reasons {
@@ -51,19 +52,19 @@ impl Reasons {
     }
 
     /// Adds reasons that were found before.
-    pub(crate) fn extend(&mut self, details: Vec<HealthDetail>) {
+    pub(crate) fn extend(&mut self, details: Vec<Problem>) {
         self.details.extend(details);
     }
 
     /// Adds an informational reason, which explains why something is not possible now but needs no attention.
     pub(crate) fn note(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
-        self.add(Health::NotApplicable, code, message.into(), command.into());
+        self.add(Level::Ok, code, message.into(), command.into());
     }
 
     /// Sets the remedy of the last reason.
     pub(crate) fn set_remedy(&mut self, remedy: Option<String>) {
         if let Some(last) = self.details.last_mut() {
-            last.remedy = remedy;
+            last.remedy = remedy.unwrap_or_default();
         }
     }
 
@@ -72,18 +73,25 @@ impl Reasons {
         self.set_remedy(Some(remedy.into()));
     }
 
+    /// Advises to resume replication, as the remedy of the last reason.
+    pub(crate) fn advise_resume(&mut self) {
+        let resume = Action::Resume.of(self.vm);
+        self.advise(format!("run {resume} to resume replication"));
+        self.details.last_mut().into_iter().for_each(|last| last.action = Some(resume.clone()));
+    }
+
     /// Adds a problem that needs attention now.
     pub(crate) fn critical(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
-        self.add(Health::Critical, code, message.into(), command.into());
+        self.add(Level::Critical, code, message.into(), command.into());
     }
 
     /// Adds a problem that needs attention soon.
     pub(crate) fn warning(&mut self, code: &str, message: impl Into<String>, command: impl Into<String>) {
-        self.add(Health::Warning, code, message.into(), command.into());
+        self.add(Level::Warning, code, message.into(), command.into());
     }
 
-    fn add(&mut self, severity: Health, code: &str, message: String, command: String) {
-        self.details.push(HealthDetail { code: code.to_owned(), severity, message, command, remedy: None });
+    fn add(&mut self, level: Level, code: &str, message: String, command: String) {
+        self.details.push(Problem { command, ..Problem::new(level, code, "", message, "") });
     }
 
     /// Returns the command `landfall vm VERB` for this VM.
@@ -154,8 +162,8 @@ impl Reasons {
     /// Builds the verdict for a VM in `state` from the collected reasons.
     pub(crate) fn into_verdict(mut self, state: ReplicationState) -> Verdict {
         // The sort is stable, so reasons of equal severity keep their order.
-        self.details.sort_by_key(|detail| std::cmp::Reverse(detail.severity));
-        let health = self.details.first().map_or(Health::Normal, |worst| worst.severity);
+        self.details.sort_by_key(|detail| std::cmp::Reverse(detail.level));
+        let health = self.details.first().map_or(Health::Normal, |worst| worst.level.into());
         Verdict { state, health, details: self.details }
     }
 }
@@ -179,7 +187,7 @@ mod tests {
             }
             let Verdict { health, details, .. } = reasons.into_verdict(ReplicationState::Replicating);
             prop_assert_eq!(details.len(), critical.len());
-            prop_assert!(details.windows(2).all(|pair| pair[0].severity >= pair[1].severity));
+            prop_assert!(details.windows(2).all(|pair| pair[0].level >= pair[1].level));
             let expected = match critical.contains(&true) {
                 true => Health::Critical,
                 false if critical.is_empty() => Health::Normal,

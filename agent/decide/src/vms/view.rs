@@ -1,10 +1,11 @@
 //! Combines a VM's committed record and the nodes' reports into the phase, health and next step that users see.
 
 use landfall_api::shapes::Utc;
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::failover::{self, LossIfDied};
 use landfall_api::shapes::next::{self, NextStep};
 use landfall_api::shapes::values::Step;
-use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
+use landfall_api::shapes::vm::ReplicationState;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::control::InstanceFigures;
@@ -66,7 +67,7 @@ pub struct View {
 pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> View {
     let has_usable_replica = vm.replica().is_some() && reports.failover_loss.is_some();
     let is_waiting = replication.details.iter().any(|detail| detail.code == codes::BEHIND_REPLICA);
-    let indicates_down = |detail: &HealthDetail| match detail.code.as_str() {
+    let indicates_down = |detail: &Problem| match detail.code.as_str() {
         codes::SENDER_SILENT | codes::NO_SENDER | codes::PRIMARY_SILENT | codes::VM_GONE => true,
         codes::POINT_LATE => has_usable_replica && !is_waiting,
         _ => false,
@@ -107,7 +108,9 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
         if let Some(next) =
             next.as_ref().filter(|_| indicates_down(detail) || PHASE_CODES.contains(&detail.code.as_str()))
         {
-            detail.remedy = Some(step_remedy(state, vm, &seen, next));
+            (detail.remedy, detail.action) = step_remedy(state, vm, &seen, next);
+            // Late points and a silent host do not show that the VM is down, so a failover may well be refused.
+            detail.action.take_if(|_| [codes::POINT_LATE, codes::SENDER_SILENT].contains(&detail.code.as_str()));
         }
     }
     View { verdict, phase: phase(vm, &seen), next }
@@ -121,7 +124,7 @@ fn with_third_site(vm: VmId, seen: &Observed, verdict: Verdict) -> Verdict {
     reasons.extend(hops.problems.iter().filter(|problem| problem.code == codes::CLAIMED_ELSEWHERE).cloned().collect());
     reasons.extend(verdict.details);
     if seen.needs_choice {
-        let message = format!("a failback from this site begins with `landfall site resolve` at {}", hops.home);
+        let message = format!("a failback from this site begins with {}", Action::SiteResolve.bare().at(&hops.home));
         reasons.note(codes::CHOICE_NEEDED, message, "landfall status");
     }
     reasons.into_verdict(verdict.state)
@@ -274,9 +277,8 @@ fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicat
             format!("a failover would start the VM from its images as of {}, when it left this site", Utc(at));
         reasons.warning(codes::IMAGES_NEWER, message, format!("landfall failover status {}", vm.id));
         reasons.set_remedy(Some(format!(
-            "if the VM's next recovery point does not fit, enlarge the storage, or delete those images with \
-             `landfall failover discard {} --branch {branch}`",
-            vm.id
+            "if the VM's next recovery point does not fit, enlarge the storage, or delete those images with {}",
+            vm.advise(Action::Discard).branch(branch)
         )));
     }
     if let Some(since) = state.vm(vm.id).gone_since() {

@@ -1,58 +1,46 @@
-//! Implements `site status`, which shows protection, memory capacity and runs for each peer.
+//! Gathers the facts from which `decide::assessment` derives `site status` and every other view of the site.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use landfall_api::shapes::run::NodeMemory;
 use landfall_api::shapes::site::{SitePeer, SiteStatus};
-use landfall_proto::id::{ClusterName, Fqdn};
+use landfall_proto::id::{ClusterName, Fqdn, UnixMillis};
 use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Peer, Replica};
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::free_space;
+use crate::decide::assessment::SiteFacts;
 use crate::decide::site;
-use crate::decide::site::readiness::PeerObstacles;
+use crate::decide::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::decide::site::{capacity, readiness, run_view};
-use crate::decide::vms::hops::amend_site_steps;
 use crate::node::{members::member_view, network::rpc};
 use crate::site::protection::rule;
 use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::status::{hops, list, notes};
+use crate::vms::status::{notes, summaries};
 
 /// Timeout for a replica site's readiness check. Stays below the ten seconds that monitoring tools allow in total.
 const PEER_DEADLINE: Duration = Duration::from_secs(6);
 
-/// Returns the site's protection rule, unprotected VMs, peers and suggested next step, without verdicts.
-pub async fn status(context: &AgentContext) -> SiteStatus {
-    let unprotected = rule::list_unprotected(&context.node).await;
-    let state = context.node.state();
-    // The unpaired home of imported replicas has a name too. It is listed, because it can be failed over.
-    let sites =
-        state.vm_records().known_sites().into_iter().filter_map(|cap| Some((cap, state.vm_records().peer_name(cap)?)));
-    let peers: Vec<SitePeer> = sites.map(|(cap, name)| peer_status(context, &state, cap, name)).collect();
-    let (next, protection) =
-        (site::next_site_step(&state, &peers, &unprotected), state.peers.protection.as_ref().map(rule::rule_status));
-    SiteStatus { protection, unprotected, peers, next, readiness: Vec::new(), host_loss: None }
-}
-
-/// Returns the site's status, and whether each site could take over from the other.
-pub async fn status_with_readiness(context: &AgentContext) -> SiteStatus {
-    Box::pin(assess_readiness(context, ask_replica_sites(context))).await
+/// Gathers the facts that every view of the site shares. Those that have not arrived by `deadline` are unknown.
+pub async fn gather(context: &AgentContext, deadline: Option<Instant>) -> SiteFacts {
+    Box::pin(gather_with(context, deadline, ask_replica_sites(context))).await
 }
 
 /// Tells the site `primary` why this site could not take over from it.
 pub(in crate::site) async fn takeover_obstacles(context: &AgentContext, primary: &Fqdn) -> SiteAnswer {
-    let overview = Box::pin(assess_readiness(context, async { PeerObstacles::new() })).await;
-    let verdict = overview.readiness.into_iter().find(|verdict| verdict.from == *primary);
+    let facts = Box::pin(gather_with(context, None, async { PeerObstacles::new() })).await;
+    let verdicts = ReadinessInputs { state: &context.node.state(), facts: &facts, problems: &[] }.verdicts();
+    let verdict = verdicts.into_iter().find(|verdict| verdict.from == *primary);
     SiteAnswer::Readiness(verdict.map(readiness::shared_obstacles).unwrap_or_default())
 }
 
 /// Asks each reachable replica site why it could not take over from this site.
-pub async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
+async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     let state = context.node.state();
     let reports_readiness = |peer: &&Peer| state.vms.primaries.values().any(|primary| primary.to == peer.list.cap);
     let question = rpc::site(SiteRequest::Readiness);
@@ -70,31 +58,67 @@ pub async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     join_all(requests).await.into_iter().collect()
 }
 
-async fn assess_readiness(context: &AgentContext, peer_obstacles: impl Future<Output = PeerObstacles>) -> SiteStatus {
-    let (peer_obstacles, mut status, mut vms, low_space, notes, third_sites) = tokio::join!(
-        peer_obstacles,
-        status(context),
-        Box::pin(list(context)),
-        Box::pin(free_space::findings(context)),
-        notes::collect(&context.node, None),
-        Box::pin(hops::assess_all(context))
-    );
-    let state = context.node.state();
-    vms.retain(|vm| !is_selftest(vm.uuid));
-    site::withhold_disputed_failbacks(&state, &vms, &mut status);
-    amend_site_steps(&state, &third_sites, &vms, &mut status);
-    let notes: Vec<_> = notes.into_iter().map(|(_, note)| note).collect();
-    let inputs = readiness::ReadinessInputs {
-        state: &state,
-        site: &status,
-        vms: &vms,
-        low_space: &low_space,
-        notes: &notes,
-        peer_obstacles: &peer_obstacles,
-        now: context.node.outside.clock.wall(),
+/// Returns the result of `query`, or the name of the fact if that is not known by `deadline`.
+pub async fn fact<T>(
+    name: &'static str,
+    deadline: Option<Instant>,
+    query: impl Future<Output = T>,
+) -> Result<T, &'static str> {
+    match deadline {
+        Some(deadline) => timeout_at(deadline, query).await.map_err(|_| name),
+        None => Ok(query.await),
+    }
+}
+
+/// Returns a gathered fact. If there is none, adds its name to `unknown`.
+pub fn known<T: Default>(fact: Result<T, &'static str>, unknown: &mut Vec<&'static str>) -> T {
+    fact.map_err(|name| unknown.push(name)).unwrap_or_default()
+}
+
+async fn gather_with(
+    context: &AgentContext,
+    deadline: Option<Instant>,
+    peer_obstacles: impl Future<Output = PeerObstacles>,
+) -> SiteFacts {
+    // Read who is unreachable first, so that an outage that ends meanwhile still explains the VMs' health.
+    let (unreachable, refusing) = {
+        let monitor = context.monitor.lock();
+        (monitor.unreachable.clone(), monitor.refusing.clone())
     };
-    let (readiness, host_loss) = (inputs.verdicts(), inputs.host_loss_verdict());
-    SiteStatus { readiness, host_loss, ..status }
+    let (peer_obstacles, unprotected, vms, low_space, notes) = tokio::join!(
+        fact("replica sites", deadline, peer_obstacles),
+        fact("unprotected VMs", deadline, Box::pin(rule::list_unprotected(&context.node))),
+        fact("vm list", deadline, Box::pin(summaries::list(context))),
+        fact("free space", deadline, Box::pin(free_space::findings(context))),
+        fact("hosts' notes", deadline, notes::collect(&context.node, None)),
+    );
+    let (state, mut unknown) = (context.node.state(), Vec::new());
+    // The unpaired home of imported replicas has a name too. It is listed, because it can be failed over.
+    let peers = state.vm_records().known_sites().into_iter().filter_map(|cap| {
+        let silent_since = context.monitor.unreachable_since(cap).or(unreachable.get(cap).copied());
+        Some(peer_status(context, &state, (cap, state.vm_records().peer_name(cap)?), silent_since))
+    });
+    let site = SiteStatus {
+        protection: state.peers.protection.as_ref().map(rule::rule_status),
+        unprotected: known(unprotected, &mut unknown),
+        peers: peers.collect(),
+        ..SiteStatus::default()
+    };
+    let (selftests, vms): (Vec<_>, Vec<_>) =
+        known(vms, &mut unknown).into_iter().partition(|vm| is_selftest(vm.status.uuid));
+    SiteFacts {
+        site,
+        third_sites: vms.iter().filter_map(|vm| vm.hops.clone()).collect(),
+        vms,
+        selftests,
+        notes: known(notes, &mut unknown),
+        low_space: known(low_space, &mut unknown),
+        peer_obstacles: known(peer_obstacles, &mut unknown),
+        refusing,
+        unknown,
+        now: context.node.outside.clock.wall(),
+        day_ms: context.node.config.testing.day_ms(),
+    }
 }
 
 /// Returns the memory that starting `replicas` would need on each host, and the names of the VMs that would not fit.
@@ -119,10 +143,14 @@ pub(in crate::site) fn memory_needs<'a>(
     )
 }
 
-fn peer_status(context: &AgentContext, state: &State, cap: &Fqdn, name: &ClusterName) -> SitePeer {
+fn peer_status(
+    context: &AgentContext,
+    state: &State,
+    (cap, name): (&Fqdn, &ClusterName),
+    silent_since: Option<UnixMillis>,
+) -> SitePeer {
     let now = context.node.outside.clock.wall();
-    let (silent_since, mut replicas) =
-        (context.monitor.unreachable_since(cap), capacity::replicas_in_boot_order(state, cap));
+    let mut replicas = capacity::replicas_in_boot_order(state, cap);
     let failed_over = replicas.iter().filter(|replica| state.vm(replica.vm.id).is_failed_over()).count() as u32;
     let received = replicas.len() as u32 - failed_over;
     let off_since = |replica: &Replica| state.vm(replica.vm.id).plan()?.profile.off_since;
@@ -131,7 +159,7 @@ fn peer_status(context: &AgentContext, state: &State, cap: &Fqdn, name: &Cluster
     });
     let (memory, without_memory) = memory_needs(context, state, replicas);
     let run_status = |(number, run)| run_view::run_status(state, Some(number), run, silent_since);
-    let mut status = SitePeer {
+    SitePeer {
         cluster: name.clone(),
         cap: cap.clone(),
         silent_since: silent_since.map(Into::into),
@@ -151,7 +179,5 @@ fn peer_status(context: &AgentContext, state: &State, cap: &Fqdn, name: &Cluster
         drill: site::last_drill(state, cap).map(run_status),
         drill_overdue_since: site::drill_overdue_since(state, cap, now).map(Into::into),
         next: None,
-    };
-    status.next = site::next_step_for_peer(state, &status, context.monitor.refusal_of(cap).is_some());
-    status
+    }
 }

@@ -81,7 +81,9 @@ pub(crate) async fn with_health_remedy(context: &AgentContext, vm: &VmSelector, 
         return refusal;
     }
     let detail = show(context, vm).await.ok();
-    let remedy = detail.and_then(|vm| vm.status.health_details.into_iter().find_map(|reason| reason.remedy));
+    let remedy = detail.and_then(|vm| {
+        vm.status.health_details.into_iter().find_map(|reason| reason.known_remedy().map(str::to_owned))
+    });
     match remedy {
         Some(remedy) => refusal.remedy(remedy),
         None => refusal,

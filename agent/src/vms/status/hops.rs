@@ -5,13 +5,13 @@ use landfall_proto::extension::ClaimReport;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_store::State;
 
-use crate::decide::vms::hops::{Assessment, HopFacts, VIEW_AGE_MAX, assess};
+use crate::decide::vms::hops::{HopFacts, VIEW_AGE_MAX, assess};
 use crate::vms::context::AgentContext;
 use crate::vms::extension::answers::own_reports;
 use crate::vms::extension::claims::recent_views;
 
-/// Assesses every VM that has a third site, sorted by name. Sends no request if there is none.
-pub(crate) async fn assess_all(context: &AgentContext) -> Vec<Assessment> {
+/// Returns the hops of every VM that has a third site, sorted by name. Sends no request if there is none.
+pub(crate) async fn list(context: &AgentContext) -> Vec<VmHops> {
     let vms: Vec<VmId> = context.node.state().vm_records().extensions().map(|(vm, _)| vm).collect();
     if vms.is_empty() {
         return Vec::new();
@@ -22,14 +22,9 @@ pub(crate) async fn assess_all(context: &AgentContext) -> Vec<Assessment> {
         let (vm, captured_at, forwarder_error) = (report.vm, report.captured_at, report.fault.as_ref());
         assess(HopFacts { state: &state, vm, views: &views, captured_at, forwarder_error, now })
     };
-    let mut assessments: Vec<Assessment> = reports.iter().filter_map(assess_vm).collect();
-    assessments.sort_by(|a, b| a.hops.name.cmp(&b.hops.name));
-    assessments
-}
-
-/// Returns the hops of every VM that has a third site, sorted by name.
-pub(crate) async fn list(context: &AgentContext) -> Vec<VmHops> {
-    Box::pin(assess_all(context)).await.into_iter().map(|assessment| assessment.hops).collect()
+    let mut all: Vec<VmHops> = reports.iter().filter_map(assess_vm).collect();
+    all.sort_by(|a, b| a.name.cmp(&b.name));
+    all
 }
 
 /// Returns the hops of `vm` from the answers that this host already has, so that no failover waits for a dead site.
@@ -44,5 +39,5 @@ pub(super) fn known(
     let saved = context.monitor.lock().site_views.clone();
     let views = saved.filter(|(asked_at, _)| asked_at.elapsed() < VIEW_AGE_MAX).map(|(_, views)| views);
     let (views, now) = (views.unwrap_or_default(), context.node.outside.clock.wall());
-    Some(assess(HopFacts { state, vm, views: &views, captured_at, forwarder_error: None, now })?.hops)
+    assess(HopFacts { state, vm, views: &views, captured_at, forwarder_error: None, now })
 }

@@ -4,18 +4,17 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use landfall_api::shapes::doctor::{Level as Severity, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::model::Primary;
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 use landfall_vm::instant::Note;
-use landfall_vm::service::BOOT_FILES;
 
 use crate::codes;
+use crate::decide::assessment::about_vm;
 use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
 use crate::node::{Node, vm_service::notes};
-use crate::vms::census::committed_names;
 
 /// How long a node may take to return its notes.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -52,25 +51,8 @@ pub(crate) async fn snapshot_loss_warning(node: &Node, vm: VmId) -> Option<Strin
     notes.into_iter().find(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).map(|note| note.message)
 }
 
-/// Returns the `doctor` findings: notes that need action, and reasons why other sites could not start this site's VMs.
-pub(crate) async fn findings(node: &Node) -> Vec<Problem> {
-    let state = node.state();
-    let names = committed_names(&state);
-    let is_relevant = |(_, note): &(NodeName, Note)| note.code != BOOT_FILES;
-    let finding = |(host, Note { vm, code, message, remedy }): (NodeName, Note)| {
-        let (about, message) = match vm {
-            Note::HOST => (host.to_string(), message),
-            _ => (names.get(&vm).cloned().unwrap_or_else(|| vm.to_string()), format!("on {host}: {message}")),
-        };
-        let level = if code == codes::WORKER_PANICKED { Severity::Critical } else { Severity::Warning };
-        Problem::new(level, code, about, message, remedy)
-    };
-    let (notes, remote) = tokio::join!(collect(node, None), replica_site_findings(node, &state));
-    notes.into_iter().filter(is_relevant).map(finding).chain(remote).collect()
-}
-
 /// Returns a finding for each VM whose replica site would reject a planned failover.
-async fn replica_site_findings(node: &Node, state: &State) -> Vec<Problem> {
+pub(crate) async fn replica_site_findings(node: &Node, state: &State) -> Vec<Problem> {
     let is_replicating = |primary: &&Primary| {
         primary.stopped.is_none() && !is_selftest(primary.vm.id) && !state.vm(primary.vm.id).is_leaving_or_branched()
     };
@@ -80,12 +62,10 @@ async fn replica_site_findings(node: &Node, state: &State) -> Vec<Problem> {
         else {
             return None;
         };
-        Some(Problem::warning(
-            codes::REPLICA_NOT_STARTABLE,
-            primary.vm.name.to_string(),
-            refusal.message,
-            format!("at {}: {}", primary.to, refusal.remedy.as_deref().unwrap_or("run `landfall doctor` for details")),
-        ))
+        let remedy = refusal.remedy.as_deref().unwrap_or("run `landfall doctor` for details");
+        let problem =
+            Problem::warning(codes::REPLICA_NOT_STARTABLE, "", refusal.message, format!("at {}: {remedy}", primary.to));
+        Some(about_vm(state, primary.vm.id, problem))
     });
     stream::iter(queries.collect::<Vec<_>>())
         .buffered(CONCURRENT_QUERIES)

@@ -64,7 +64,7 @@ pub fn site_rule() -> SiteRule {
 
 pub fn site_status() -> SiteStatus {
     let sentence = "`landfall site drill` proves that its VMs boot here".to_owned();
-    let next = Some(SiteStep { need: Need::Optional, action: SiteAction::Drill, sentence });
+    let next = Some(SiteStep { need: Need::Optional, action: SiteAction::Drill, sentence, advice: None });
     let peer = SitePeer {
         cluster: name("Cluster-P"),
         cap: name("p-broker-cap.contoso.com"),

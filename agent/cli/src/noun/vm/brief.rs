@@ -1,5 +1,6 @@
 //! Formats a VM in the short form for terminals, with plain wording and without empty rows.
 
+use landfall_api::shapes::doctor::Level;
 use landfall_api::shapes::failover;
 use landfall_api::shapes::next::{Need, NextStep, Phase};
 use landfall_api::shapes::vm::{Health, ReplicationState, ReplicationStatistics, VmDetail, VmRole, VmState, VmStatus};
@@ -50,7 +51,7 @@ pub(super) fn health_label(vm: &VmStatus) -> String {
 
 /// Returns true if [`health_label`] has a meaningful value for the VM.
 pub(super) fn has_health(vm: &VmStatus) -> bool {
-    vm.health != Health::NotApplicable || vm.health_details.iter().any(|reason| reason.severity == Health::Warning)
+    vm.health != Health::NotApplicable || vm.health_details.iter().any(|reason| reason.level == Level::Warning)
 }
 
 /// Formats the progress of the VM's current transfer, if any. Piped output keeps the labels of earlier releases.
@@ -155,7 +156,7 @@ fn describe_power(vm: &VmDetail) -> Option<String> {
 fn with_problems(mut facts: Facts, vm: &VmDetail) -> Facts {
     let next = vm.status.next.as_ref().filter(|next| next.need != Need::Optional);
     for reason in &vm.status.health_details {
-        let remedy = reason.remedy.clone().unwrap_or_else(|| format!("`{}`", reason.command));
+        let remedy = reason.known_remedy().map_or_else(|| format!("`{}`", reason.command), str::to_owned);
         facts = facts
             .fact("reason", &reason.message)
             .each("remedy", Some(remedy).filter(|remedy| next.is_none_or(|next| next.sentence != *remedy)));

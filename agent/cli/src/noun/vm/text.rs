@@ -3,6 +3,7 @@
 use super::brief::{self, health_label, unreported_error};
 use crate::style::Style;
 use crate::table::{Facts, Table, ToText, joined, json_name, or_dash, printable};
+use landfall_api::shapes::doctor::Level;
 use landfall_api::shapes::failover;
 use landfall_api::shapes::vm::{
     DiskReading, DiskStatus, FreezeStatus, Health, PointMark, ReplicationStatistics, VmDetail, VmDisabled, VmLocation,
@@ -75,12 +76,12 @@ impl ToText for Vec<VmStatus> {
         }
         // Add remarks only on a terminal, so that scripts get nothing but rows.
         let remarks = self.iter().filter(|_| style.zone.is_some()).filter_map(|vm| {
-            let worst_reason = vm.health_details.first().filter(|reason| reason.severity > Health::Normal);
+            let worst_reason = vm.health_details.first().filter(|reason| reason.level > Level::Ok);
             let reason = worst_reason.map(|reason| reason.message.clone());
             let progress = brief::zero_hash_progress(vm).or_else(|| brief::copy_progress(vm, true));
             let remark = progress.or(reason).or_else(|| brief::wait_reason(vm.next.as_ref()))?;
             let remedy = worst_reason
-                .and_then(|reason| reason.remedy.as_ref())
+                .and_then(|reason| reason.known_remedy())
                 .map(|remedy| style.paragraph("  ", &printable(remedy)));
             Some(format!(
                 "\n{}{}",
@@ -143,7 +144,7 @@ fn format_statistics(stats: &ReplicationStatistics) -> [String; 4] {
 /// Adds each health reason with its remedy or, failing that, the first command to try.
 fn with_health_reasons(mut facts: Facts, vm: &VmStatus) -> Facts {
     for reason in &vm.health_details {
-        facts = match &reason.remedy {
+        facts = match reason.known_remedy() {
             Some(remedy) => facts.fact("reason", &reason.message).fact("remedy", remedy),
             None => facts.fact("reason", format!("{}: {}", reason.message, reason.command)),
         };

@@ -1,7 +1,6 @@
 //! The input data for `doctor`'s checks.
 
 use landfall_api::shapes::doctor::{Level as Severity, Problem};
-use landfall_api::shapes::vm::HealthDetail;
 use landfall_proto::id::{Fqdn, NodeName, StorageName, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::model::Family;
@@ -15,9 +14,9 @@ use crate::operations::leftover_findings::Leftover;
 use crate::operations::rotation_findings::RotationFact;
 use crate::operations::storage_name::UnknownStorage;
 
-/// All facts gathered for one `doctor` run.
+/// The facts about the site's hosts. Only `doctor` probes for those about links, clocks and other hosts' certificates.
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
+pub struct HostFacts {
     /// The current time.
     pub now: UnixMillis,
     /// The cluster's leadership and quorum.
@@ -32,10 +31,8 @@ pub struct Facts {
     pub clocks: Vec<(String, i64)>,
     /// Each paired site, and when its member list was last confirmed.
     pub peers: Vec<(Fqdn, UnixMillis)>,
-    /// The name and health problems of each VM.
-    pub vms: Vec<(String, Vec<HealthDetail>)>,
-    /// Findings reported by the VM services.
-    pub vm_service_findings: Vec<Problem>,
+    /// Problems that were found while the facts were gathered.
+    pub problems: Vec<Problem>,
     /// The VM, adapter and IP family of each static address that has no failover address.
     pub unmapped_adapters: Vec<(String, String, Family)>,
     /// The CA rotation in progress, if any.
@@ -120,7 +117,7 @@ pub struct LinkFact {
     pub outcome: Result<Option<u16>, String>,
 }
 
-impl Facts {
+impl HostFacts {
     /// Returns the number of checks performed.
     pub fn check_count(&self) -> u32 {
         let location_count: usize = self.nodes.iter().map(|node| node.locations.len()).sum();
@@ -133,7 +130,6 @@ impl Facts {
             + self.peers.len()
             + self.cap_address.as_ref().map_or(0, CapAddressFact::check_count)
             + usize::from(self.rotation.is_some())
-            + self.vms.len()
             + self.unmapped_adapters.len()
             + self.duplicate_keys.len()
             + self.rolled_back.len()

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use landfall_api::shapes::run::RunResult;
 use landfall_api::shapes::samples;
-use landfall_api::shapes::site::UnprotectedVm;
-use landfall_api::shapes::vm::{HealthDetail, ReplicationState};
+use landfall_api::shapes::site::{SiteStatus, UnprotectedVm};
+use landfall_api::shapes::vm::{VmProtection, VmSummary};
+use landfall_proto::id::UnixMillis;
 
 use super::*;
-use crate::operations::causes::{root_causes, unreachable_peer_finding};
-use crate::operations::doctor::{self, ClusterFact, Facts};
+use crate::assessment::{Assessment, assess};
+use crate::operations::doctor::{ClusterFact, HostFacts};
 use crate::operations::notice::AlertTracker;
 use crate::vms::two_sites_tests::{Sites, VM, name};
 
@@ -56,40 +57,30 @@ impl Site {
         site
     }
 
-    fn inputs(&self) -> ReadinessInputs<'_> {
-        ReadinessInputs {
-            state: &self.state,
-            site: &self.status,
-            vms: std::slice::from_ref(&self.vm),
-            low_space: &self.low_space,
-            notes: &self.notes,
-            peer_obstacles: &self.obstacles,
+    fn assess(&self) -> Assessment {
+        let facts = SiteFacts {
+            site: self.status.clone(),
+            vms: vec![VmSummary::new(self.vm.clone(), VmProtection::Protected)],
+            selftests: Vec::new(),
+            third_sites: Vec::new(),
+            notes: self.notes.iter().map(|note| (name("n1"), note.clone())).collect(),
+            low_space: self.low_space.clone(),
+            peer_obstacles: self.obstacles.clone(),
+            refusing: BTreeMap::new(),
+            unknown: Vec::new(),
             now: self.now,
-        }
+            day_ms: DAY_MS,
+        };
+        let cluster = ClusterFact { cap: String::new(), has_leader: true, quorate: true, voters: 1, live_voters: 1 };
+        assess(&self.state, &facts, &HostFacts { cluster, ..HostFacts::default() })
     }
 
     fn verdict(&self) -> Readiness {
-        self.inputs().verdicts().remove(0)
+        self.assess().site.readiness.remove(0)
     }
 
-    /// Returns the root causes that `doctor` reports.
     fn causes(&self) -> Vec<Problem> {
-        let peer = &self.status.peers[0];
-        let mut others = crate::site::findings(&self.state, &self.status, self.now);
-        others.extend(self.low_space.iter().cloned());
-        others.extend(self.notes.iter().filter(|note| note.is_finding()).map(|note| {
-            Problem::warning(note.code.clone(), self.vm.name.clone(), note.message.clone(), note.remedy.clone())
-        }));
-        others.extend(peer.silent_since.map(|since| unreachable_peer_finding(&self.state, &peer.cap, since.0)));
-        let mut findings = doctor::findings(&Facts {
-            cluster: ClusterFact { cap: String::new(), has_leader: true, quorate: true, voters: 1, live_voters: 1 },
-            vms: vec![(self.vm.name.clone(), self.vm.health_details.clone())],
-            vm_service_findings: others,
-            ..Facts::default()
-        });
-        let obstacles = self.inputs().findings(&findings);
-        findings.extend(obstacles);
-        root_causes(&self.state, &findings)
+        self.assess().causes
     }
 
     /// Returns the codes of each alert that an hour in this state causes.
@@ -98,10 +89,8 @@ impl Site {
         alerts(60, |_| causes.as_slice())
     }
 
-    fn add_detail(&mut self, code: &str, severity: Health) {
-        let code = code.to_owned();
-        let detail = HealthDetail { code, severity, message: String::new(), command: String::new(), remedy: None };
-        self.vm.health_details.push(detail);
+    fn add_detail(&mut self, code: &str, level: Level) {
+        self.vm.health_details.push(Problem::new(level, code, "", "", ""));
     }
 
     fn add_unprotected_vm(&mut self) {
@@ -122,13 +111,11 @@ impl Site {
     fn start_initial_replication(&mut self) {
         self.vm.recoverable_rpo_seconds = None;
         self.vm.state = ReplicationState::InitialReplication;
-        self.add_detail(codes::INITIAL_COPY_INCOMPLETE, Health::Warning);
+        self.add_detail(codes::INITIAL_COPY_INCOMPLETE, Level::Warning);
     }
 
     fn use_reserve(&mut self) {
-        let code = codes::RESERVE_USED.to_owned();
-        let about = "n1:default".to_owned();
-        self.low_space.push(Problem::warning(code, about, String::new(), String::new()));
+        self.low_space.push(Problem::warning(codes::RESERVE_USED, "n1:default", "", ""));
     }
 
     fn remove_network(&mut self) {
@@ -167,11 +154,11 @@ fn every_reason_a_site_is_not_ready_for_failover_raises_one_alert_at_each_site()
     let reasons: [(&str, &str, Change); 9] = [
         (codes::VM_UNPROTECTED, codes::VM_UNPROTECTED, Site::add_unprotected_vm),
         (codes::NO_POINT, codes::NO_POINT, |site| site.vm.recoverable_rpo_seconds = None),
-        (codes::POINT_LATE, codes::POINT_LATE, |site| site.add_detail(codes::POINT_LATE, Health::Warning)),
+        (codes::POINT_LATE, codes::POINT_LATE, |site| site.add_detail(codes::POINT_LATE, Level::Warning)),
         (codes::PRIMARY_REFUSES, codes::PRIMARY_REFUSES, |site| {
-            site.add_detail(codes::PRIMARY_REFUSES, Health::Warning)
+            site.add_detail(codes::PRIMARY_REFUSES, Level::Warning)
         }),
-        (codes::VM_CRITICAL, codes::POINT_DAMAGED, |site| site.add_detail(codes::POINT_DAMAGED, Health::Critical)),
+        (codes::VM_CRITICAL, codes::POINT_DAMAGED, |site| site.add_detail(codes::POINT_DAMAGED, Level::Critical)),
         (codes::SITE_TOO_SMALL, codes::SITE_TOO_SMALL, |site| {
             site.status.peers[0].without_memory.push("web".to_owned())
         }),
@@ -229,12 +216,12 @@ fn a_healthy_month_with_link_breaks_reboots_and_new_vms_sends_no_alert() {
         let link_break = Site::new(receives, |site| {
             site.status.peers[0].silent_since = Some(samples::at());
             site.obstacles.insert(name("away.test"), None);
-            site.add_detail(codes::POINT_LATE, Health::Warning);
+            site.add_detail(codes::POINT_LATE, Level::Warning);
         })
         .causes();
         let reboot = Site::new(receives, |site| {
             site.vm.recoverable_rpo_seconds = None;
-            site.add_detail(if receives { codes::HOLDER_SILENT } else { codes::SENDER_SILENT }, Health::Critical);
+            site.add_detail(if receives { codes::HOLDER_SILENT } else { codes::SENDER_SILENT }, Level::Critical);
         })
         .causes();
         let new_vm = Site::new(receives, |site| {
@@ -260,7 +247,7 @@ fn a_healthy_month_with_link_breaks_reboots_and_new_vms_sends_no_alert() {
 
 #[test]
 fn verdict_gives_the_command_that_trusts_a_site_whose_start_commands_are_refused() {
-    let site = Site::new(true, |site| site.add_detail(codes::REPLICA_FAULT, Health::Critical));
+    let site = Site::new(true, |site| site.add_detail(codes::REPLICA_FAULT, Level::Critical));
     let verdict = site.verdict();
     assert_eq!(verdict.verdict, Verdict::NotReady);
     assert!(verdict.reasons[0].remedy.contains("`landfall authorization add home.test --trusted`"), "{verdict:?}");
@@ -284,4 +271,29 @@ fn lost_firmware_state_and_untried_parts_make_both_sites_verdicts_unproven() {
             assert!(verdict.verdict == Verdict::Unproven && found.starts_with(reasons), "{verdict:?}");
         }
     }
+}
+
+#[test]
+fn vm_problem_without_a_known_fix_does_not_advise_doctor_itself() {
+    let site = Site::new(false, |site| {
+        site.add_detail(codes::CANNOT_SEND, Level::Critical);
+        site.vm.health_details[0].command = "landfall doctor".to_owned();
+    });
+    assert_eq!(site.causes()[0].remedy, "try first: landfall event tail --no-follow");
+}
+
+#[test]
+fn unreachable_replica_site_is_the_only_cause_of_its_failed_and_late_cycles() {
+    let site = Site::new(false, |site| {
+        site.status.peers[0].silent_since = Some(samples::at());
+        site.add_detail(codes::CANNOT_SEND, Level::Critical);
+        site.add_detail(codes::POINT_LATE, Level::Warning);
+    });
+    let Assessment { problems, causes, .. } = site.assess();
+    let explained: Vec<_> = problems.iter().map(|problem| (problem.code.as_str(), problem.cause.as_deref())).collect();
+    assert_eq!(
+        explained,
+        [("cannot_send", Some("peer_silent")), ("peer_silent", None), ("point_late", Some("cannot_send"))]
+    );
+    assert_eq!(causes.len(), 1);
 }

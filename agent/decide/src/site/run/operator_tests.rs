@@ -9,7 +9,8 @@ use landfall_store::state::{Phase, VmRecord};
 
 use super::world_tests::{VMS, World};
 use super::*;
-use crate::site::{next_step_for_peer, vms_failed_over_home};
+use crate::site::next_step::next_step_for_peer;
+use crate::site::vms_failed_over_home;
 use crate::vms::next_step::{Observed, next_step};
 use crate::vms::reversal_status::ReversalStatus;
 use crate::vms::two_sites_tests::Sites;

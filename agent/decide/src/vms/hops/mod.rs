@@ -10,18 +10,17 @@ mod tests;
 
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::third_site::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
 use landfall_proto::Refusal;
 use landfall_proto::display::format_duration;
 use landfall_proto::extension::{Cascade, CascadeState, ClaimReport};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::model::FailoverId;
+use landfall_proto::model::{Action, FailoverId};
 use landfall_store::State;
 use landfall_store::state::CascadeRole;
 
-pub use self::problems::{awaits_extension, findings, soften_third_site_findings};
-pub use self::site_advice::{amend_remedies, amend_site_steps};
+pub use self::problems::{awaits_extension, findings, optional_hosts};
+pub use self::site_advice::step_for_peer;
 use super::claims::SiteViews;
 use super::health_rules::{forwarding_interval, known_age_ms, late_after};
 use crate::codes;
@@ -47,15 +46,6 @@ pub struct HopFacts<'a> {
     pub now: UnixMillis,
 }
 
-/// The status of one VM's hops.
-#[derive(Clone, Debug)]
-pub struct Assessment {
-    /// The status for display.
-    pub hops: VmHops,
-    /// The same problems as in `hops`, each about the site that it concerns.
-    problems: Vec<Problem>,
-}
-
 /// Where the VM's data goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flow {
@@ -70,7 +60,7 @@ enum Flow {
 }
 
 /// Returns the status of a VM that has a third site, or that had one and still has problems with it.
-pub fn assess(facts: HopFacts<'_>) -> Option<Assessment> {
+pub fn assess(facts: HopFacts<'_>) -> Option<VmHops> {
     let HopFacts { state, vm, captured_at, forwarder_error, .. } = facts;
     let (row, role) = state.vm(vm).extension().zip(state.vm(vm).cascade_role())?;
     let own = ClaimReport {
@@ -85,9 +75,8 @@ pub fn assess(facts: HopFacts<'_>) -> Option<Assessment> {
     };
     let sites = ThreeSites { facts, cascade: &row.cascade, role, own };
     let mut hops = sites.describe();
-    let problems = sites.problems(&hops);
-    hops.problems = problems.iter().map(|problem| problems::to_detail(vm, problem)).collect();
-    (hops.state != HopState::Off || !problems.is_empty()).then_some(Assessment { hops, problems })
+    hops.problems = sites.problems(&hops);
+    (hops.state != HopState::Off || !hops.problems.is_empty()).then_some(hops)
 }
 
 /// Returns the replica site that has the VM of `hops` in production, unless that is this site or the VM's peer.
@@ -238,10 +227,18 @@ impl ThreeSites<'_> {
     /// Returns the site at which to fail over, and a sentence that says so.
     fn failover_advice(&self, is_marked: bool) -> (Option<Fqdn>, String) {
         let Cascade { home, near, far, .. } = self.cascade;
-        let failover = format!("`landfall site failover {home}`");
+        let failover = Action::SiteFailover.of(home);
+        // The cascade is history then. The VM's replica may belong to another site by now, as after `site adopt`.
+        let record = self.facts.state.vm(self.facts.vm);
+        if let Some(owner) =
+            record.replica().map(|replica| &replica.primary).filter(|owner| *owner != home && self.flow() == Flow::Off)
+        {
+            let here = self.facts.state.cap().cloned();
+            return (here, format!("if {owner} is lost, run {} at this site", Action::SiteFailover.of(owner)));
+        }
         let mut pairs = [(near, far), (far, near)].into_iter();
         if let Some((old, site)) = pairs.find(|(old, site)| self.has_superseded_claim(old) && !self.claims(site)) {
-            let choice = format!("`landfall site resolve --keep {home}`");
+            let choice = Action::SiteResolve.bare().keep(home);
             return (
                 Some(site.clone()),
                 format!("if {home} is lost, run {choice} at {old}, then {failover} at {site}"),
@@ -251,7 +248,7 @@ impl ThreeSites<'_> {
             (true, true, _) => (None, format!("do not fail over: {near} and {far} both have a version (split brain)")),
             (true, false, _) if self.is_reversed() => (
                 None,
-                format!("if {near} is lost, run `landfall site failover {near}` at {home}; {far} has older data"),
+                format!("if {near} is lost, run {}; {far} has older data", Action::SiteFailover.of(near).at(home)),
             ),
             (true, false, _) => {
                 (None, format!("the VM is at {near}; only if that site is lost, run {failover} at {far}"))

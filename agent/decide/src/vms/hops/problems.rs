@@ -5,38 +5,20 @@ use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::third_site::VmHops;
-use landfall_api::shapes::vm::{Health, HealthDetail};
 use landfall_proto::display::format_duration;
 use landfall_proto::extension::Cascade;
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::model::Action;
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 use landfall_store::state::CascadeRole;
 
-use super::{Assessment, Flow, HopFacts, ThreeSites};
+use super::{Flow, HopFacts, ThreeSites};
 use crate::codes;
 use crate::failover::peer_vm::excerpt;
 use crate::site::run_view::format_vm_count;
 use crate::site::summarize_names;
 use crate::vms::health_rules::{forwarding_interval, late_after};
-
-fn warning(code: &str, site: &Fqdn, message: String, remedy: String) -> Problem {
-    Problem::warning(code, site.to_string(), message, remedy)
-}
-
-fn critical(code: &str, site: &Fqdn, message: String, remedy: String) -> Problem {
-    Problem { level: Level::Critical, ..warning(code, site, message, remedy) }
-}
-
-pub(super) fn to_detail(vm: VmId, problem: &Problem) -> HealthDetail {
-    HealthDetail {
-        code: problem.code.clone(),
-        severity: if problem.level == Level::Critical { Health::Critical } else { Health::Warning },
-        message: problem.message.clone(),
-        command: format!("landfall vm show {vm}"),
-        remedy: Some(problem.remedy.clone()),
-    }
-}
 
 impl ThreeSites<'_> {
     /// Returns the VM's problems, worst first.
@@ -46,6 +28,7 @@ impl ThreeSites<'_> {
             problems.extend(self.outage_mark().or_else(|| self.refused_cascade()).or_else(|| self.second_hop(hops)));
             problems.extend(self.cascade.sites().into_iter().filter_map(|site| self.lost_contact(site)));
         }
+        problems.iter_mut().for_each(|problem| problem.command = format!("landfall vm show {}", self.facts.vm));
         problems.sort_by_key(|problem| Reverse(problem.level));
         problems
     }
@@ -67,21 +50,23 @@ impl ThreeSites<'_> {
             None => format!("{site} has its own version of the VM (split brain), so the VM cannot start here"),
         };
         let are_both_claimed = self.claims(&self.cascade.near) && self.claims(&self.cascade.far);
-        let choose =
-            format!("keep the version that is in production: run `landfall site resolve --keep SITE` at {home}");
+        let keep = |site: &str| Action::SiteResolve.bare().keep(site).at(home);
+        let choose = format!("keep the version that is in production: run {}", keep("SITE"));
         let remedy = match self.role {
             CascadeRole::Home if are_both_claimed => choose,
             CascadeRole::Home if self.has_superseded_claim(site) && !state.vm(vm).is_leaving_or_branched() => format!(
                 "an operator has already chosen another version than that at {site}; to stop it and save it as a branch, \
-                 run `landfall site resolve --keep {home}` at {home}"
+                 run {}",
+                keep(home.as_str())
             ),
             CascadeRole::Home => format!(
-                "to keep the version at {site}, run `landfall site resolve --keep {site}` at {home}, then \
-                 `landfall site failback`; to keep this site's version, use `--keep {home}`"
+                "to keep the version at {site}, run {}, then {}; to keep this site's version, use `--keep {home}`",
+                keep(site.as_str()),
+                Action::SiteFailback.bare()
             ),
             _ => format!("{choose}; if {home} is lost, run that command at the site whose version is given up"),
         };
-        Some(critical(codes::CLAIMED_ELSEWHERE, site, message, remedy))
+        Some(Problem::critical(codes::CLAIMED_ELSEWHERE, site, message, remedy))
     }
 
     /// At Near or Far: reports a failover that has missed the choice of another version. It blocks the next failover.
@@ -94,21 +79,22 @@ impl ThreeSites<'_> {
         let message =
             if self.is_here(site) { message } else { format!("{site} still has an outdated failover of the VM") };
         let remedy = format!(
-            "unless the version at {site} is in production, run `landfall site resolve --keep {home}` at {home}; if \
-             {home} is lost, run that at {site}, and then fail over at the other replica site"
+            "unless the version at {site} is in production, run {}; if \
+             {home} is lost, run that at {site}, and then fail over at the other replica site",
+            Action::SiteResolve.bare().keep(home).at(home)
         );
-        Some(critical(codes::FAILOVER_SUPERSEDED, site, message, remedy))
+        Some(Problem::critical(codes::FAILOVER_SUPERSEDED, site, message, remedy))
     }
 
     /// Reports Far's outage mark if Near, which would clear it, does not answer, or if Home does not know its failover.
     fn outage_mark(&self) -> Option<Problem> {
         let (HopFacts { state, vm, .. }, Cascade { home, near, far, .. }) = (self.facts, self.cascade);
         let mark = self.report(far)?.mark.filter(|_| self.role != CascadeRole::Near && !self.claims(far))?;
-        let give_up = format!("`landfall site resolve --keep {home}` at {far}");
+        let give_up = Action::SiteResolve.bare().keep(home).at(far);
         if self.is_superseded(mark) {
             let message = format!("{far} still has the outage mark of a failover at {near} that is over");
             let remedy = format!("if {near} is lost, run {give_up}, then `landfall site protect --to {far}` at {home}");
-            return self.report(near).is_none().then(|| warning(codes::OUTAGE_MARKED, far, message, remedy));
+            return self.report(near).is_none().then(|| Problem::warning(codes::OUTAGE_MARKED, far, message, remedy));
         }
         let is_unknown = self.role == CascadeRole::Home && state.vm(vm).is_new_bar(near, mark);
         let message = match is_unknown {
@@ -121,11 +107,10 @@ impl ThreeSites<'_> {
         let is_barred = state.vm(vm).other_bars().iter().any(|bar| bar.id == mark);
         let message = if is_barred { format!("{message}, and the VM cannot start here") } else { message };
         let stop = if self.claims(home) { format!("keep the VM shut off at {home} and ") } else { String::new() };
-        let remedy = format!(
-            "check {near}; if it is lost, {stop}run `landfall site failover {home}` at {far}; or, to give that data up, \
-             run {give_up}"
-        );
-        (is_unknown || self.has_lost_failover()).then(|| critical(codes::OUTAGE_MARKED, far, message, remedy))
+        let failover = Action::SiteFailover.of(home).at(far);
+        let remedy =
+            format!("check {near}; if it is lost, {stop}run {failover}; or, to give that data up, run {give_up}");
+        (is_unknown || self.has_lost_failover()).then(|| Problem::critical(codes::OUTAGE_MARKED, far, message, remedy))
     }
 
     /// At Home: reports a site that refuses the cascade. That is expected during a failover.
@@ -140,7 +125,7 @@ impl ThreeSites<'_> {
         let (site, why) = sites.find_map(|site| Some((site, self.report(site)?.fault.as_ref()?)))?;
         let message = format!("{site} refuses its place among the VM's three sites: {}", excerpt(why));
         let remedy = why.remedy.clone().unwrap_or_else(|| format!("run `landfall doctor` at {site}"));
-        Some(warning(codes::THIRD_SITE_REFUSES, site, message, remedy))
+        Some(Problem::warning(codes::THIRD_SITE_REFUSES, site, message, remedy))
     }
 
     /// Reports why Far or Near gets no new points. Far learns that from the health of its replica.
@@ -150,8 +135,11 @@ impl ThreeSites<'_> {
         match self.flow() {
             Flow::Away => {
                 let message = format!("forwarding to {far} is suspended until the VM is back at {home}");
-                let remedy = "when a restart of the VM is convenient, run `landfall site failback` where it runs";
-                Some(warning(codes::FORWARDING_SUSPENDED, far, message, remedy.to_owned()))
+                let remedy = format!(
+                    "when a restart of the VM is convenient, run {} where it runs",
+                    Action::SiteFailback.bare()
+                );
+                Some(Problem::warning(codes::FORWARDING_SUSPENDED, far, message, remedy))
             }
             Flow::Direct if self.role == CascadeRole::Home && !state.vm(vm).is_leaving_or_branched() => {
                 let message = format!("{near} is stale, because this site replicates directly to {far}");
@@ -159,18 +147,23 @@ impl ThreeSites<'_> {
                     "once {near} is up, run `landfall site protect --to {near} --move --extend-to {far}`; if it is \
                      permanently lost, run `landfall site protect --to {far} --extend-to off`"
                 );
-                Some(warning(codes::REPLICA_SITE_STALE, near, message, remedy))
+                Some(Problem::warning(codes::REPLICA_SITE_STALE, near, message, remedy))
             }
             Flow::Forwarded if self.role != CascadeRole::Far && !self.claims(far) => {
                 if let Some(why) = self.forwarding_error() {
                     let message = format!("{near} cannot forward to {far}: {}", excerpt(why));
-                    return Some(warning(codes::FORWARDING_LATE, far, message, why.remedy.clone().unwrap_or(check)));
+                    return Some(Problem::warning(
+                        codes::FORWARDING_LATE,
+                        far,
+                        message,
+                        why.remedy.clone().unwrap_or(check),
+                    ));
                 }
                 // The lag leaves out a late first hop, which has its own finding, and an initial replication.
                 let lag =
                     hops.lag_seconds.filter(|lag| *lag > late_after(forwarding_interval(self.interval())).as_secs())?;
                 let message = format!("{far} is {} behind {near}", format_duration(lag));
-                Some(warning(codes::FORWARDING_LATE, far, message, check))
+                Some(Problem::warning(codes::FORWARDING_LATE, far, message, check))
             }
             _ => None,
         }
@@ -188,7 +181,7 @@ impl ThreeSites<'_> {
             format!("if it is permanently lost, run `landfall site protect --to {other} --extend-to off` at {home}");
         if !state.peers.contains(site) {
             let remedy = format!("pair the sites again, starting with `landfall peer invite`; {give_up}");
-            return Some(warning(
+            return Some(Problem::warning(
                 codes::THIRD_SITE_UNPAIRED,
                 site,
                 format!("{site} is not paired, {undetected}"),
@@ -197,7 +190,12 @@ impl ThreeSites<'_> {
         }
         let why = views.get(&(vm, site.clone()))?.report.as_ref().err()?;
         let message = format!("{site} cannot be asked, {undetected}: {}", excerpt(why));
-        Some(warning(codes::THIRD_SITE_SILENT, site, message, format!("check that site and the link to it; {give_up}")))
+        Some(Problem::warning(
+            codes::THIRD_SITE_SILENT,
+            site,
+            message,
+            format!("check that site and the link to it; {give_up}"),
+        ))
     }
 }
 
@@ -217,19 +215,24 @@ fn unextended_vms(state: &State) -> Vec<(String, Problem)> {
         state.vms.primaries.values().filter(|primary| primary.to == rule.to && awaits_extension(state, primary.vm.id));
     let problem = |vm: VmId| {
         let remedy = format!("run `landfall vm set {vm} --extend-to {far}`, which extends the VM or gives the reason");
-        warning(codes::VM_NOT_EXTENDED, far, format!("the protection rule has not added the third site {far}"), remedy)
+        Problem::warning(
+            codes::VM_NOT_EXTENDED,
+            far,
+            format!("the protection rule has not added the third site {far}"),
+            remedy,
+        )
     };
     vms.filter(|_| rule.to != *far).map(|primary| (primary.vm.name.to_string(), problem(primary.vm.id))).collect()
 }
 
 /// Returns one `doctor` finding for each cause and site, with the VMs that it affects.
-pub fn findings(state: &State, assessments: &[Assessment]) -> Vec<Problem> {
+pub fn findings(state: &State, all_hops: &[VmHops]) -> Vec<Problem> {
     let mut problems = unextended_vms(state);
-    for Assessment { hops, problems: own } in assessments {
+    for hops in all_hops {
         // The health of a replicated VM includes its split brain. An adopted one has no health.
         let is_news =
             |problem: &&Problem| problem.code != codes::CLAIMED_ELSEWHERE || state.vm(hops.uuid).peer().is_none();
-        problems.extend(own.iter().filter(is_news).map(|problem| (hops.name.clone(), problem.clone())));
+        problems.extend(hops.problems.iter().filter(is_news).map(|problem| (hops.name.clone(), problem.clone())));
     }
     let mut causes = BTreeMap::<(String, String), (Problem, Vec<String>)>::new();
     for (name, problem) in problems {
@@ -243,8 +246,8 @@ pub fn findings(state: &State, assessments: &[Assessment]) -> Vec<Problem> {
     causes.into_values().map(with_names).collect()
 }
 
-/// Lowers the `findings` about the links to a site to warnings if no first hop needs that site. Keeps them sorted.
-pub fn soften_third_site_findings(state: &State, findings: &mut [Problem]) {
+/// Returns the sites that only a second hop needs, and their hosts. The first hop works without a link to them.
+pub fn optional_hosts(state: &State) -> Vec<&str> {
     let is_in_cascade =
         |site: &Fqdn| state.vm_records().extensions().any(|(_, row)| row.cascade.sites().contains(&site));
     let is_needed = |site: &Fqdn| {
@@ -253,15 +256,5 @@ pub fn soften_third_site_findings(state: &State, findings: &mut [Problem]) {
     };
     let lists =
         state.peers.values().map(|peer| &peer.list).filter(|list| is_in_cascade(&list.cap) && !is_needed(&list.cap));
-    let names: Vec<&str> = lists
-        .flat_map(|list| list.members.iter().map(|member| member.fqdn.as_str()).chain([list.cap.as_str()]))
-        .collect();
-    let link_codes = [codes::UNREACHABLE_CONTROL, codes::UNREACHABLE_DATA, codes::PEER_LIST_OLD];
-    for finding in findings.iter_mut().filter(|finding| link_codes.contains(&finding.code.as_str())) {
-        let ends = finding.line.clone().map_or_else(|| vec![finding.about.clone()], |line| vec![line.from, line.to]);
-        if ends.iter().any(|end| names.contains(&end.as_str())) {
-            finding.level = Level::Warning;
-        }
-    }
-    findings.sort_by_key(|finding| Reverse(finding.level));
+    lists.flat_map(|list| list.members.iter().map(|member| member.fqdn.as_str()).chain([list.cap.as_str()])).collect()
 }

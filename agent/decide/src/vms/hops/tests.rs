@@ -77,13 +77,9 @@ impl Site {
         self
     }
 
-    fn assessment(&self) -> Assessment {
+    fn hops(&self) -> VmHops {
         let (state, captured_at) = (self.state(), self.captured_at);
         assess(HopFacts { state, vm: VM, views: &self.views, captured_at, forwarder_error: None, now: NOW }).unwrap()
-    }
-
-    fn hops(&self) -> VmHops {
-        self.assessment().hops
     }
 
     fn codes(&self) -> Vec<String> {
@@ -122,7 +118,7 @@ fn late_far_is_one_warning_for_all_vms_and_leaves_near_and_the_health_alone() {
     let hops = home.hops();
     assert_eq!((hops.near.verdict, hops.far.verdict), (ReplicaVerdict::Current, ReplicaVerdict::Late));
     assert_eq!(home.health(), Health::Normal);
-    let found = findings(home.state(), &[home.assessment(), home.assessment()]);
+    let found = findings(home.state(), &[home.hops(), home.hops()]);
     assert_eq!((found.len(), found[0].level, found[0].code.as_str()), (1, Level::Warning, codes::FORWARDING_LATE));
     assert!(found[0].message.contains("2 VMs"), "{found:?}");
 }
@@ -205,18 +201,16 @@ fn far_advises_a_failover_at_near_only_while_near_answers_with_the_newest_data()
     assert_eq!(Site::far(300).hears("third.test", replica(9000)).hops().fail_over_at, here);
     let without_near = Site::far(300).misses("third.test");
     assert_eq!(without_near.hops().fail_over_at, here);
-    assert_eq!(without_near.hops().problems[0].severity, Health::Warning);
+    assert_eq!(without_near.hops().problems[0].level, landfall_api::shapes::doctor::Level::Warning);
 }
 
 #[test]
 fn far_advises_no_failover_for_the_vm_or_its_site_while_near_claims_it() {
     let far = Site::far(30).hears("third.test", ClaimReport { claim: Some(FAILOVER), ..replica(5) });
     assert_eq!((far.hops().fail_over_at, far.health()), (None, Health::Normal));
-    let silent = crate::operations::causes::unreachable_peer_finding(far.state(), &name("home.test"), NOW);
-    let mut found = [silent];
-    amend_remedies(far.state(), &[far.assessment()], &[], &mut found);
-    assert_eq!(found[0].remedy, "the VM is at third.test, so do not fail it over here");
-    assert_eq!(far.advice(peer_down()), found[0].remedy);
+    let step = step_for_peer(far.state(), (&[far.hops()], &[]), (&name("home.test"), true), None).unwrap();
+    assert_eq!((step.sentence.as_str(), step.advice), ("the VM is at third.test, so do not fail it over here", None));
+    assert_eq!(far.advice(peer_down()), step.sentence);
 }
 
 #[test]

@@ -1,0 +1,128 @@
+//! Finds the problems that follow from others, so that operators see each cause once, and see it first.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::site::{SiteAction, SiteStatus};
+use landfall_store::State;
+
+use crate::codes;
+use crate::site::summarize_names;
+
+/// How the subject of a cause relates to that of its consequence.
+#[derive(Clone, Copy)]
+enum Scope {
+    /// They are the same.
+    Subject,
+    /// The cause is about the other site that the consequence concerns.
+    Peer,
+    /// The cause is about a host at either end of the consequence's link, or about that host's site.
+    LinkEnd,
+    /// Any.
+    Site,
+}
+
+const LINK_FAULTS: &[&str] = &[codes::UNREACHABLE_CONTROL, codes::UNREACHABLE_DATA, codes::NO_ANSWER];
+
+/// Consequences, and the problems that explain them. A consequence does not alert, so its cause must if it would.
+const RULES: [(&[&str], Scope, &[&str]); 9] = [
+    (
+        LINK_FAULTS,
+        Scope::LinkEnd,
+        &[codes::NODE_DOWN, codes::PEER_SILENT, codes::PEER_REFUSES, codes::THIRD_SITE_SILENT],
+    ),
+    (&[codes::PRIMARY_REFUSES], Scope::Site, &[codes::PEER_REFUSES]),
+    (&[codes::RUNS_TWICE], Scope::Subject, &[codes::CLAIMED_ELSEWHERE]),
+    (&[codes::THIRD_SITE_SILENT], Scope::Subject, &[codes::FORWARDING_LATE]),
+    (&[codes::NODE_DOWN], Scope::Subject, &[codes::NODE_TOO_OLD]),
+    (&[codes::QUORUM_AT_RISK], Scope::Site, &[codes::NODE_DOWN]),
+    (&[codes::POINT_LATE], Scope::Subject, &[codes::PRIMARY_SILENT, codes::BEHIND_REPLICA]),
+    (&[codes::POINT_LATE, codes::CYCLES_MISSED], Scope::Subject, &[codes::CANNOT_SEND]),
+    (&[codes::CANNOT_SEND], Scope::Peer, &[codes::PEER_SILENT]),
+];
+
+/// Sets the cause of each of the `problems` that another one explains, and returns the others in the order in which to
+/// fix them. VMs that may be down come first.
+pub fn explain(state: &State, problems: &mut [Problem]) -> Vec<Problem> {
+    // VMs of different sites can have the same name.
+    let subject = |problem: &Problem| match (&problem.vms[..], &problem.peer) {
+        ([vm], Some(peer)) if peer.as_str() != problem.about => vm.to_string(),
+        _ => problem.about.clone(),
+    };
+    let mut subjects = BTreeMap::<String, BTreeSet<String>>::new();
+    problems.iter().for_each(|problem| _ = subjects.entry(problem.code.clone()).or_default().insert(subject(problem)));
+    let site_of = |host: &str| {
+        let mut lists = state.peers.values().map(|peer| &peer.list);
+        lists
+            .find(|list| list.members.iter().any(|member| member.fqdn.as_str() == host))
+            .map(|list| list.cap.to_string())
+    };
+    let explains = |cause: &str, scope, problem: &Problem| {
+        subjects.get(cause).is_some_and(|about| match scope {
+            Scope::Subject => about.contains(&subject(problem)),
+            Scope::Peer => problem.peer.as_ref().is_some_and(|peer| about.contains(peer.as_str())),
+            Scope::LinkEnd => {
+                problem.hosts().any(|end| about.contains(end) || site_of(end).is_some_and(|site| about.contains(&site)))
+            }
+            Scope::Site => true,
+        })
+    };
+    for problem in problems.iter_mut() {
+        let mut rules = RULES.iter().filter(|(consequences, ..)| consequences.contains(&problem.code.as_str()));
+        let cause = rules.find_map(|(_, scope, causes)| causes.iter().find(|cause| explains(cause, *scope, problem)));
+        problem.cause = cause.map(|cause| (*cause).to_owned());
+    }
+    let mut causes: Vec<Problem> = problems.iter().filter(|problem| problem.cause.is_none()).cloned().collect();
+    let is_outage = state.failovers().any(|vm| vm.is_failed_over());
+    causes.sort_by_key(|problem| match problem.code.as_str() {
+        // Without quorum, no other remedy for a failed-over VM works.
+        codes::NO_QUORUM if is_outage => 0,
+        codes::NODE_TOO_OLD => 0,
+        codes::RUNS_TWICE | codes::CLAIMED_ELSEWHERE => 1,
+        // The remedies of the other problems would start or keep older data.
+        codes::FAILOVER_SUPERSEDED | codes::OUTAGE_MARKED if problem.level == Level::Critical => 1,
+        // This problem's remedy starts all affected VMs with one command.
+        codes::PEER_SILENT if subjects.contains_key(codes::PRIMARY_SILENT) => 2,
+        codes::PRIMARY_SILENT | codes::SENDER_SILENT | codes::FAILED_OVER_STOPPED => 3,
+        codes::HOLDER_SILENT | codes::RIGHT_UNKNOWN if is_outage => 3,
+        _ => 4,
+    });
+    causes
+}
+
+/// Joins the `causes` that differ only in their VM, so that each is one line however many VMs it affects.
+pub fn summarize(site: &SiteStatus, causes: &[Problem]) -> Vec<Problem> {
+    let mut groups: Vec<Vec<&Problem>> = Vec::new();
+    for problem in causes {
+        let key = |one: &Problem| (one.level, one.peer.clone(), one.action.as_ref().map(|advice| advice.action));
+        let is_alike = |first: &Problem| {
+            first.code == problem.code && first.vms.len() == 1 && problem.vms.len() == 1 && key(first) == key(problem)
+        };
+        match groups.iter_mut().find(|group| is_alike(group[0])) {
+            Some(group) => group.push(problem),
+            None => groups.push(vec![problem]),
+        }
+    }
+    groups.iter().map(|group| join(site, group)).collect()
+}
+
+fn join(site: &SiteStatus, group: &[&Problem]) -> Problem {
+    let first = group[0];
+    let mut names: Vec<String> = group.iter().map(|problem| problem.about.clone()).collect();
+    let mut joined = Problem { vms: group.iter().flat_map(|problem| problem.vms.clone()).collect(), ..first.clone() };
+    names.dedup();
+    joined.about = summarize_names(&names);
+    if group.iter().any(|other| other.message != first.message) {
+        joined.message = format!("for example {}: {}", first.about, first.message);
+    }
+    if group.iter().any(|other| other.remedy != first.remedy) {
+        // The site's step does for all VMs what each one's failover command does for one.
+        let peer = site.peers.iter().find(|peer| Some(&peer.cap) == first.peer.as_ref());
+        let step = peer.and_then(|peer| peer.next.as_ref());
+        match step.filter(|step| step.action == SiteAction::Failover && first.code == codes::PRIMARY_SILENT) {
+            Some(step) => (joined.remedy, joined.action) = (step.sentence.clone(), step.advice.clone()),
+            None => joined.remedy = format!("for {}, and likewise for the others: {}", first.about, first.remedy),
+        }
+    }
+    joined
+}
