@@ -52,7 +52,7 @@ pub use trust::{CaState, Rotation, Trust};
 pub use vms::history::ancestry::{DiskRow, append_excluded_disks};
 pub use vms::history::holds::{CHANGE_HISTORY_DAYS, LATEST_HOLDS, REPLACED_POINT_MS};
 pub use vms::history::retention::{check_label_limit, is_relisting};
-pub use vms::operation::failover::{FILLED_BY, KEEP_OR_CANCEL};
+pub use vms::operation::failover::FILLED_BY;
 pub use vms::operation::reversal::{NO_PRIMARY, keep_what_runs_at, not_final};
 
 pub use vms::operation::site_runs::Start;

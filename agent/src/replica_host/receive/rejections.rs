@@ -4,7 +4,6 @@ use landfall_api::shapes::Utc;
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_store::state::KEEP_OR_CANCEL;
 
 use crate::codes;
 use crate::decide::vms::health::reversal_error;
@@ -38,7 +37,7 @@ pub(super) fn failed_over_error(state: &State, replica: &Replica, node: &Node) -
             format!("{} is failed over to the replica site", replica.vm.name),
         )
         .field("vm")
-        .remedy(KEEP_OR_CANCEL)
+        .remedy(state.vm(replica.vm.id).keep_or_cancel())
     })
 }
 

@@ -160,7 +160,7 @@ fn old_copy_may_run_error(state: &State, vm: VmId, is_running: bool, from: &Fqdn
             format!("VM {vm} is also running at its original site (split brain)"),
         )
         .field("vm")
-        .remedy(keep_what_runs_at(from));
+        .remedy(keep_what_runs_at(vm, from));
     }
     let host = state.vm(vm).primary().and_then(|primary| state.cluster.members.get(&primary.sender?));
     let cap = state.cap().map_or_else(|| "the VM's original site".to_owned(), ToString::to_string);

@@ -7,7 +7,9 @@ mod hooks;
 use std::ops::Deref;
 
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::model::{FailoverId, Goal, Moment, Progress, RunChoices, RunStep, RunVm, SiteRun, StepOutcome};
+use landfall_proto::model::{
+    Action, FailoverId, Goal, Moment, Progress, RunChoices, RunStep, RunVm, SiteRun, StepOutcome,
+};
 use landfall_proto::{Class, Refusal};
 
 use crate::codes;
@@ -64,6 +66,11 @@ pub fn departure_in(run: &SiteRun, vm: VmId) -> FailoverId {
 
 pub(crate) fn run_error(code: &str, message: String, remedy: &str) -> Refusal {
     Refusal::new(Class::Refused, code, message).remedy(remedy)
+}
+
+/// Returns the remedy for a command that a run blocks. `what` names the run.
+pub(crate) fn watch_or_cancel(what: &str) -> String {
+    format!("run `landfall site status` to see the progress, or {} to cancel {what}", Action::SiteCancel.bare())
 }
 
 pub(crate) fn stale_run_error(run: u64) -> Refusal {

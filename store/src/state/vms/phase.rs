@@ -90,6 +90,11 @@ impl<'a> VmRecord<'a> {
         action.of(self.argument())
     }
 
+    /// Advises `action` for this VM and names this site, for an error that may be shown at another site.
+    pub fn advise_here(self, action: Action) -> Advice {
+        Advice { site: self.site.cap().cloned(), ..self.advise(action) }
+    }
+
     /// Returns the cluster that the VM replicates to or from.
     pub fn peer(self) -> Option<&'a Fqdn> {
         self.primary().map(|primary| &primary.to).or(self.replica().map(|replica| &replica.primary))

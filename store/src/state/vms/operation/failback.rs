@@ -15,7 +15,7 @@
 use landfall_proto::id::{MemberId, VmId};
 use landfall_proto::message::rounds::UNSTORED;
 use landfall_proto::model::{
-    Answer, Consent, FailbackStep, FailoverId, FailoverState, Goal, HomeContent, HomeStep, Outcome, PointName,
+    Action, Answer, Consent, FailbackStep, FailoverId, FailoverState, Goal, HomeContent, HomeStep, Outcome, PointName,
     Progress, RunStep, Side, SiteRun, UnknownRight, VmSpec,
 };
 use landfall_proto::planted::{self, Bug};
@@ -23,7 +23,7 @@ use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 use crate::state::introduced;
-use crate::state::runs::departure_in;
+use crate::state::runs::{departure_in, watch_or_cancel};
 use crate::state::vms::errors::{failover_changed_error, vm_error};
 use crate::state::vms::facts::Lifetime;
 use crate::state::vms::record::{VmEditor, VmRecord, VmRecords};
@@ -73,10 +73,10 @@ impl VmRecord<'_> {
             return Ok(());
         }
         let message = format!("a failback has left the disks of VM {vm} at {} half written", self.site.name());
-        Err(Refusal::new(Class::Refused, codes::IMAGE_HALF_WRITTEN, message).remedy(
-            "when the other site is reachable and the VM is failed over to it, run `landfall site failback \
-                 --in-place` to finish writing the disks",
-        ))
+        Err(Refusal::new(Class::Refused, codes::IMAGE_HALF_WRITTEN, message).remedy(format!(
+            "when the other site is reachable and the VM is failed over to it, run {} to finish writing the disks",
+            Action::SiteFailback.bare().in_place()
+        )))
     }
 
     /// Fails while a failback is writing the disks of the VM.
@@ -89,7 +89,7 @@ impl VmRecord<'_> {
             return Ok(());
         }
         Err(Refusal::new(Class::Refused, codes::SITE_RUN, format!("a failback is writing the disks of VM {vm}"))
-            .remedy("run `landfall site status` to see the progress, or `landfall site cancel` to cancel the failback"))
+            .remedy(watch_or_cancel("the failback")))
     }
 
     /// Allows only one VM at a time to be written in place, so that losing the other site damages at most one.
@@ -145,9 +145,10 @@ impl VmRecord<'_> {
         let Some(branch) = self.overwritten_as().filter(|_| !self.taken_over().is_some()) else {
             return Ok(());
         };
+        let failback = Action::SiteFailback.bare();
         if *branch == landfall_proto::message::rounds::NO_BRANCH.id {
             let message = format!("a failback discarded the old copy of VM {vm} (its disks from before the failover)");
-            let remedy = "run `landfall site failback` to return the VM to its home site with its current data";
+            let remedy = format!("run {failback} to return the VM to its home site with its current data");
             return Err(vm_error(codes::OLD_COPY_OVERWRITTEN, message, remedy));
         }
         let message = format!(
@@ -155,8 +156,8 @@ impl VmRecord<'_> {
                  here as branch {branch}"
         );
         Err(Refusal::new(Class::Refused, codes::OLD_COPY_OVERWRITTEN, message).field("vm").remedy(format!(
-            "run `landfall site failback` to fail back with the current data, or `landfall point export {vm} DIR \
-             --branch {branch}` to export the old disks"
+            "run {failback} to fail back with the current data, or `landfall point export {vm} DIR --branch {branch}` \
+             to export the old disks"
         )))
     }
 

@@ -11,8 +11,8 @@
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, Position, VmId};
 use landfall_proto::model::{
-    Answer, Departure, DepartureState, Failover, FailoverId, FailoverKind, FailoverState, FailoverStep, HandOff, Loss,
-    Outcome, PointName, Replica, RunStep, TestFailover,
+    Action, Answer, Departure, DepartureState, Failover, FailoverId, FailoverKind, FailoverState, FailoverStep,
+    HandOff, Loss, Outcome, PointName, Replica, RunStep, TestFailover,
 };
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
@@ -27,11 +27,6 @@ use crate::{codes, limits};
 /// The advice shown when a replica is unavailable because it is being rebuilt.
 pub const FILLED_BY: &str = "wait for the copy to finish; if the primary site is lost, start the previous replica host, which then takes \
      over the replica with its recovery points";
-
-/// The advice shown when a command is rejected because the VM is failed over.
-pub const KEEP_OR_CANCEL: &str = "at the site where the VM runs, run `landfall site failback VM` to fail back with its changes, `landfall \
-     site adopt` to keep it there permanently, or `landfall failover cancel VM` to stop it and set its changes \
-     aside";
 
 /// The parameters of a new failover.
 #[derive(Clone, Copy)]
@@ -64,6 +59,17 @@ impl<'a> VmRecord<'a> {
         }
     }
 
+    /// Returns the remedy for a command that is rejected because the VM is failed over to this site.
+    pub fn keep_or_cancel(self) -> String {
+        format!(
+            "at the site where the VM runs, run {} to fail back with its changes, {} to keep it there permanently, or \
+             {} to stop it and set its changes aside",
+            self.advise(Action::SiteFailback),
+            Action::SiteAdopt.bare(),
+            self.advise(Action::Cancel)
+        )
+    }
+
     /// Fails if the VM is failed over here, or is about to be by a rewind.
     pub(crate) fn refuse_failed_over(self) -> Result<(), Refusal> {
         let vm = self.id;
@@ -73,7 +79,7 @@ impl<'a> VmRecord<'a> {
             Some(host) => {
                 let node = self.site.cluster.node_name(host);
                 let message = format!("VM {vm} is failed over to {node}, so its replica cannot be changed");
-                Err(Refusal::new(Class::Refused, Code::FailedOver.word(), message).field("vm").remedy(KEEP_OR_CANCEL))
+                Err(vm_error(Code::FailedOver.word(), message, self.keep_or_cancel()))
             }
         }
     }
@@ -85,20 +91,15 @@ impl<'a> VmRecord<'a> {
 
     /// Fails if the VM is in a planned failover away from this site, or is being restored.
     pub(crate) fn refuse_departing(self) -> Result<(), Refusal> {
-        let vm = self.id;
-        match self.departure() {
-            None => self.runs.refuse_restoring(vm),
-            Some(_) => Err(Refusal::new(
-                Class::Refused,
-                codes::FAILING_OVER,
-                format!("VM {vm} is in a planned failover"),
-            )
-            .field("vm")
-            .remedy(format!(
-                "run `landfall failover status {vm}` to see the progress, or `landfall failover cancel {vm}` to \
-                 cancel the failover"
-            ))),
+        if self.departure().is_none() {
+            return self.runs.refuse_restoring(self.id);
         }
+        let vm = self.argument();
+        let remedy = format!(
+            "run `landfall failover status {vm}` to see the progress, or {} to cancel the failover",
+            Action::Cancel.of(&vm)
+        );
+        Err(vm_error(codes::FAILING_OVER, format!("VM {} is in a planned failover", self.id), remedy))
     }
 
     /// Returns the replica of the VM if it has a recovery point, is not being moved or rebuilt, and is at `epoch`.
@@ -309,26 +310,21 @@ impl VmEditor<'_> {
                 self.set_failover_state(vm, FailoverState::Withdrawing)
             }
             FailoverState::Abandoning => Ok(Outcome::Done),
-            FailoverState::Reversing => Err(Refusal::new(
-                Class::Refused,
-                codes::REVERSING,
-                format!("the replication of VM {vm} is being reversed"),
-            )
-            .field("vm")
-            .remedy(
-                "wait for the reversal to finish; then, to move the VM back, run `landfall failover planned VM` \
-                 at the site where it is running",
-            )),
-            FailoverState::Completed => Err(Refusal::new(
-                Class::Refused,
-                codes::COMPLETED,
-                format!("the failover of VM {vm} is complete and can no longer be cancelled"),
-            )
-            .field("vm")
-            .remedy(
-                "to move the VM back, run `landfall failover reverse VM`, then `landfall failover planned VM`, \
-                 both at the site where it is running",
-            )),
+            FailoverState::Reversing => {
+                let remedy = format!(
+                    "wait for the reversal to finish; then, to move the VM back, run {} at the site where it is \
+                     running",
+                    self.vm(vm).advise(Action::Planned)
+                );
+                Err(vm_error(codes::REVERSING, format!("the replication of VM {vm} is being reversed"), remedy))
+            }
+            FailoverState::Completed => {
+                let message = format!("the failover of VM {vm} is complete and can no longer be cancelled");
+                let [reverse, planned] = [Action::Reverse, Action::Planned].map(|action| self.vm(vm).advise(action));
+                let remedy =
+                    format!("to move the VM back, run {reverse}, then {planned}, both at the site where it is running");
+                Err(vm_error(codes::COMPLETED, message, remedy))
+            }
         }
     }
 
@@ -430,16 +426,15 @@ impl VmEditor<'_> {
             DepartureState::Released(point) | DepartureState::Recalling(point) => {
                 self.set_departure(vm, DepartureState::Recalling(point))
             }
-            DepartureState::Departed(_) => Err(Refusal::new(
-                Class::Refused,
-                codes::DEPARTED,
-                format!("the other site has already taken over VM {vm}"),
-            )
-            .field("vm")
-            .remedy(
-                "at that site: to move the VM back with all its changes, run `landfall failover reverse VM`, \
-                 then `landfall failover planned VM`; to set its changes aside, run `landfall failover cancel VM`",
-            )),
+            DepartureState::Departed(_) => {
+                let [reverse, planned, cancel] =
+                    [Action::Reverse, Action::Planned, Action::Cancel].map(|action| action.of(vm));
+                let remedy = format!(
+                    "at that site: to move the VM back with all its changes, run {reverse}, then {planned}; to set its \
+                     changes aside, run {cancel}"
+                );
+                Err(vm_error(codes::DEPARTED, format!("the other site has already taken over VM {vm}"), remedy))
+            }
         }
     }
 

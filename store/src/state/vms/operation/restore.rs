@@ -13,8 +13,8 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, MemberId, VmId};
 use landfall_proto::model::{
-    Answer, FailoverId, FailoverKind, FailoverState, FailoverStep, Goal, HistoryStep, LaunchImage, Outcome, PointName,
-    Progress, Return, Rewind, RunChoices, RunStep, RunVm, Side, TestFailover,
+    Action, Answer, FailoverId, FailoverKind, FailoverState, FailoverStep, Goal, HistoryStep, LaunchImage, Outcome,
+    PointName, Progress, Return, Rewind, RunChoices, RunStep, RunVm, Side, TestFailover,
 };
 use landfall_proto::planted::{self, Bug};
 
@@ -118,8 +118,10 @@ impl VmRecord<'_> {
         // The previous site would mistake the end of this failover for a cancel, and start the VM again.
         if failover.order.is_some() && self.rewound_under().is_none() {
             let remedy = format!(
-                "run `landfall failover reverse {vm} --wait` first; if the home site has no disk space for a \
-                 replica, run `landfall site failback {vm}` and restore the VM at that site"
+                "run {} first; if the home site has no disk space for a replica, run {} and restore the VM at that \
+                 site",
+                self.advise(Action::Reverse).wait(),
+                self.advise(Action::SiteFailback)
             );
             let why = "was moved here by a planned failover and is not replicated back yet";
             return refused(codes::FAILED_OVER, why, &remedy);

@@ -7,7 +7,7 @@
 
 use landfall_proto::id::{Epoch, Fqdn, MemberId, VmId};
 use landfall_proto::model::{
-    Answer, Failover, FailoverId, FailoverState, FailoverStep, Goal, Outcome, Primary, Return, Side,
+    Action, Answer, Failover, FailoverId, FailoverState, FailoverStep, Goal, Outcome, Primary, Return, Side,
 };
 use landfall_proto::{Class, Code, Refusal, feature};
 
@@ -23,11 +23,9 @@ use crate::state::vms::values::{InboundStage, SavedSendOptions};
 use crate::{codes, limits};
 
 /// Returns advice, valid at either site, on resolving a split brain in favour of site `from`.
-pub fn keep_what_runs_at(from: &Fqdn) -> String {
-    format!(
-        "to keep the VM that is running at {from} and stop the other copy, run `landfall failover resolve VM \
-         --keep here` at that site"
-    )
+pub fn keep_what_runs_at(vm: VmId, from: &Fqdn) -> String {
+    let keep = Action::KeepHere.of(vm);
+    format!("to keep the VM that is running at {from} and stop the other copy, run {keep} at that site")
 }
 
 /// Returns the reason `failover` cannot be reversed yet, if any.
@@ -39,7 +37,7 @@ pub fn not_final(failover: &Failover) -> Option<Refusal> {
         FailoverState::Running => Some(vm_error(
             codes::NOT_COMPLETED,
             "the failover is not completed, so a different recovery point could still be chosen",
-            "run `landfall failover complete VM` first",
+            format!("run {} first", Action::Complete.of("VM")),
         )),
         FailoverState::Withdrawing | FailoverState::Abandoning => Some(vm_error(
             codes::WITHDRAWN,
@@ -101,10 +99,8 @@ impl VmRecord<'_> {
         }
         let Some(primary) = self.primary() else {
             let message = format!("{here} is not the primary site of VM {vm}");
-            let remedy = format!(
-                "run `landfall site failback {vm}` at the site where the VM is running to send its disks back in \
-                 full"
-            );
+            let failback = Action::SiteFailback.of(vm);
+            let remedy = format!("run {failback} at the site where the VM is running to send its disks back in full");
             blockers.push(vm_error(NO_PRIMARY, message, remedy));
             return blockers;
         };
@@ -141,11 +137,10 @@ impl VmRecord<'_> {
         let vm = self.id;
         let here = self.site.name();
         let command = match failover.state {
-            FailoverState::Running => format!("landfall failover complete {vm}"),
-            _ => format!("landfall failover reverse {vm} --wait"),
+            FailoverState::Running => self.advise_here(Action::Complete),
+            _ => self.advise_here(Action::Reverse).wait(),
         };
-        let remedy =
-            format!("run `{command}` at {here}, then `landfall status` at that site to see how to choose a version");
+        let remedy = format!("run {command}, then `landfall status` at that site to see how to choose a version");
         vm_error(
             codes::BRANCHED,
             format!("VM {vm} is also failed over at {here}, so each site has its own version (split brain)"),
@@ -160,11 +155,9 @@ impl VmRecord<'_> {
             if departure.id == id && departure.state.released().is_some() {
                 return Ok(());
             }
-            let here = self.site.name();
             let message = format!("another planned failover of {name} is under way");
-            let remedy = format!(
-                "wait for that failover to finish, or cancel it with `landfall failover cancel {vm}` at {here}"
-            );
+            let remedy =
+                format!("wait for that failover to finish, or cancel it with {}", self.advise_here(Action::Cancel));
             return Err(vm_error(codes::FAILING_OVER, message, remedy));
         }
         match self.rival().filter(|rival| rival.id == id) {
@@ -177,7 +170,7 @@ impl VmRecord<'_> {
             }
             _ => {
                 let message = format!("{} has not handed {name} over", self.site.name());
-                Err(vm_error(Code::NotYielded.word(), message, keep_what_runs_at(from)))
+                Err(vm_error(Code::NotYielded.word(), message, keep_what_runs_at(vm, from)))
             }
         }
     }
@@ -282,7 +275,8 @@ impl VmEditor<'_> {
         }
         if self.vm(vm).require_failover(id)?.state != FailoverState::Completed {
             let message = format!("the failover of VM {vm} has not been made final");
-            return Err(vm_error(codes::NOT_COMPLETED, message, "run `landfall failover complete VM` first"));
+            let remedy = format!("run {} first", self.vm(vm).advise(Action::Complete));
+            return Err(vm_error(codes::NOT_COMPLETED, message, remedy));
         }
         self.vm_records().check_detached_limit()?;
         self.retain_old_copy(vm, None);

@@ -7,8 +7,8 @@
 
 use landfall_proto::id::{Epoch, Fqdn, Position, VmId};
 use landfall_proto::model::{
-    Answer, Departure, DepartureState, Failover, FailoverId, FailoverKind, FailoverState, FailoverStep, Loss, Outcome,
-    PointName, Right, Rival, Side, UnknownRight,
+    Action, Answer, Departure, DepartureState, Failover, FailoverId, FailoverKind, FailoverState, FailoverStep, Loss,
+    Outcome, PointName, Right, Rival, Side, UnknownRight,
 };
 use landfall_proto::{Class, Refusal};
 
@@ -67,8 +67,10 @@ impl VmRecord<'_> {
         let message = format!(
             "after `cluster recover`, this site does not know whether VM {vm} should run here or at the other site"
         );
-        let remedy = "wait until the other site is reachable; if it is lost, choose a site with `landfall failover \
-             resolve VM --keep here` or `--keep there`";
+        let remedy = format!(
+            "wait until the other site is reachable; if it is lost, choose a site with {} or `--keep there`",
+            self.advise(Action::KeepHere)
+        );
         Err(vm_error(codes::RIGHT_UNKNOWN, message, remedy))
     }
 
@@ -261,10 +263,11 @@ impl VmEditor<'_> {
             }
             (Side::Here, false, _) => {
                 let message = format!("VM {vm} does not run here, and the other site has not confirmed a handover");
-                return Err(Refusal::new(Class::Refused, codes::NOTHING_HERE, message).field("keep").remedy(
-                    "run `landfall failover resolve VM --keep there`; then, if the other site is lost, run \
-                     `landfall failover unplanned VM` to start the VM here",
-                ));
+                return Err(Refusal::new(Class::Refused, codes::NOTHING_HERE, message).field("keep").remedy(format!(
+                    "run {}; then, if the other site is lost, run {} to start the VM here",
+                    self.vm(vm).advise(Action::KeepThere),
+                    self.vm(vm).advise(Action::Unplanned)
+                )));
             }
             (Side::There, true, _) => self.revoke_right(vm, Some(FailoverState::Abandoning)),
             (Side::There, false, Right::Released { order, .. } | Right::Kept { at: order }) => {
@@ -288,9 +291,8 @@ impl VmEditor<'_> {
         let from = self.vm(vm).require_replica()?.primary.clone();
         let Some((epoch, point)) = begin else {
             let message = format!("there is no recovery point from which VM {vm} could start here");
-            return Err(Refusal::new(Class::Refused, codes::NO_POINT, message)
-                .field("vm")
-                .remedy("run `landfall failover resolve VM --keep there` to leave the VM at the other site"));
+            let remedy = format!("run {} to leave the VM at the other site", self.vm(vm).advise(Action::KeepThere));
+            return Err(vm_error(codes::NO_POINT, message, remedy));
         };
         self.vm(vm).check_handover_record_limit(&from)?;
         let loss = Loss::default();

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::model::{
-    Answer, DepartureState, FailoverStep, Goal, Progress, Proven, Rewind, RunChoices, RunStep, RunVm, SiteRun,
+    Action, Answer, DepartureState, FailoverStep, Goal, Progress, Proven, Rewind, RunChoices, RunStep, RunVm, SiteRun,
     StepOutcome,
 };
 
 use crate::state::introduced;
-use crate::state::runs::{departure_in, run_error, stale_run_error};
+use crate::state::runs::{departure_in, run_error, stale_run_error, watch_or_cancel};
 use crate::state::table::check_limit;
 use crate::state::vms::errors::unreplicated_error;
 use crate::state::vms::record::{VmEditor, VmRecord, VmRecords};
@@ -81,8 +81,8 @@ impl<'a> VmRecords<'a> {
         if is_superseded {
             return Ok(());
         }
-        let remedy = match self.refuse_released(other) {
-            Ok(()) => "run `landfall site status` to see its progress, or `landfall site cancel` to cancel it",
+        let remedy: &str = match self.refuse_released(other) {
+            Ok(()) => &watch_or_cancel("it"),
             Err(_) => "repeat this command once `landfall site status` shows that it has ended",
         };
         let message = format!("another operation (site run {number} with {peer}) is still in progress");
@@ -119,10 +119,12 @@ impl<'a> VmRecords<'a> {
         if !run.goal.has_two_halves() || run.moves_in() || !run.taking_part().any(has_left) {
             return Ok(());
         }
-        let remedy = "wait for the move to finish, then run `landfall site failover SITE` at the VMs' new site to move \
-             them back without data loss";
+        let back = Action::SiteFailover.of(self.site.cap().filter(|_| run.arrives).unwrap_or(&run.peer));
+        let remedy = format!(
+            "wait for the move to finish, then run {back} at the VMs' new site to move them back without data loss"
+        );
         let message = "the VMs are already handed over, so the move cannot be cancelled".to_owned();
-        Err(run_error(codes::RELEASED, message, remedy))
+        Err(run_error(codes::RELEASED, message, &remedy))
     }
 }
 
@@ -140,9 +142,8 @@ impl VmEditor<'_> {
         if !matches!(step, FailoverStep::Depart { .. }) || !self.runs.holds_release(vm) {
             return self.apply_failover_step(vm, step);
         }
-        let remedy = "run `landfall site status` to see the progress, or `landfall site cancel` to cancel the move";
-        Err(run_error(codes::SITE_RUN, format!("VM {vm} is already being moved together with its whole site"), remedy)
-            .field("vm"))
+        let message = format!("VM {vm} is already being moved together with its whole site");
+        Err(run_error(codes::SITE_RUN, message, &watch_or_cancel("the move")).field("vm"))
     }
 
     pub(crate) fn begin_run(&mut self, run: &SiteRun, choices: Option<&RunChoices>) -> Result<(), Refusal> {
@@ -330,9 +331,9 @@ impl VmEditor<'_> {
         // A failover is cancelled one VM at a time, even after its run has ended.
         let other = self.vm_records().active_with(&run.peer).filter(|(other, _)| *other != number);
         if let Some((other, _)) = other {
-            let remedy = "cancel that operation first with `landfall site cancel`";
+            let remedy = format!("cancel that operation first with {}", Action::SiteCancel.bare());
             let message = format!("another operation (site run {other}) is still in progress");
-            return Err(run_error(codes::SITE_RUN, message, remedy));
+            return Err(run_error(codes::SITE_RUN, message, &remedy));
         }
         if let Some(run) = self.runs.by_number.edit(&number) {
             (run.cancelled, run.ended_at) = (true, None);

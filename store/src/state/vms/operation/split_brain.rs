@@ -16,8 +16,8 @@ use std::fmt::Display;
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{
-    Answer, Divergence, FailoverId, FailoverState, FailoverStep, Goal, Outcome, Right, Rival, SecondVersion, Side,
-    SiteRun,
+    Action, Advice, Answer, Divergence, FailoverId, FailoverState, FailoverStep, Goal, Outcome, Right, Rival,
+    SecondVersion, Side, SiteRun,
 };
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -30,9 +30,9 @@ use crate::{codes, limits};
 
 /// Returns the advice for choosing between the versions at two sites. Neither is a default.
 pub fn choice_remedy(first: &dyn Display, second: &dyn Display) -> String {
+    let [first, second] = [first, second].map(|site| Action::SiteResolve.bare().keep(site));
     format!(
-        "keep the version that is in production with `landfall site resolve --keep {first}` or `landfall site resolve \
-         --keep {second}`, which first shows what each version has done"
+        "keep the version that is in production with {first} or {second}, which first shows what each version has done"
     )
 }
 
@@ -61,7 +61,7 @@ impl<'a> VmRecord<'a> {
             Some(rival) => Err(vm_error(
                 codes::BRANCHED,
                 format!("{} is running its own version of VM {vm} (split brain)", rival.from),
-                "choose the version to keep with `landfall failover resolve VM --keep here` or `--keep there`",
+                format!("choose the version to keep with {} or `--keep there`", self.advise(Action::KeepHere)),
             )),
         }
     }
@@ -163,8 +163,8 @@ impl<'a> VmRecord<'a> {
             || self.runs.values().flat_map(recovered_by).any(|recovered| recovered == (self.id, id))
     }
 
-    /// Rejects the peer's request if the VM was recovered from it. The error suggests running `command` here instead.
-    pub fn refuse_suspect(self, command: &str) -> Result<(), Refusal> {
+    /// Rejects the peer's request if the VM was recovered from it. The error suggests running `advice` here instead.
+    pub fn refuse_suspect(self, advice: Advice) -> Result<(), Refusal> {
         let Some((spec, peer)) = self.spec().zip(self.peer()).filter(|_| self.is_recovered()) else {
             return Ok(());
         };
@@ -173,13 +173,13 @@ impl<'a> VmRecord<'a> {
             "{} was failed over to {here} with --force or from an older point, so {peer} may be compromised",
             spec.name
         );
-        Err(Refusal::new(Class::Refused, ONLY_FROM_AWAY, message).remedy(format!("run `landfall {command}` at {here}")))
+        let advice = Advice { site: self.site.cap().cloned(), ..advice };
+        Err(Refusal::new(Class::Refused, ONLY_FROM_AWAY, message).remedy(format!("run {advice}")))
     }
 
     /// Rejects a suspect site's attempt to resolve a split brain in its own favour.
     pub fn refuse_suspect_choice(self) -> Result<(), Refusal> {
-        let vm = self.id;
-        self.refuse_suspect(&format!("failover resolve {vm} --keep there"))
+        if self.is_recovered() { self.refuse_suspect(self.advise(Action::KeepThere)) } else { Ok(()) }
     }
 
     /// Fails if a suspect site requests a step that would stop the VM here. All other steps that a peer can request
@@ -280,11 +280,8 @@ impl VmEditor<'_> {
     pub(crate) fn yield_to_rival(&mut self, vm: VmId, id: FailoverId) -> Answer {
         if self.vm(vm).require_rival(id)?.keep != Some(Side::There) {
             let message = format!("the split brain of VM {vm} has not been resolved in favour of the other site");
-            return Err(vm_error(
-                codes::NOT_RESOLVED,
-                message,
-                "run `landfall failover resolve VM --keep there` first",
-            ));
+            let remedy = format!("run {} first", self.vm(vm).advise(Action::KeepThere));
+            return Err(vm_error(codes::NOT_RESOLVED, message, remedy));
         }
         if let Some(rival) = self.vms.rivals.edit(&vm) {
             rival.yielded = true;
@@ -331,12 +328,12 @@ impl VmEditor<'_> {
         if failover.order.is_some() && self.vm(vm).extension().is_none() {
             let message =
                 format!("VM {vm} was moved here by a planned failover, so there is no split brain to resolve");
-            let remedy = "use `landfall failover cancel VM` or `landfall failover reverse VM` instead";
-            return Err(vm_error(codes::NO_BRANCH, message, remedy));
+            let [cancel, reverse] = [Action::Cancel, Action::Reverse].map(|action| self.vm(vm).advise(action));
+            return Err(vm_error(codes::NO_BRANCH, message, format!("use {cancel} or {reverse} instead")));
         }
         if failover.state == FailoverState::Reversing && !decided_there {
             let message = format!("the replication of VM {vm} is being reversed");
-            let remedy = "wait for the reversal to finish, then run `landfall failover planned VM`";
+            let remedy = format!("wait for the reversal to finish, then run {}", self.vm(vm).advise(Action::Planned));
             return Err(vm_error(codes::REVERSING, message, remedy));
         }
         if !decided_there {

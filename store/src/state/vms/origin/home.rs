@@ -9,7 +9,9 @@
 use landfall_proto::authority::ca_fingerprint;
 use landfall_proto::id::{Fqdn, SenderEpoch, VmId};
 use landfall_proto::level::Since;
-use landfall_proto::model::{Answer, FailoverId, FailoverState, OldCopy, Outcome, Peer, Provenance, Return, Side};
+use landfall_proto::model::{
+    Action, Answer, FailoverId, FailoverState, OldCopy, Outcome, Peer, Provenance, Return, Side,
+};
 use landfall_proto::{Class, Refusal};
 
 use crate::state::introduced;
@@ -451,9 +453,8 @@ impl VmEditor<'_> {
     pub(crate) fn lift_start_block(&mut self, vm: VmId) -> Result<(), Refusal> {
         if self.vms.replicas.contains(&vm) {
             let message = format!("VM {vm} is replicated to this site, so a failback can still complete its images");
-            let remedy = format!(
-                "run `landfall site failback`, or first disable its replication with `landfall vm disable {vm}`"
-            );
+            let failback = Action::SiteFailback.bare();
+            let remedy = format!("run {failback}, or first disable its replication with `landfall vm disable {vm}`");
             return Err(Refusal::new(Class::Refused, codes::VM_IS_REPLICA, message).field("vm").remedy(remedy));
         }
         let has_writer = |node| self.site.cluster.member_named(node).is_some();

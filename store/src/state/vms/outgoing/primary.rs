@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_proto::id::{DiskFormat, DiskTarget, Fqdn, MemberId, Position, SenderEpoch, UnixMillis, VmId};
 use landfall_proto::level::Since;
-use landfall_proto::model::{Answer, Bandwidth, ExcludedDisk, Exclusions, Frequency, Outcome, Primary, VmSpec};
+use landfall_proto::model::{Action, Answer, Bandwidth, ExcludedDisk, Exclusions, Frequency, Outcome, Primary, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
@@ -96,9 +96,13 @@ impl VmRecords<'_> {
         }
         if self.vm(vm.id).replica().is_some() {
             let message = format!("{} is a replica at this site", vm.name);
-            let remedy = "if the VM was failed over to this site, run `landfall failover complete VM`, then `landfall \
-                 failover reverse VM`; otherwise first migrate it here, or run `landfall failover planned VM` at \
-                 the primary site";
+            let remedy = format!(
+                "if the VM was failed over to this site, run {}, then {}; otherwise first migrate it here, or run {} \
+                 at the primary site",
+                self.vm(vm.id).advise(Action::Complete),
+                self.vm(vm.id).advise(Action::Reverse),
+                Action::Planned.of(vm.id)
+            );
             return Err(vm_error(codes::IS_REPLICA_HERE, message, remedy));
         }
         if let Some(primary) = self.vm(vm.id).primary()
@@ -195,7 +199,7 @@ impl VmEditor<'_> {
         if self.vm(vm).home().is_some() && disks.iter().any(|disk| !primary.excluded.contains(disk)) {
             let message = "a disk cannot be excluded while the VM runs away from its home site";
             return Err(Refusal::new(Class::Refused, codes::DISKS_IN_USE, message)
-                .remedy("run `landfall site failback`, then exclude the disk at the home site"));
+                .remedy(format!("run {}, then exclude the disk at the home site", Action::SiteFailback.bare())));
         }
         check_excluded(&primary.vm.clone().without(disks), disks)?;
         self.retain_exclusions(vm, disks);

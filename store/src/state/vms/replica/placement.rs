@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use landfall_proto::id::{Epoch, Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{
-    Answer, AuthorizationEntry, BehindReport, FailoverId, Frequency, Outcome, Peer, Replica, Stop, VmSpec,
+    Action, Answer, AuthorizationEntry, BehindReport, FailoverId, Frequency, Outcome, Peer, Replica, Stop, VmSpec,
 };
 use landfall_proto::{Class, Code, Refusal, feature};
 
@@ -230,8 +230,10 @@ impl VmEditor<'_> {
         if self.vms.primaries.contains(&id) {
             let message = format!("{here} is already the primary site of {}", request.vm.name);
             return Err(Refusal::new(Class::Refused, codes::IS_PRIMARY_HERE, message).field("vm").remedy(format!(
-                "if the VM was failed over, run `landfall failover complete {id}`, then `landfall failover \
-                 reverse {id}`, where it runs; otherwise run `landfall vm disable {id}` at {here} first"
+                "if the VM was failed over, run {}, then {}, where it runs; otherwise run `landfall vm disable {id}` \
+                 at {here} first",
+                Action::Complete.of(id),
+                Action::Reverse.of(id)
             )));
         }
         self.vm(id).refuse_failed_over()?;

@@ -7,7 +7,9 @@
 use landfall_proto::Refusal;
 use landfall_proto::extension::{Cascade, CascadeState, FailoverReport};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
-use landfall_proto::model::{Divergence, FailoverId, HomeContent, Rival, RunStep, SecondVersion, Side, SiteRun};
+use landfall_proto::model::{
+    Action, Divergence, FailoverId, HomeContent, Rival, RunStep, SecondVersion, Side, SiteRun,
+};
 use landfall_proto::planted::{self, Bug};
 
 use crate::codes;
@@ -58,7 +60,7 @@ impl<'a> VmRecord<'a> {
         let (here, name) = (self.site.name(), self.spec().map_or(self.id.to_string(), |spec| spec.name.to_string()));
         let message =
             format!("{here} does not send {name} to {site}, so the version at {site} must first be chosen at {here}");
-        vm_error(codes::CHOICE_NEEDED, message, format!("run `landfall site resolve --keep {site}` at {here}"))
+        vm_error(codes::CHOICE_NEEDED, message, format!("run {} at {here}", Action::SiteResolve.bare().keep(site)))
     }
 
     /// Fails if the VM is failed over to a replica site that is not its destination.
@@ -68,8 +70,8 @@ impl<'a> VmRecord<'a> {
         let (here, home) = (self.site.name(), self.site.cap().unwrap_or(from));
         let message = format!("{from} has its own version of VM {vm} (split brain)");
         let remedy = format!(
-            "at {here}, keep the version that is in production with `landfall site resolve --keep SITE`, where SITE is \
-             {home} or a replica site"
+            "at {here}, keep the version that is in production with {}, where SITE is {home} or a replica site",
+            Action::SiteResolve.bare().keep("SITE")
         );
         Err(vm_error(codes::CHOICE_NEEDED, message, remedy))
     }
@@ -94,7 +96,8 @@ impl<'a> VmRecord<'a> {
         );
         let remedy = format!(
             "shut down the VM's other version; run `landfall vm disable {vm}` at {here} and at the other replica site; \
-             then run `landfall site failback` at {site}"
+             then run {}",
+            Action::SiteFailback.bare().at(site)
         );
         vm_error(codes::OTHER_PROMOTION, message, remedy)
     }
@@ -111,14 +114,14 @@ impl<'a> VmRecord<'a> {
         if !self.is_overwritten() || self.takeover_here().is_some() {
             return Ok(());
         }
-        let to = &self.require_primary()?.to;
+        let (to, failback) = (&self.require_primary()?.to, Action::SiteFailback.bare());
         if self.inbound().is_some_and(|inbound| inbound.content == HomeContent::Old) {
             // The disks are consistent, and they are all that is left once the winner is lost too.
             let message =
                 format!("an unfinished failback from another site than {to} overwrote the old copy of VM {vm}");
             let remedy = format!(
-                "run `landfall site failback`; if {to} is lost, run `landfall peer remove {to}` and repeat this command to \
-                 start from the data of that unfinished failback"
+                "run {failback}; if {to} is lost, run `landfall peer remove {to}` and repeat this command to start \
+                 from the data of that unfinished failback"
             );
             let refusal = vm_error(codes::OLD_COPY_OVERWRITTEN, message, remedy);
             return if self.site.peers.contains(to) { Err(refusal) } else { Ok(()) };
@@ -127,8 +130,8 @@ impl<'a> VmRecord<'a> {
             "a failback overwrote the old copy of VM {vm} at this site; the previous disks are saved as a branch at {to}"
         );
         let remedy = format!(
-            "run `landfall site failback` to fail back with the current data, or `landfall failover status {vm}` at the \
-             other site to find the branch"
+            "run {failback} to fail back with the current data, or `landfall failover status {vm}` at the other site \
+             to find the branch"
         );
         Err(vm_error(codes::OLD_COPY_OVERWRITTEN, message, remedy))
     }

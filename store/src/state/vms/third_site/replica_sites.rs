@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use landfall_proto::extension::{Cascade, CascadeState, FailoverReport, OutageMark};
 use landfall_proto::id::{Fqdn, Position, Root, VmId};
-use landfall_proto::model::{FailoverId, FailoverState, OldCopy, PointName};
+use landfall_proto::model::{Action, FailoverId, FailoverState, OldCopy, PointName};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal, feature};
 
@@ -87,13 +87,14 @@ impl<'a> VmRecord<'a> {
     }
 
     fn marked_error(self, Cascade { home, near, .. }: &Cascade) -> Refusal {
-        let vm = self.id;
         let here = self.site.name();
         let message =
             format!("{here} has recovery points from a failover of the VM at {near}, which may be the newest data");
         let remedy = format!(
-            "if that data is in production, run `landfall site failback` at {near}, or `landfall site failover {home}` at \
-         {here} if {near} has lost it; otherwise run `landfall site resolve --keep {home} {vm}` at {here}"
+            "if that data is in production, run {}, or {} at {here} if {near} has lost it; otherwise run {} at {here}",
+            Action::SiteFailback.bare().at(near),
+            Action::SiteFailover.of(home),
+            Action::SiteResolve.bare().keep(home).only(self.argument())
         );
         vm_error(codes::OUTAGE_MARKED, message, remedy)
     }
@@ -296,14 +297,16 @@ impl VmEditor<'_> {
     pub(crate) fn end_losing_failover(&mut self, vm: VmId, id: FailoverId, order: Position) -> Result<(), Refusal> {
         if self.vm(vm).require_extension()?.fence.is_some_and(|(winner, floor)| winner == id && order <= floor) {
             let message = format!("a later choice has kept the version of VM {vm} at {}", self.site.name());
-            let remedy = format!("to give that version up, run `landfall site resolve` at {}", self.site.name());
+            let remedy = format!("to give that version up, run {} at {}", Action::SiteResolve.bare(), self.site.name());
             return Err(vm_error(codes::RESOLVED, message, remedy));
         }
         if self.vm(vm).reported_failover().is_none_or(|report| report.id != id) {
             return Ok(());
         }
         if self.vms.failovers.contains(&vm) {
-            self.vm(vm).refuse_suspect(&format!("site resolve --keep SITE {vm}"))?;
+            if self.vm(vm).is_recovered() {
+                self.vm(vm).refuse_suspect(Action::SiteResolve.bare().keep("SITE").only(self.vm(vm).argument()))?;
+            }
             self.give_up_failover(vm)?;
         } else if self.vm(vm).committed_claim().is_some() {
             let here = self.site.name();
