@@ -1,5 +1,7 @@
 //! Tests that the command lines which scripts depend on parse, and that the CLI definition is consistent.
 
+use landfall_proto::model::Action;
+
 use super::*;
 
 /// Command lines, separated by newlines or `|`.
@@ -61,6 +63,53 @@ fn every_supported_command_line_parses() {
         count += 1;
     }
     assert_eq!(count, 105, "a line was lost");
+}
+
+#[test]
+fn every_advised_command_parses() {
+    use Action::*;
+    let (site, time) = ("home.example.com", "2026-01-01T00:00:00Z");
+    let of_vm = [
+        Resume,
+        Test,
+        StopTest,
+        Planned,
+        Unplanned,
+        Complete,
+        Cancel,
+        Reverse,
+        KeepHere,
+        KeepThere,
+        SiteFailback,
+        Other,
+    ];
+    let waiting = [Test, Planned, Unplanned, Cancel, Reverse, KeepHere, KeepThere];
+    let bare = [SiteFailover, SiteFailback, SiteCancel, SiteAdopt, SiteDrill, SiteProtect, SiteStart];
+    let with_options = [
+        Enable.of("web").to(site).wait(),
+        Test.of("web").point(3),
+        Unplanned.of("web").point(3).force(),
+        Unplanned.of("web").before(time).force(),
+        Unplanned.of("web").lost_host("r1"),
+        Discard.of("web").branch("0d"),
+        Allow.of("web").unencrypted(),
+        Allow.of("web").overwrite(),
+        SiteFailover.of(site).except("web").dry_run(),
+        SiteFailover.bare().lost_host("r1"),
+        SiteFailback.of("web").with("mail"),
+        SiteFailback.bare().except("web").in_place().discard_old_copy(),
+        SiteResolve.bare().keep(site).only("web").dry_run(),
+        SiteCancel.of(7),
+        SiteAdopt.of(site),
+        SiteProtect.bare().to(site),
+    ];
+    let all = of_vm.map(|action| action.of("web")).into_iter().chain(waiting.map(|action| action.of("web").wait()));
+    let command = super::super::command(&RecordingHooks::default());
+    for advice in all.chain(bare.map(Action::bare)).chain(with_options) {
+        if let Err(error) = command.clone().try_get_matches_from(advice.command.split(' ')) {
+            panic!("{advice}: {error}");
+        }
+    }
 }
 
 #[test]
