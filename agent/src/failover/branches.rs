@@ -8,13 +8,14 @@ use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::{FailoverId, Replica};
+use landfall_proto::model::{Action, FailoverId, Replica};
 use landfall_replica::evidence::{Evidence, IN_USE, User, refuse_used};
 use landfall_replica::folder::branch::{Branch, described, described_in, remove_from};
 use landfall_replica::folder::closing::Host;
 use landfall_replica::folder::instance::has_failovers;
 use landfall_replica::folder::overwritten::marked_in;
 use landfall_replica::folder::removal::VmFolder;
+use landfall_store::State;
 use landfall_vm::instant::Note;
 
 use crate::codes;
@@ -165,16 +166,16 @@ pub(super) fn scan_storage(node: &Node) -> StorageScan {
         }
     }
     let permanent = scan.branches.iter().filter(|(_, branch)| branch.expires_at.is_none());
-    *node.vms.branch_notes.lock() = permanent.map(|(vm, branch)| branch_note(*vm, branch)).collect();
+    *node.vms.branch_notes.lock() = permanent.map(|(vm, branch)| branch_note(state, *vm, branch)).collect();
     scan
 }
 
-fn branch_note(vm: VmId, Branch { id, folder, .. }: &Branch) -> Note {
+fn branch_note(state: &State, vm: VmId, Branch { id, folder, .. }: &Branch) -> Note {
     let size = format_size(size_of(folder));
     Note {
         vm,
         code: codes::BRANCH_KEPT.to_owned(),
         message: format!("branch {id} ({size}) may be the only copy of what the VM wrote, and does not expire"),
-        remedy: format!("once you no longer need it, run `landfall failover discard {vm} --branch {id}`"),
+        remedy: format!("once you no longer need it, run {}", state.vm(vm).advise(Action::Discard).branch(id)),
     }
 }

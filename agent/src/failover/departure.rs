@@ -7,7 +7,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::values::Step;
 use landfall_proto::id::{DiskTarget, VmId};
-use landfall_proto::model::{Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
+use landfall_proto::model::{Action, Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 
@@ -40,11 +40,12 @@ const MAX_DELAY_MINUTES: u64 = 5;
 /// How often the other site is polled for the state of a VM that it has taken over.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-fn not_acknowledged_error(primary: &Primary) -> Refusal {
+fn not_acknowledged_error(primary: &Primary, vm: &str) -> Refusal {
     let message = format!("the other site has not confirmed receiving the final changes of {} yet", primary.vm.name);
-    Refusal::new(Class::Failed, codes::NOT_SENT, message)
-        .field("vm")
-        .remedy("run `landfall vm show VM` to see the reason, or `landfall failover cancel VM` to cancel the failover")
+    Refusal::new(Class::Failed, codes::NOT_SENT, message).field("vm").remedy(format!(
+        "run `landfall vm show {vm}` to see the reason, or {} to cancel the failover",
+        Action::Cancel.of(vm)
+    ))
 }
 
 /// Stops VMs of this host and hands them to the other site.
@@ -141,9 +142,8 @@ impl Departures {
         // The plan checked this too, but possibly on another host, and the VM may have changed since.
         if let Some(obstacle) = self.local.obstacle_to_stop(&primary.vm).await? {
             let remedy = obstacle.remedy.clone().unwrap_or_default();
-            return Err(
-                obstacle.remedy(format!("run `landfall failover cancel {vm}` to cancel this failover; {remedy}"))
-            );
+            let cancel = self.node.state().vm(vm).advise(Action::Cancel);
+            return Err(obstacle.remedy(format!("run {cancel} to cancel this failover; {remedy}")));
         }
         if let Some(report) = self.node.vms.vm(vm) {
             self.replicated_disks(&report)?;
@@ -175,7 +175,7 @@ impl Departures {
             match timeout(FINAL_SYNC_TIMEOUT, self.wait_for_final_point(&stopped_report, departure, &disks)).await {
                 Ok(Ok(point)) => point,
                 Ok(Err(why)) => return self.cancel_departure(vm, departure, why).await,
-                Err(_) => return Err(not_acknowledged_error(primary)),
+                Err(_) => return Err(not_acknowledged_error(primary, &self.node.state().vm(vm).argument())),
             };
         let Some(point) = point else { return Ok(()) };
         if is_release_blocked(&self.node.state(), vm) {
@@ -314,9 +314,11 @@ impl Departures {
         };
         let message =
             format!("disk {} of {} is new or has grown, and is not replicated yet", disk.target, primary.vm.name);
+        let vm = state.vm(vm).argument();
         Err(Refusal::new(Class::Failed, codes::NOT_SENT, message).field("vm").remedy(format!(
             "the failover continues automatically once the disk is replicated; run `landfall vm show {vm}` to \
-             check progress, or `landfall failover cancel {vm}` to cancel"
+             check progress, or {} to cancel",
+            Action::Cancel.of(&vm)
         )))
     }
 

@@ -6,7 +6,7 @@ use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::run::{ResolvedVm, SiteResolve, SiteResolved};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::model::{Failover, Side};
+use landfall_proto::model::{Action, Failover, Side};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -107,16 +107,24 @@ pub async fn resolve(context: &AgentContext, request: SiteResolve) -> Result<Sit
         join_bounded(choices.iter().map(apply).collect()).await.into_iter().collect::<Result<(), _>>()?;
     }
     if choices.iter().any(Choice::undoes_failover) {
-        result
-            .next
-            .push(format!("direct your users to {keep}, and run `landfall vm start VM` there for a VM that is off"));
+        result.next.push(direct_users_to(keep));
     }
     if !choices.iter().all(Choice::undoes_failover) {
-        result.next.push("run `landfall site failback` to protect the VMs again and return them home".to_owned());
+        result.next.push(fail_back_next());
     }
     result.vms = choices.into_iter().map(|choice| choice.into_resolved(keep)).collect();
     Box::pin(extended.finish(context, &request, &mut result)).await?;
     Ok(result)
+}
+
+/// Returns the next step after a choice that undoes a failover.
+fn direct_users_to(keep: &Fqdn) -> String {
+    format!("direct your users to {keep}, and run `landfall vm start VM` there for a VM that is off")
+}
+
+/// Returns the next step after a choice that keeps a failover.
+fn fail_back_next() -> String {
+    format!("run {} to protect the VMs again and return them home", Action::SiteFailback.bare())
 }
 
 /// Removes the `choices` that would keep an old copy, and returns a warning about them. Fails if that leaves nothing to
@@ -140,8 +148,9 @@ fn old_copy_error(keep: &Fqdn, names: &[String], first: VmId) -> Refusal {
         summarize_names(names)
     );
     Refusal::new(Class::Refused, codes::NO_BRANCH, message).field("keep").remedy(format!(
-        "run `landfall site failback` to move the VMs there with their current data; to return to an old copy instead, \
-         see `landfall site resolve --keep {keep} {first} --dry-run`"
+        "run {} to move the VMs there with their current data; to return to an old copy instead, see {}",
+        Action::SiteFailback.bare(),
+        Action::SiteResolve.bare().keep(keep).only(first).dry_run()
     ))
 }
 

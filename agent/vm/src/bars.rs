@@ -15,6 +15,11 @@ pub const BLOCKED_MESSAGE: &str = "another site has the right to run this VM";
 /// The directory of start block files, within the replica directory.
 pub(crate) const LOCKS_DIR: &str = "locked";
 
+/// Returns the remedy for a start of `vm` that is blocked.
+pub fn locked_remedy(vm: VmId) -> String {
+    format!("the VM may be running at the other site; see `landfall failover status {vm}`")
+}
+
 pub(crate) fn locks_folder(vm_path: &Path) -> PathBuf {
     vm_path.join(PRIVATE_FOLDER).join(REPLICAS_FOLDER).join(LOCKS_DIR)
 }

@@ -11,6 +11,7 @@ use landfall_api::shapes::storage::{
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::display::{format_duration, format_size, shell_word};
 use landfall_proto::id::Fqdn;
+use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 
 use crate::session::{EarlyExit, Session};
@@ -220,8 +221,9 @@ fn import_summary(result: &StorageImported) -> Summary {
     });
     let next = unpaired.iter().filter(|_| !dry_run).map(|home| {
         format!(
-            "if {home} is down, run `landfall site failover {home}` to start its VMs here; if it is up, run \
-                 `landfall peer remove` there for this site, and pair the sites again"
+            "if {home} is down, run {} to start its VMs here; if it is up, run `landfall peer remove` there for this \
+             site, and pair the sites again",
+            Action::SiteFailover.of(home)
         )
     });
     Summary::new(format!("{verb} {}.", pluralize(imported, "replica")))

@@ -1,6 +1,7 @@
 //! Checks whether `cluster recover` may rebuild the cluster from one node, and describes what would be lost.
 
 use landfall_proto::id::NodeName;
+use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::GivenUp;
 
@@ -104,10 +105,11 @@ pub fn describe_losses(given_up: &GivenUp) -> Vec<String> {
 pub fn follow_up_steps(given_up: &GivenUp) -> Vec<String> {
     let mut steps = vec![
         "run `landfall cluster status`; this host should be the leader within seconds".to_owned(),
-        "Landfall asks each paired site which site may run each VM, and `landfall failover status VM` shows \
-         `unknown` until then; if a site cannot answer, decide with `landfall failover resolve VM --keep here` \
-         or `--keep there`"
-            .to_owned(),
+        format!(
+            "Landfall asks each paired site which site may run each VM, and `landfall failover status VM` shows \
+             `unknown` until then; if a site cannot answer, decide with {} or `--keep there`",
+            Action::KeepHere.of("VM")
+        ),
         "add a host (`landfall token create`) or a witness (`landfall token create --witness`), so that the site \
          survives the next failure"
             .to_owned(),

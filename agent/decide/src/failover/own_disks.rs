@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::display::format_size;
 use landfall_proto::id::{DiskTarget, Fqdn, NodeName};
-use landfall_proto::model::Overlap;
+use landfall_proto::model::{Action, Overlap};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
@@ -24,8 +24,10 @@ const HEADROOM_DIVISOR: u64 = 50;
 /// Upper limit of the free space that writes must leave. A new image always leaves this much.
 pub const HEADROOM_MAX: u64 = 1 << 30;
 
-/// The remedy for a restore that cannot write the VM's own images.
-const FAILOVER_REMEDY: &str = "start the VM at the other site with `landfall failover unplanned VM --before TIME`";
+/// Returns the remedy for a restore that cannot write the VM's own images.
+fn failover_remedy() -> String {
+    format!("start the VM at the other site with {}", Action::Unplanned.of("VM").before("TIME"))
+}
 
 /// The note in the plan of a restore that creates no undo point.
 pub const NO_UNDO_NOTE: &str = "no undo point is made, so the VM loses what it has not replicated";
@@ -306,9 +308,9 @@ impl PlanInputs {
                 self.new_image(content, inspection, &objection.message).map_err(|why| why.remedy(IMAGE_DIR_REMEDY))
             }
             (Some(_), Some(objection)) if may_get_new => self.new_image(content, inspection, &objection.message),
-            (Some(_), Some(objection)) if self.is_restore() && objection.remedy.is_none() => {
-                Err(objection.clone().remedy(format!("fix the problem and repeat the restore, or {FAILOVER_REMEDY}")))
-            }
+            (Some(_), Some(objection)) if self.is_restore() && objection.remedy.is_none() => Err(objection
+                .clone()
+                .remedy(format!("fix the problem and repeat the restore, or {}", failover_remedy()))),
             (Some(_), Some(objection)) => Err(objection.clone()),
             (Some(image), None) if self.is_restore() && content.bytes > image.bytes => {
                 let why = format!(
@@ -362,10 +364,11 @@ impl PlanInputs {
                 let replaced = gone.iter().filter(|target| plan.is_replaced(target));
                 let flags = overwrite_options(replaced);
                 let remedy = match flags.is_empty() {
-                    true => FAILOVER_REMEDY.to_owned(),
+                    true => failover_remedy(),
                     false => format!(
                         "to restore into the other disks that now have those names, repeat `landfall vm restore` \
-                         with{flags}; or {FAILOVER_REMEDY}"
+                         with{flags}; or {}",
+                        failover_remedy()
                     ),
                 };
                 Err(Refusal::new(Class::Refused, codes::DISKS_CHANGED, message).remedy(remedy))
@@ -402,9 +405,9 @@ impl PlanInputs {
             format_size(space.free_bytes)
         );
         Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(format!(
-            "free at least {} there or delete snapshots and copies of the image, then repeat the restore; or \
-             {FAILOVER_REMEDY}",
-            format_size(needed[&space.file_system] - space.free_bytes)
+            "free at least {} there or delete snapshots and copies of the image, then repeat the restore; or {}",
+            format_size(needed[&space.file_system] - space.free_bytes),
+            failover_remedy()
         )))
     }
 }

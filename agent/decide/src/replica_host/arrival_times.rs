@@ -7,7 +7,7 @@
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
-use landfall_proto::model::{Dating, PointName, Replica};
+use landfall_proto::model::{Action, Dating, PointName, Replica};
 use landfall_proto::replica_record::Stay;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::journal::is_far_ahead;
@@ -130,8 +130,9 @@ pub fn check_not_failed_over_at(state: &State, vm: VmId, time: UnixMillis, point
     );
     let remedy = format!(
         "use --point {} for the VM's last state before that time (see `landfall point list {vm}`). If this site \
-         had a replica then, run `landfall failover unplanned {vm} --before TIME --force` to start the VM from it",
-        point.sequence
+         had a replica then, run {} to start the VM from it",
+        point.sequence,
+        state.vm(vm).advise(Action::Unplanned).before("TIME").force()
     );
     Err(Refusal::new(Class::Refused, codes::OTHER_LINEAGE, message).field("before").remedy(remedy))
 }

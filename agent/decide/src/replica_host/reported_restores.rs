@@ -5,7 +5,7 @@
 
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
-use landfall_proto::model::{BehindReport, Label, PointName, ReportedRestore};
+use landfall_proto::model::{Action, BehindReport, Label, PointName, ReportedRestore};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::is_relisting;
@@ -102,7 +102,8 @@ fn restore_note(state: &State, vm: VmId, site: &Fqdn, point: PointName) -> Optio
     };
     let mut note = format!("{outcome}; point {} has the state from before that restore", point.sequence);
     if state.vm(vm).pinned_points().any(|pinned| pinned == restore.target) {
-        note += &format!("; to start from point {target}, run `landfall failover unplanned {vm} --point {target}`");
+        let failover = state.vm(vm).advise(Action::Unplanned).point(target);
+        note += &format!("; to start from point {target}, run {failover}");
         if !has_all_disks(state, vm, &restore) {
             note += ", which leaves out any disk that was added since";
         }

@@ -8,7 +8,7 @@ use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::vm::UnusualChangeStatus;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::PointName;
+use landfall_proto::model::{Action, PointName};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::unusual_change::{ChangeHold, ChangeStep, DataLoss, UnusualChange};
 use landfall_store::State;
@@ -195,10 +195,8 @@ fn describe_loss(loss: &DataLoss) -> String {
 pub fn loss_note(state: &State, vm: VmId, point: PointName) -> Option<String> {
     let (loss, held) = (data_loss(state, vm)?, *points_before_loss(state, vm).first()?);
     (point.sequence > held).then(|| {
-        format!(
-            "{}; to start from before that, run `landfall failover unplanned {vm} --point {held}`",
-            describe_loss(loss)
-        )
+        let failover = state.vm(vm).advise(Action::Unplanned).point(held);
+        format!("{}; to start from before that, run {failover}", describe_loss(loss))
     })
 }
 

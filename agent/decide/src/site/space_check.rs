@@ -6,6 +6,7 @@ use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, MemberId, VmName};
 use landfall_proto::message::space::{DiskLoad, SpaceNeed, VmLoad};
+use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -76,9 +77,9 @@ pub fn no_space_error(shortages: &[String]) -> Option<Refusal> {
 /// Returns the plan warning for a move to `site` if the source site lacks space for the reverse replicas.
 pub fn no_reverse_replicas_note(site: &Fqdn, shortages: &[String]) -> Option<String> {
     Some(format!(
-        "The VMs cannot replicate back: {}. Their recovery points are stored at {site} instead, until you run \
-         `landfall site failback`.",
-        shortages.chunks(LISTED_MAX).next()?.join("; ")
+        "The VMs cannot replicate back: {}. Their recovery points are stored at {site} instead, until you run {}.",
+        shortages.chunks(LISTED_MAX).next()?.join("; "),
+        Action::SiteFailback.bare()
     ))
 }
 

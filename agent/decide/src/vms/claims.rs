@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::{Level, Problem};
-use landfall_proto::display::format_duration;
+use landfall_proto::display::{format_duration, shell_word};
 use landfall_proto::extension::{ClaimReport, ExtensionStep};
 use landfall_proto::id::{Fqdn, Root, UnixMillis, VmId};
-use landfall_proto::model::{FailoverId, FailoverStep, PointName, Rival};
+use landfall_proto::model::{Action, FailoverId, FailoverStep, PointName, Rival};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::CascadeRole;
@@ -99,14 +99,14 @@ impl UnrecordedClaim {
             "{site} has its own version of {}, of which this site has no record, so the disks here may be out of date",
             summarize_names(names)
         );
-        let give_up = if self.is_failover { "failover cancel" } else { "vm stop" };
-        let keep = match self.is_failover {
-            true => "run `landfall site failback` there",
-            false => "remove the VM's definition here",
+        let (keep, give_up) = match self.is_failover {
+            true => (format!("run {} there", Action::SiteFailback.bare()), Action::Cancel.of(vm).to_string()),
+            false => ("remove the VM's definition here".to_owned(), format!("`landfall vm stop {}`", shell_word(vm))),
         };
         Refusal::new(Class::Refused, codes::CLAIMED_ELSEWHERE, message).field("vm").remedy(format!(
-            "to keep the version at {site}, shut the VM down here and {keep}; to keep the one here, run `landfall \
-             {give_up} {vm}` at {site}, and then `landfall vm enable {vm} --to {site}` here"
+            "to keep the version at {site}, shut the VM down here and {keep}; to keep the one here, run {give_up} at \
+             {site}, and then {} here",
+            Action::Enable.of(vm).to(site)
         ))
     }
 
@@ -147,6 +147,11 @@ pub struct FailoverFacts<'a> {
     pub force: bool,
 }
 
+/// Returns the remedy for a failover that is over, but of which `site` still has a trace.
+fn keep_home_first(home: &Fqdn, site: &Fqdn) -> String {
+    format!("run {}, then repeat this command", Action::SiteResolve.bare().keep(home).at(site))
+}
+
 /// Checks an unplanned failover against the answer of the VM's other replica site.
 pub fn check_failover(facts: FailoverFacts<'_>) -> PlanCheck {
     let FailoverFacts { home, other: (other, view), superseded, captured_at, is_home_heard, force } = facts;
@@ -154,7 +159,7 @@ pub fn check_failover(facts: FailoverFacts<'_>) -> PlanCheck {
     let twice = "with --force, the VM runs at both sites (split brain)";
     let blocker = if !report.is_chosen && report.claim.is_some_and(|id| superseded.contains(&id)) {
         let message = format!("{other} still has an earlier failover of the VM, whose data is out of date");
-        let remedy = format!("run `landfall site resolve --keep {home}` at {other}, then repeat this command; {twice}");
+        let remedy = format!("{}; {twice}", keep_home_first(home, other));
         Some(Refusal::new(Class::Refused, codes::CLAIMED_ELSEWHERE, message).remedy(remedy))
     } else if report.claim.is_some() {
         let message = format!("the VM is already failed over to {other}");
@@ -169,9 +174,9 @@ pub fn check_failover(facts: FailoverFacts<'_>) -> PlanCheck {
     let newer_ms = report.captured_at.zip(captured_at).and_then(|(there, here)| there.0.checked_sub(here.0));
     let newer_warning = newer_ms.filter(|millis| *millis > 0 && report.claim.is_none()).map(|millis| {
         format!(
-            "{other} has a recovery point that is {} newer; to lose less data, run `landfall site failover {home}` \
-             there instead",
-            format_duration(millis.div_ceil(1000))
+            "{other} has a recovery point that is {} newer; to lose less data, run {} there instead",
+            format_duration(millis.div_ceil(1000)),
+            Action::SiteFailover.of(home)
         )
     });
     let forced_warning = blocker.as_ref().filter(|_| force).map(|why| format!("{} (split brain)", why.message));
@@ -199,8 +204,9 @@ pub fn check_transfer(home: &Fqdn, third: &Fqdn, view: &SiteView) -> PlanCheck {
         Ok(_) => {
             let message = format!("{third} also runs the VM or has failed it over (split brain)");
             let remedy = format!(
-                "keep the version that is in production with `landfall site resolve --keep SITE` at {home}; if {home} \
-                 is lost, run that command at the site whose version is given up"
+                "keep the version that is in production with {}; if {home} is lost, run that command at the site whose \
+                 version is given up",
+                Action::SiteResolve.bare().keep("SITE").at(home)
             );
             let blocker = Refusal::new(Class::Refused, codes::CLAIMED_ELSEWHERE, message).field("vm").remedy(remedy);
             PlanCheck { warnings: Vec::new(), blocker: Some(blocker) }
@@ -220,14 +226,15 @@ pub fn check_new_destination(state: &State, vm: VmId, to: &Fqdn, view: &SiteView
         Ok(report) if report.claim.is_some() => check_transfer(home, to, view).blocker,
         Ok(report) if report.mark.is_some_and(|id| state.vm(vm).superseded_failovers().contains(&id)) => {
             let message = format!("{to} still has the outage mark of a failover that is over");
-            let remedy = format!("run `landfall site resolve --keep {home}` at {to}, then repeat this command");
+            let remedy = keep_home_first(home, to);
             Some(Refusal::new(Class::Refused, codes::OUTAGE_MARKED, message).remedy(remedy))
         }
         Ok(report) if report.mark.is_some() && state.vm(vm).primary().is_some() => {
             let message = format!("{to} has recovery points of a failover, which may be newer than the VM's disks");
             Some(Refusal::new(Class::Refused, codes::OUTAGE_MARKED, message).remedy(format!(
-                "to use that data, run `landfall site failover {home}` at {to}; to give it up, run `landfall site \
-                 resolve --keep {home}` there, then repeat this command"
+                "to use that data, run {}; to give it up, run {} there, then repeat this command",
+                Action::SiteFailover.of(home).at(to),
+                Action::SiteResolve.bare().keep(home)
             )))
         }
         Ok(_) => None,

@@ -5,7 +5,7 @@
 //! skips the old UUID only if it is also missing or late.
 
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::{Replica, VmSpec};
+use landfall_proto::model::{Action, Replica, VmSpec};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
 
@@ -88,8 +88,8 @@ pub(super) fn advice(state: &State, vm: &VmRecord<'_>, namesake: Namesake) -> St
     };
     format!(
         "if the VM with the same name at {primary_site} has replaced this one, {steps}; only if it has not, and this \
-         VM is down, run `landfall failover unplanned {} --wait` at {replica_site}",
-        vm.id
+         VM is down, run {} at {replica_site}",
+        Action::Unplanned.of(vm.id).wait()
     )
 }
 
@@ -111,7 +111,7 @@ pub fn failover_warning(state: &State, vm: VmId) -> Option<String> {
     let namesake = find(state, &record)?;
     let (site, _) = site_names(state, &record);
     let hint = match namesake {
-        Namesake::Replicated(id) => format!("`landfall failover unplanned {id}` starts only the newer VM"),
+        Namesake::Replicated(id) => format!("{} starts only the newer VM", Action::Unplanned.of(id)),
         _ => format!("check with `landfall vm list` at {site} that the other VM is not running"),
     };
     Some(format!(
@@ -125,8 +125,6 @@ pub fn failover_warning(state: &State, vm: VmId) -> Option<String> {
 mod tests {
     use landfall_api::shapes::vm::ReplicationState;
     use landfall_proto::id::Position;
-    use landfall_proto::model::Action;
-
     use landfall_proto::model::{Command, Found, Proposal, SiteChange};
 
     use super::*;

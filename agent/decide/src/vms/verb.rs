@@ -5,8 +5,8 @@ use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Epoch, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::model::{
-    Command, FailbackStep, FailoverId, FailoverState, FailoverStep, HistoryStep, Loss, LossIfDied, PointName, Replica,
-    Right, Side, SiteChange, StayChange, StayStep,
+    Action, Command, FailbackStep, FailoverId, FailoverState, FailoverStep, HistoryStep, Loss, LossIfDied, PointName,
+    Replica, Right, Side, SiteChange, StayChange, StayStep,
 };
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -72,10 +72,10 @@ pub fn no_replica_error(vm: VmId) -> Refusal {
 
 /// Returns the error for a failover to point `wanted` when `vm` already runs at this site with newer data.
 pub fn newer_data_error(state: &State, vm: VmId, wanted: u64) -> Refusal {
-    let failover_command = format!("`landfall failover unplanned {vm} --point {wanted} --force`");
+    let failover_command = state.vm(vm).advise(Action::Unplanned).point(wanted).force();
     let remedy = match state.vm(vm).failover() {
         Some(failover) if failover.state == FailoverState::Running => {
-            format!("run `landfall failover cancel {vm} --wait`, then {failover_command}")
+            format!("run {}, then {failover_command}", state.vm(vm).advise(Action::Cancel).wait())
         }
         _ => format!("run {failover_command} to stop the VM and restart it from that time"),
     };

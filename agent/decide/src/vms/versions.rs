@@ -4,7 +4,7 @@ use landfall_api::shapes::run::VersionStatus;
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::level::Since;
-use landfall_proto::model::{FailoverTime, SecondVersion, Side, VersionActivity};
+use landfall_proto::model::{Action, FailoverTime, SecondVersion, Side, VersionActivity};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -66,7 +66,7 @@ pub fn describe_second(second: SecondVersion, site: &Fqdn) -> String {
     match second {
         SecondVersion::RanThrough => format!("kept running at {site} through the failover"),
         SecondVersion::RanLong | SecondVersion::RanShorter(_) => format!("also ran at {site} after the failover"),
-        SecondVersion::Chosen => format!("was kept at {site} by `landfall site resolve`"),
+        SecondVersion::Chosen => format!("was kept at {site} by {}", Action::SiteResolve.bare()),
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::Command;
+use landfall_proto::model::{Action, Command};
 use landfall_proto::refusal::quoted;
 use landfall_replica::evidence::refuse_used;
 use landfall_replica::folder::old_images::{OldImages, has_no_old_images};
@@ -203,13 +203,15 @@ impl Cleanup {
 }
 
 fn half_written_note(state: &State, vm: VmId, images: &[Image]) -> Note {
-    let remedy = match state.vm(vm).replica().is_some() {
-        true => "run `landfall site failback` to finish the failback. If the other site is lost, run `landfall site \
-             failover SITE` to start the VM from its replica"
-            .to_owned(),
-        false => format!(
-            "to finish the failback, run `landfall vm enable {vm} --to SITE` and `landfall site failback` at the \
-             other site; to abandon it, run `landfall vm unbar {vm}`"
+    let failback = Action::SiteFailback.bare();
+    let remedy = match state.vm(vm).replica() {
+        Some(replica) => format!(
+            "run {failback} to finish the failback. If the other site is lost, run {} to start the VM from its replica",
+            Action::SiteFailover.of(&replica.primary)
+        ),
+        None => format!(
+            "to finish the failback, run `landfall vm enable {vm} --to SITE` and {failback} at the other site; to \
+             abandon it, run `landfall vm unbar {vm}`"
         ),
     };
     let message = format!(
@@ -235,11 +237,11 @@ fn unread_record_note(vm: VmId) -> Note {
 
 fn half_restored_note(state: &State, vm: VmId) -> Note {
     let remedy = match state.vm(vm).rival() {
-        Some(rival) => format!("run `landfall site failback` at {} to overwrite the images", rival.from),
+        Some(rival) => format!("run {} to overwrite the images", Action::SiteFailback.bare().at(&rival.from)),
         None => format!(
-            "start the host that ran the restore, if it is down. Otherwise run `landfall failover unplanned \
-             {vm}` at the other site to start the VM there, or `landfall vm unbar {vm}` on this host to use the \
-             images as they are"
+            "start the host that ran the restore, if it is down. Otherwise run {} at the other site to start the VM \
+             there, or `landfall vm unbar {vm}` on this host to use the images as they are",
+            Action::Unplanned.of(vm)
         ),
     };
     Note {

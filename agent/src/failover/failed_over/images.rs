@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use landfall_proto::model::Action;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::folder::InstanceDir;
 use landfall_replica::folder::closing::End;
@@ -137,10 +138,10 @@ impl FailedOverVms {
         let Some(damage) = remaining else { return Ok(()) };
         let message =
             format!("recovery point {sequence} is damaged, and no intact copy is available on another host: {damage}");
-        Err(Refusal::new(Class::Failed, Code::Damaged.word(), message).field("point").remedy(
-            "start any other host that has a copy of the replica; or run `landfall failover cancel VM`, then \
-             fail over to another recovery point",
-        ))
+        Err(Refusal::new(Class::Failed, Code::Damaged.word(), message).field("point").remedy(format!(
+            "start any other host that has a copy of the replica; or run {}, then fail over to another recovery point",
+            self.node.state().vm(vm).advise(Action::Cancel)
+        )))
     }
 
     async fn make_images(&self, run: &InstanceSpec, folder: InstanceDir) -> Result<InstanceDir, Refusal> {

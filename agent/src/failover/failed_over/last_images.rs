@@ -4,7 +4,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::PointState;
-use landfall_proto::model::{FailoverId, RecoveryStep};
+use landfall_proto::model::{Action, FailoverId, RecoveryStep};
 use landfall_replica::folder::InstanceDir;
 use landfall_replica::folder::branch::{Branch, set_expiry};
 
@@ -36,9 +36,10 @@ impl FailedOverVms {
         let Some(images) = resumed_images(&self.node.state(), vm, run.id) else {
             return Ok(folder);
         };
-        let remedy =
-            format!("run `landfall failover cancel {vm}`, and then `landfall failover unplanned {vm} --point N`");
-        blocking(move || folder.resume(images.branch).map(|()| folder)).await.map_err(|why| why.remedy(remedy))
+        blocking(move || folder.resume(images.branch).map(|()| folder)).await.map_err(|why| {
+            let vm = self.node.state().vm(vm).argument();
+            why.remedy(format!("run {}, and then {}", Action::Cancel.of(&vm), Action::Unplanned.of(&vm).point("N")))
+        })
     }
 
     /// Returns the images of the cancelled `run` to their branch if they are the VM's last images, so that the next

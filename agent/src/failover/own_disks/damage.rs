@@ -4,6 +4,7 @@ use std::path::Path;
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::home::HomeDisks;
 use landfall_replica::image::damage::{check_header, is_damage};
@@ -122,8 +123,8 @@ impl OwnImages {
             String::new()
         };
         Err(Refusal { message, ..why }.remedy(format!(
-            "to start the VM from its last recovery point, run {power_off}`landfall failover unplanned {vm}` at {}",
-            primary.to
+            "to start the VM from its last recovery point, run {power_off}{}",
+            Action::Unplanned.of(vm).at(&primary.to)
         )))
     }
 }

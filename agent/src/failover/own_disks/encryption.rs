@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use landfall_proto::id::{DiskTarget, VmId};
-use landfall_proto::model::Consent;
+use landfall_proto::model::{Action, Consent};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::indirect::is_encrypted;
 use landfall_store::State;
@@ -40,11 +40,11 @@ pub(super) fn check_plaintext_disk(state: &State, vm: VmId, disk: &DiskTarget, r
     if state.vm(vm).has_consent(Consent::Unencrypted) {
         return Ok(());
     }
-    let home = state.cap().map(ToString::to_string).unwrap_or_default();
     let message = format!("disk {disk} would lose its encryption, because {reason}");
     Err(Refusal::new(Class::Refused, codes::CONSENT_NEEDED, message).remedy(format!(
         "give the disk a usable encrypted image at the home site and repeat the command; or, to store the disk \
- unencrypted, run `landfall failover allow {vm} --unencrypted` at {home}"
+         unencrypted, run {}",
+        state.vm(vm).advise_here(Action::Allow).unencrypted()
     )))
 }
 

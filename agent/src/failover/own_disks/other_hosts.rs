@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SharedFile};
-use landfall_proto::model::{Consent, Member};
+use landfall_proto::model::{Action, Consent, Member};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{FileUse, USE_UNKNOWN, User, Uses};
 use landfall_replica::image::file_system::hung_mounts::hung_paths;
@@ -51,7 +51,6 @@ impl RemoteUses {
     pub(super) fn ensure_all_known(&self, state: &State, vm: VmId) -> Result<(), Refusal> {
         let needs_consent = !state.vm(vm).has_consent(Consent::Overwrite);
         let Some((host, path, reason)) = self.unknown.as_ref().filter(|_| needs_consent) else { return Ok(()) };
-        let home = state.cap().map(ToString::to_string).unwrap_or_default();
         let (problem, fix) = match reason {
             Some(reason) => (format!("reports that {reason}"), "repair that storage on"),
             None => ("is unreachable".to_owned(), "start"),
@@ -62,8 +61,8 @@ impl RemoteUses {
             path.display()
         );
         Err(Refusal::new(Class::Refused, codes::CONSENT_NEEDED, message).remedy(format!(
-            "{fix} {host}; or, if you are sure that none of its VMs uses the image, run `landfall failover allow {vm} \
-             --overwrite` at {home}"
+            "{fix} {host}; or, if you are sure that none of its VMs uses the image, run {}",
+            state.vm(vm).advise_here(Action::Allow).overwrite()
         )))
     }
 }

@@ -10,7 +10,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::storage::StorageRemoved;
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{Epoch, VmId};
-use landfall_proto::model::FailoverId;
+use landfall_proto::model::{Action, FailoverId};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, Evidence};
 use landfall_replica::folder::Manifest;
@@ -236,10 +236,8 @@ fn agree_remedy(vm: VmId) -> String {
 }
 
 fn discard_remedy(vm: VmId) -> String {
-    format!(
-        "list its branches with `landfall failover status {vm}`, and delete them with `landfall failover discard {vm} \
-         --branch BRANCH`"
-    )
+    let discard = Action::Discard.of(vm).branch("BRANCH");
+    format!("list its branches with `landfall failover status {vm}`, and delete them with {discard}")
 }
 
 /// Returns the remedy for a folder that is needed. `keeps_writes` is true if it has guest writes that must remain.

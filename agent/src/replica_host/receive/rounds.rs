@@ -11,7 +11,7 @@ use landfall_proto::frame::{self, FrameError};
 use landfall_proto::id::{Fingerprint, Fqdn, Root, VmId};
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest};
-use landfall_proto::model::{FailbackStep, PointName, Replica, Round, RunChoices};
+use landfall_proto::model::{Action, FailbackStep, PointName, Replica, Round, RunChoices};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{Offer, Upload};
 use landfall_replica::home::sources::{RoundSource, offer_renamed};
@@ -176,7 +176,7 @@ impl Receiver {
                 codes::NO_RUN,
                 format!("no failback of {} is in progress on this host", replica.vm.name),
             )
-            .remedy("to start one, run `landfall site failback` at the site where the VM runs")
+            .remedy(format!("to start one, run {} at the site where the VM runs", Action::SiteFailback.bare()))
         })?;
         Ok((replica.clone(), outbound))
     }

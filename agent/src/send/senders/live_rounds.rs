@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use landfall_proto::id::{Root, VmId};
 use landfall_proto::message::rounds::OfferedPoint;
-use landfall_proto::model::{PointName, RecoveryStep, VmSpec};
+use landfall_proto::model::{Action, PointName, RecoveryStep, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::instance::images_of;
 use landfall_replica::folder::leftover;
@@ -80,8 +80,9 @@ impl Senders {
             other.target
         );
         Err(Refusal::new(Class::Failed, codes::NO_ROOM, message).remedy(format!(
-            "free up disk space where the VM runs; or run `landfall site cancel`, then `landfall failover \
-             reverse {vm}` to replicate the VM to its home site"
+            "free up disk space where the VM runs; or run {}, then {} to replicate the VM to its home site",
+            Action::SiteCancel.bare(),
+            state.vm(vm).advise(Action::Reverse)
         )))
     }
 

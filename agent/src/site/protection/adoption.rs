@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::run::{AdoptedVm, SiteAdopt, SiteAdopted};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::model::HistoryStep;
+use landfall_proto::model::{Action, HistoryStep};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -84,10 +84,11 @@ async fn check_home_is_lost(node: &Node, home: &Fqdn, vm: VmId, is_named: bool) 
             let message = format!(
                 "cannot adopt the VMs because their home site {home} is reachable and still has their original disks"
             );
-            Err(answers_error(message).remedy(
-                "run `landfall site failback` to move the VMs back. To keep them here, first run `landfall failover \
-                 reverse` for each VM",
-            ))
+            Err(answers_error(message).remedy(format!(
+                "run {} to move the VMs back. To keep them here, first run {} for each VM",
+                Action::SiteFailback.bare(),
+                Action::Reverse.bare()
+            )))
         }
     }
 }
@@ -103,7 +104,7 @@ fn pick_home_site(state: &State, named: Option<&str>) -> Result<Fqdn, Refusal> {
             codes::NOTHING_TO_ADOPT,
             "there is nothing to adopt because no VM of another site is running here",
         )
-        .remedy("first run `landfall site failover SITE` to start the lost site's VMs here")),
+        .remedy(format!("first run {} to start the lost site's VMs here", Action::SiteFailover.of("SITE")))),
         _ => Err(Refusal::invalid(
             "site",
             named.unwrap_or_default(),

@@ -11,7 +11,7 @@ use landfall_api::shapes::site::{SiteProtect, SiteProtected, SiteRule, Unprotect
 use landfall_api::shapes::vm::RecoveryPoints;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::control::LocalVm;
-use landfall_proto::model::{Frequency, Primary, Protection, SiteChange, VmSpec};
+use landfall_proto::model::{Action, Frequency, Primary, Protection, SiteChange, VmSpec};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
@@ -144,7 +144,8 @@ pub(super) async fn protect(
     let final_warning = is_failed_over.then(|| {
         format!(
             "the failovers become final and can no longer be cancelled. The VMs keep their recovery points here until \
-             {to} has one. Their home site does not change; run `landfall site failback` later to move them back"
+             {to} has one. Their home site does not change; run {} later to move them back",
+            Action::SiteFailback.bare()
         )
     });
     warnings.extend(failback_warning.into_iter().chain(final_warning).chain(unlisted_warning));

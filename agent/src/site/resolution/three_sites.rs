@@ -14,13 +14,13 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::run::{ResolvedVm, SiteResolve, SiteResolved};
 use landfall_proto::extension::{ClaimReport, ExtensionRequest, ExtensionStep};
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::model::FailoverId;
+use landfall_proto::model::{Action, FailoverId};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::CascadeRole;
 use tokio::time::{Instant, sleep};
 
-use super::old_copy_error;
+use super::{direct_users_to, fail_back_next, old_copy_error};
 use crate::codes;
 use crate::decide::vms::claims::SiteViews;
 use crate::decide::vms::versions::version_status;
@@ -192,10 +192,7 @@ impl Plan {
         let mut choice = subject.choice(ExtensionStep::Overrule(winner.map(|report| (keep.clone(), report))), lines);
         choice.resolved.activity =
             comparison.activities.iter().map(|(site, activity)| version_status(site, activity, keep)).collect();
-        self.next.insert(match is_own {
-            true => format!("direct your users to {keep}, and run `landfall vm start VM` there for a VM that is off"),
-            false => "run `landfall site failback` to protect the VMs again and return them home".to_owned(),
-        });
+        self.next.insert(if is_own { direct_users_to(keep) } else { fail_back_next() });
         Ok(Some(Choice { losers, ..choice }))
     }
 
@@ -286,12 +283,14 @@ impl Choice {
         node.events.record(Happening::info("failover", message).vm(vm).node(&node.name));
         let (mut warnings, mut ending) = (Vec::new(), Vec::new());
         for (site, id) in self.losers.iter().filter(|(site, _)| node.state().peers.contains(site)) {
-            match ask_site(node, site, ExtensionRequest::End { vm, failover: *id, position: order }, REQUEST_TIMEOUT).await {
+            match ask_site(node, site, ExtensionRequest::End { vm, failover: *id, position: order }, REQUEST_TIMEOUT)
+                .await
+            {
                 Ok(_) => ending.push(site.clone()),
                 Err(why) => warnings.push(format!(
-                    "{site} has not stopped its version of {name}: {}. Run `landfall site resolve --keep {keep}` there, \
-                     then repeat this command here",
-                    why.message
+                    "{site} has not stopped its version of {name}: {}. Run {} there, then repeat this command here",
+                    why.message,
+                    Action::SiteResolve.bare().keep(keep)
                 )),
             }
         }

@@ -8,7 +8,7 @@ use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
 use landfall_proto::message::space::{SpaceNeed, VmLoad};
-use landfall_proto::model::{Goal, Primary, SiteRun};
+use landfall_proto::model::{Action, Goal, Primary, SiteRun};
 use landfall_replica::image::indirect::{network_name, stored_in};
 use landfall_store::State;
 
@@ -70,8 +70,9 @@ pub(crate) async fn check_destination(context: &AgentContext, state: &State, to:
     if matches!(moving, Move::Site(run) if run.goal == Goal::Move) && vms.iter().any(is_forwarded) {
         findings.skips_replicas = true;
         findings.warnings.push(format!(
-            "{to} keeps forwarding the VMs to their third site, so their replication is not reversed. Run `landfall site \
-             failback` to bring them back"
+            "{to} keeps forwarding the VMs to their third site, so their replication is not reversed. Run {} to \
+             bring them back",
+            Action::SiteFailback.bare()
         ));
     }
     findings

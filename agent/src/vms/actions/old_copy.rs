@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::broker::Location;
-use landfall_proto::model::OldCopy;
+use landfall_proto::model::{Action, OldCopy};
 use landfall_proto::{Code, Refusal};
 use landfall_store::state::NO_PRIMARY;
 use tokio::time::{Instant, sleep};
@@ -83,8 +83,6 @@ fn remote_blocker_error(blocker: Refusal, vm: VmId, to: &Fqdn) -> Refusal {
     if !needs_resolve {
         return blocker;
     }
-    blocker.remedy(format!(
-        "stop the VM's old copy with `landfall failover resolve {vm} --keep there --wait` at {to}, then repeat \
-         this command"
-    ))
+    let resolve = Action::KeepThere.of(vm).wait().at(to);
+    blocker.remedy(format!("stop the VM's old copy with {resolve}, then repeat this command"))
 }

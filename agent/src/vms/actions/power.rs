@@ -8,6 +8,7 @@ use landfall_api::shapes::vm::{VmPower, VmSelector, VmStart, VmState};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::model::Member;
 use landfall_proto::{Class, Refusal};
+use landfall_vm::bars::locked_remedy;
 use landfall_vm::service::STOP_DEADLINE;
 
 use crate::codes;
@@ -58,7 +59,7 @@ pub(crate) async fn set_power(
                 end_pending_start(node, id).await?;
             } else if !local.running && is_barred(&state, id, member.id) {
                 // The host sets its bar only after the commit, and may fail to.
-                let remedy = "the VM may be running at the other site; see `landfall failover status`".to_owned();
+                let remedy = locked_remedy(id);
                 return refused(codes::VM_LOCKED, &format!("is blocked from starting on {}", member.node), remedy);
             } else if !local.running && start.is_some_and(|start| !start.force) {
                 Box::pin(refuse_second_instance(context, vm, local)).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Point, PointState, ProofFigures};
+use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, sleep};
 
@@ -168,8 +169,8 @@ pub(crate) async fn verify_before_failover(
 /// Returns the error for a failover to a damaged point.
 pub(crate) fn damaged_point_error(point: &Point, damage: &str) -> Refusal {
     let message = format!("recovery point {} is damaged: {damage}", point.sequence);
-    Refusal::new(Class::Refused, codes::DAMAGED, message).field("point").remedy(
-        "choose another point from `landfall point list VM`, or run `landfall failover unplanned VM --force` to \
-         start the VM despite the damage",
-    )
+    Refusal::new(Class::Refused, codes::DAMAGED, message).field("point").remedy(format!(
+        "choose another point from `landfall point list VM`, or run {} to start the VM despite the damage",
+        Action::Unplanned.of("VM").force()
+    ))
 }

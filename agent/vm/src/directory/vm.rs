@@ -22,6 +22,7 @@ use super::process_group::{TERM_GRACE_PERIOD, VmProcesses};
 use super::vm_core::{PortableCommand, VmCore, not_measured_error};
 use super::vm_file::VmFile;
 use super::{Inner, instant};
+use crate::bars::locked_remedy;
 use crate::codes;
 use crate::foreign_writers::{self, FileId, FileUsers};
 use crate::processes::Processes;
@@ -206,8 +207,11 @@ impl Vm {
             return Ok(());
         }
         if inner.ledger.is_locked(core.id) {
-            let remedy = "the VM may be running at the other site; see `landfall failover status`";
-            return Err(start_error(codes::VM_LOCKED, "is blocked from starting on this host", remedy));
+            return Err(start_error(
+                codes::VM_LOCKED,
+                "is blocked from starting on this host",
+                &locked_remedy(core.id),
+            ));
         }
         if let Some(fault) = core.definition_error() {
             return Err(fault);

@@ -58,7 +58,7 @@ use self::qemu_access::{inaccessible_dir, with_access_remedy};
 use self::role::ROLE;
 use super::daemon::virsh::{ASK, CHANGE, Virsh};
 use crate::aside::blocking;
-use crate::bars::LOCKS_DIR;
+use crate::bars::{LOCKS_DIR, locked_remedy};
 use crate::codes;
 use crate::instant::Note;
 use crate::libvirt::daemon::phrases::Phrase;
@@ -196,8 +196,7 @@ impl Replicas {
             return Ok(());
         }
         if self.hook.is_locked(vm) {
-            let remedy = "the VM may be running at the other site; see `landfall failover status`";
-            return refused(codes::VM_LOCKED, "is blocked from starting on this host", remedy);
+            return refused(codes::VM_LOCKED, "is blocked from starting on this host", &locked_remedy(vm));
         }
         if let Some(role) = &domain.role {
             self.admit_qemu(Path::new(&role.folder)).await;

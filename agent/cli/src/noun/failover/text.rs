@@ -6,7 +6,7 @@ use landfall_api::shapes::failover::{
 use landfall_api::shapes::next::{Need, Phase};
 use landfall_api::shapes::values::Step;
 use landfall_proto::display::{format_duration, format_size};
-use landfall_proto::model::Side;
+use landfall_proto::model::{Action, Side};
 
 use crate::noun::vm::brief::with_next;
 use crate::style::Style;
@@ -100,7 +100,7 @@ fn brief_status(status: &FailoverStatus, style: &Style) -> String {
             None => format!("{point}, not verified on disk"),
         },
     });
-    let discard = |branch| format!("to delete it, run `landfall failover discard {} --branch {branch}`", status.uuid);
+    let discard = |branch| format!("to delete it, run {}", Action::Discard.of(status.uuid).branch(branch));
     let facts = Facts::default()
         .each("failover", start_text)
         .each("from point", point)

@@ -13,6 +13,7 @@ use landfall_api::shapes::run::{
 };
 use landfall_api::shapes::values::timed_out;
 use landfall_api::shapes::vm::{VmRole, VmStatus};
+use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 use tokio::time::Instant;
 use unicode_width::UnicodeWidthStr;
@@ -182,7 +183,8 @@ async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunStatus, 
     let (path, mut last_lines, mut last_response) =
         (run_path(RunSelector(run.id), ""), BTreeMap::new(), Instant::now());
     if run.state == RunState::Running {
-        session.console().hint("Ctrl-C stops only this display. To cancel the operation, run `landfall site cancel`.");
+        let cancel = Action::SiteCancel.bare();
+        session.console().hint(&format!("Ctrl-C stops only this display. To cancel the operation, run {cancel}."));
     }
     let width = run.vms.iter().map(|vm| vm.name.width()).max().unwrap_or_default().min(24);
     let mut detail = run;

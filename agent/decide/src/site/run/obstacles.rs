@@ -1,6 +1,6 @@
 //! Records the reason why a VM in a run is blocked, shares it between both sites, and flags long stalls.
 
-use landfall_proto::model::{Goal, Progress, RunVm, SiteRun};
+use landfall_proto::model::{Action, Goal, Progress, RunVm, SiteRun};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 
@@ -76,12 +76,12 @@ pub fn stalled_obstacle(state: &State, run: &SiteRun, row: &RunVm) -> Option<Ref
     let mut obstacle = Recorded::of(&row.progress).filter(|recorded| recorded.is_stalled)?.cause;
     if run.goal.has_two_halves() && run.taking_part().count() > 1 && state.vm_records().refuse_released(run).is_ok() {
         let source_site = state.cap().filter(|_| !run.arrives).unwrap_or(&run.peer);
-        let verb = if run.goal == Goal::Move { format!("failover {source_site}") } else { "failback".to_owned() };
-        let skip_hint = format!(
-            "to continue without this VM, run `landfall site cancel` and then `landfall site {verb} --except {}` \
-             at {source_site}",
-            row.vm
-        );
+        let again =
+            if run.goal == Goal::Move { Action::SiteFailover.of(source_site) } else { Action::SiteFailback.bare() };
+        // The name may be ambiguous at the other site.
+        let vm = if run.arrives { row.vm.to_string() } else { state.vm(row.vm).argument() };
+        let (cancel, again) = (Action::SiteCancel.bare(), again.except(vm).at(source_site));
+        let skip_hint = format!("to continue without this VM, run {cancel} and then {again}");
         obstacle.remedy = Some(obstacle.remedy.into_iter().chain([skip_hint]).collect::<Vec<_>>().join("; "));
     }
     Some(obstacle)

@@ -2,7 +2,7 @@
 
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{UnixMillis, VmId};
-use landfall_proto::model::{Failover, FailoverState, Goal, RunOptions, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{Action, Advice, Failover, FailoverState, Goal, RunOptions, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
@@ -94,10 +94,13 @@ pub fn check_same_request(
         format!("a {} with different options is already under way (run {number}, which {why})", goal_noun(run.goal));
     let remedy = match state.vm_records().refuse_released(run) {
         Ok(()) => format!(
-            "wait for it to finish, or cancel it with `landfall site cancel {number}`; then repeat this command"
+            "wait for it to finish, or cancel it with {}; then repeat this command",
+            Action::SiteCancel.of(number)
         ),
-        Err(_) => "it is too late for `landfall site cancel`; wait for that run to finish, then repeat this command"
-            .to_owned(),
+        Err(_) => format!(
+            "it is too late for {}; wait for that run to finish, then repeat this command",
+            Action::SiteCancel.bare()
+        ),
     };
     Err(Refusal::new(Class::Refused, codes::OTHER_OPTIONS, message).remedy(remedy))
 }
@@ -142,13 +145,13 @@ pub fn already_failed_over_error(state: &State, run: &SiteRun) -> Option<Refusal
 }
 
 /// Returns the command that cancels the failover of `vm`.
-pub fn cancel_command(state: &State, vm: VmId) -> String {
+pub fn cancel_command(state: &State, vm: VmId) -> Advice {
     let has_begun = |run: &SiteRun| {
         run.goal == Goal::Failover && run.row(vm).is_some_and(|row| failover_started_by(state, run, row).is_some())
     };
     match state.runs.iter().find(|(_, run)| has_begun(run)) {
-        Some((number, _)) => format!("`landfall site cancel {number}`"),
-        None => format!("`landfall failover cancel {vm} --wait`"),
+        Some((number, _)) => Action::SiteCancel.of(number),
+        None => state.vm(vm).advise(Action::Cancel).wait(),
     }
 }
 
@@ -180,16 +183,16 @@ pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRu
         match (target, runs().filter(|(_, run)| is_cancellable(run)).last()) {
             (Some((target, _)), Some((other, run))) => {
                 nothing_to_cancel(format!("run {target} made no changes that can be cancelled")).remedy(format!(
-                    "to cancel the {} of {}, run `landfall site cancel {other}`",
+                    "to cancel the {} of {}, run {}",
                     goal_noun(run.goal),
-                    Utc(run.begun_at)
+                    Utc(run.begun_at),
+                    Action::SiteCancel.of(other)
                 ))
             }
             _ if state.failovers().any(|vm| vm.is_failed_over() && state.vm(vm.id).imported().is_some()) => {
+                let cancel = Action::Cancel.of("VM");
                 nothing_to_cancel("no site operation is under way, and an imported failover belongs to none".to_owned())
-                    .remedy(
-                        "to stop a VM and set its writes since the failover aside, run `landfall failover cancel VM`",
-                    )
+                    .remedy(format!("to stop a VM and set its writes since the failover aside, run {cancel}"))
             }
             _ => nothing_to_cancel("no site operation is under way, and there is no failover to cancel".to_owned())
                 .remedy("run `landfall site status` to see the next step"),

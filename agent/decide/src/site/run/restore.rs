@@ -2,7 +2,7 @@
 //! timeouts.
 
 use landfall_proto::Refusal;
-use landfall_proto::model::{Progress, RunStep, RunVm};
+use landfall_proto::model::{Action, Progress, RunStep, RunVm};
 
 use super::{
     ERROR_TIMEOUT_MINUTES, NO_TIMEOUT, RunAction, RunContext, STEP_TIMEOUT_MINUTES, UNREACHABLE_MINUTES, advance,
@@ -131,10 +131,8 @@ impl RunContext<'_> {
         }
         let message =
             format!("{peer} failed the VM over while its disks were being written, which left them half written");
-        let remedy = format!(
-            "if the VM is still failed over, run `landfall site failback` at {peer} to overwrite them and bring the \
-             VM back"
-        );
+        let failback = Action::SiteFailback.bare().at(peer);
+        let remedy = format!("if the VM is still failed over, run {failback} to overwrite them and bring the VM back");
         run_error(codes::BRANCHED, message, remedy)
     }
 
@@ -159,11 +157,10 @@ impl RunContext<'_> {
     fn with_failover_remedy(&self, row: &RunVm, fault: Refusal) -> Refusal {
         let (remedy, point) = (fault.remedy.clone(), row.progress.point.map_or(0, |point| point.sequence));
         fault.remedy(format!(
-            "{}, and the restore continues; otherwise, start the VM at {} with `landfall failover unplanned {} \
-             --point {point}`",
+            "{}, and the restore continues; otherwise, start the VM at {} with {}",
             remedy.as_deref().unwrap_or("fix the cause"),
             self.run.peer,
-            row.vm
+            Action::Unplanned.of(row.vm).point(point)
         ))
     }
 }

@@ -4,7 +4,7 @@
 use landfall_proto::Refusal;
 use landfall_proto::level::Since;
 use landfall_proto::message::rounds::UNSTORED;
-use landfall_proto::model::{FailoverStep, HomeContent, Loss, Progress, RunStep, RunVm, Side};
+use landfall_proto::model::{Action, FailoverStep, HomeContent, Loss, Progress, RunStep, RunVm, Side};
 use landfall_proto::planted::{self, Bug};
 use landfall_store::state::departure_in;
 
@@ -158,11 +158,8 @@ impl RunContext<'_> {
         if row.progress.point?.sequence == UNSTORED && self.state.vm(row.vm).images_to_resume(UNSTORED).is_none() {
             let message =
                 format!("{}, but the host that has the VM's images no longer holds its replica", fault.message);
-            let remedy = format!(
-                "fix the cause at {0}, then run `landfall site failover {1}` at {0}",
-                self.run.peer,
-                self.state.cap()?
-            );
+            let failover = Action::SiteFailover.of(self.state.cap()?).at(&self.run.peer);
+            let remedy = format!("fix the cause at {}, then run {failover}", self.run.peer);
             return self.fail(row, Refusal { message, ..fault }.remedy(remedy));
         }
         let step = FailoverStep::Unplanned {

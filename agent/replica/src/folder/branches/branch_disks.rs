@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::DiskTarget;
-use landfall_proto::model::FailoverId;
+use landfall_proto::model::{Action, FailoverId};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 
@@ -138,9 +138,10 @@ pub(super) fn origin_branch(layout: &Layout, id: FailoverId) -> Result<Option<Br
     let branch_id: FailoverId = std::io::read_to_string(file).map_err(|error| fault("read", &path, &error))?.parse()?;
     let branch = described_in(layout.folder()).into_iter().find(|branch| branch.id == branch_id);
     branch.map(Some).ok_or_else(|| {
-        unusable_branch_error(branch_id, "no longer exists").remedy(
-            "run `landfall failover cancel VM` to cancel the failover, or use `test --stop` for a test failover",
-        )
+        unusable_branch_error(branch_id, "no longer exists").remedy(format!(
+            "run {} to cancel the failover, or use `test --stop` for a test failover",
+            Action::Cancel.of("VM")
+        ))
     })
 }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::UnixMillis;
-use landfall_proto::model::FailoverId;
+use landfall_proto::model::{Action, FailoverId};
 
 use super::Branches;
 use super::branch::set_expiry;
@@ -109,8 +109,9 @@ impl Branches {
             && let Err(refusal) = set_expiry(&folder, Some(*at))
         {
             // Full storage must not prevent the instance from ending, because only a branch can be discarded.
-            tracing::warn!(%id, %refusal, "failed to set an expiry date on a branch (saved VM disks); it is kept until you run `landfall \
-                 failover discard`");
+            let discard = Action::Discard.bare();
+            tracing::warn!(%id, %refusal, "failed to set an expiry date on a branch (saved VM disks); it is kept until \
+                 you run {discard}");
         }
         let in_place = [IN_USE, USE_UNKNOWN].contains(&why.code.as_str());
         self.keep_as_branch(core, verifier, id, in_place)?;

@@ -21,8 +21,8 @@ use std::collections::btree_map::Entry;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use landfall_proto::id::{DiskTarget, UnixMillis};
-use landfall_proto::model::{FailoverId, PointName};
+use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
+use landfall_proto::model::{Action, FailoverId, PointName};
 use landfall_proto::{Class, Refusal};
 
 use super::Branches;
@@ -230,14 +230,14 @@ pub struct InstanceDir {
 }
 
 /// The error for a point that retention pruned between its selection and the start of the instance.
-fn point_pruned_error(sequence: u64, is_test: bool) -> Refusal {
+fn point_pruned_error(vm: VmId, sequence: u64, is_test: bool) -> Refusal {
     let message = format!("recovery point {sequence} was pruned just after it was selected");
-    Refusal::new(Class::NotFound, codes::NOT_FOUND, message).field("point").remedy(choose_again_remedy(is_test))
+    Refusal::new(Class::NotFound, codes::NOT_FOUND, message).field("point").remedy(choose_again_remedy(vm, is_test))
 }
 
-fn choose_again_remedy(is_test: bool) -> String {
-    let undo = if is_test { "test VM --stop" } else { "cancel VM" };
-    format!("run `landfall failover {undo}`, then choose another point from `landfall point list VM`")
+fn choose_again_remedy(vm: VmId, is_test: bool) -> String {
+    let undo = if is_test { Action::StopTest } else { Action::Cancel };
+    format!("run {}, then choose another point from `landfall point list {vm}`", undo.of(vm))
 }
 
 impl InstanceDir {
@@ -372,12 +372,12 @@ impl Branches {
         let relisted = core.manifest.newest().filter(relisted);
         let sequence = match core.manifest.point(point.sequence) {
             Some(listed) => listed.sequence,
-            None => relisted.ok_or_else(|| point_pruned_error(point.sequence, is_test))?.sequence,
+            None => relisted.ok_or_else(|| point_pruned_error(core.manifest.vm, point.sequence, is_test))?.sequence,
         };
         let pinned = core.pin(Some(sequence))?;
         if pinned.entry().root != point.root {
             let message = format!("the content of recovery point {} has changed since it was selected", point.sequence);
-            let remedy = choose_again_remedy(is_test);
+            let remedy = choose_again_remedy(core.manifest.vm, is_test);
             return Err(Refusal::new(Class::Refused, codes::OTHER_CONTENT, message).field("point").remedy(remedy));
         }
         let layout = core.layout().clone();

@@ -113,7 +113,7 @@ fn failover_images_are_recreated_after_crash_and_wrong_root_hash_is_refused() {
     let other = PointName { root: landfall_proto::id::Root([1; 32]), ..point };
     assert_eq!(store.begin_instance(RUN, other, false).unwrap_err().code, "other_content");
     let gone = store.begin_instance(RUN, PointName { sequence: 9, ..point }, false).unwrap_err();
-    assert!(gone.code == "not_found" && gone.remedy.unwrap().contains("`landfall failover cancel VM`"));
+    assert!(gone.code == "not_found" && gone.remedy.unwrap().contains(&format!("`landfall failover cancel {VM}`")));
     // Abort from the progress callback, which leaves the same files as a crash.
     let run = store.begin_instance(RUN, point, false).unwrap();
     let ended = || Err(landfall_proto::Refusal::new(landfall_proto::Class::Failed, "ended", "ended"));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Root, VmId};
 use landfall_proto::message::control::SenderFigures;
-use landfall_proto::model::{DiskSpec, Primary, RunChoices};
+use landfall_proto::model::{Action, DiskSpec, Primary, RunChoices};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::home::restore::Recovering;
 use landfall_replica::image::restore::RestoredDisk;
@@ -56,8 +56,8 @@ fn pending_undo_message(before: &SenderFigures, after: &SenderFigures) -> String
 /// Returns the commands that repeat `restore` without an undo point.
 fn skip_hint(restore: &Restore) -> String {
     format!(
-        "to skip the undo point, run `landfall site cancel {}` and then `landfall vm restore {} --point {} --no-undo`",
-        restore.number,
+        "to skip the undo point, run {} and then `landfall vm restore {} --point {} --no-undo`",
+        Action::SiteCancel.of(restore.number),
         restore.vm(),
         restore.progress.point.map_or(0, |point| point.sequence)
     )
@@ -90,9 +90,9 @@ impl Restores {
         if let Some(why) = damaged.values().next().cloned() {
             if !self.node.vms.defines_vms().await? || self.node.state().vm(vm).is_transient() {
                 let remedy = format!(
-                    "Landfall cannot change this VM's definition; to start the VM at {0} instead, run `landfall \
-                     failover unplanned {vm}` at {0}",
-                    primary.to
+                    "Landfall cannot change this VM's definition; to start the VM at {} instead, run {}",
+                    primary.to,
+                    Action::Unplanned.of(vm).at(&primary.to)
                 );
                 return Err(why.remedy(remedy));
             }

@@ -5,6 +5,7 @@
 //! start.
 
 use landfall_api::events::Happening;
+use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::home::{HomeDisk, HomeDisks};
 use landfall_replica::image::indirect::{is_indirect, network_name, stored_in};
@@ -58,10 +59,14 @@ fn redefined_error(disk: &HomeDisk, report: &VmReport) -> Refusal {
         "the failback wrote disk {target} to {}, but the VM's definition at the home site now points to {defined}",
         path.display()
     );
-    Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message).remedy(REPEAT_REMEDY)
+    images_redefined(message)
 }
 
-const REPEAT_REMEDY: &str = "run `landfall site failback` again to write the images that the VM's definition now uses";
+fn images_redefined(message: impl Into<String>) -> Refusal {
+    let failback = Action::SiteFailback.bare();
+    Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message)
+        .remedy(format!("run {failback} again to write the images that the VM's definition now uses"))
+}
 
 fn revert_definition_error(disk: &HomeDisk, report: &VmReport) -> Refusal {
     redefined_error(disk, report).remedy(format!(
@@ -121,7 +126,7 @@ impl Failbacks {
                     return Ok(());
                 };
                 let message = format!("{} has changed since the failback wrote it", changed.path.display());
-                Err(Refusal::new(Class::Refused, codes::IMAGES_REDEFINED, message).remedy(REPEAT_REMEDY))
+                Err(images_redefined(message))
             })
             .await;
         match checked {

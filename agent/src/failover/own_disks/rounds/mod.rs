@@ -18,7 +18,7 @@ use landfall_api::shapes::values::Step;
 use landfall_proto::display::format_size;
 use landfall_proto::id::VmId;
 use landfall_proto::message::rounds::{OfferedPoint, RoundAnswer, RoundRequest, UNSTORED};
-use landfall_proto::model::{Command, FailbackStep, FailoverId, HomeContent, HomeStep, PointName, RunStep};
+use landfall_proto::model::{Action, Command, FailbackStep, FailoverId, HomeContent, HomeStep, PointName, RunStep};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::Uses;
 use landfall_replica::home::restore::Recovering;
@@ -330,11 +330,11 @@ impl Failbacks {
             } else {
                 message
             };
-            return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(
-                "free up disk space in a storage location or `work_dir` on that host; or run `landfall site \
-                 failback --in-place` to overwrite the home disks directly, which leaves them unusable until the \
-                 failback finishes",
-            ));
+            return Err(Refusal::new(Class::Refused, codes::NO_ROOM, message).remedy(format!(
+                "free up disk space in a storage location or `work_dir` on that host; or run {} to overwrite the home \
+                 disks directly, which leaves them unusable until the failback finishes",
+                Action::SiteFailback.bare().in_place()
+            )));
         }
         if active_round.point.has_all_copies { Ok(()) } else { Err(single_copy_error()) }
     }

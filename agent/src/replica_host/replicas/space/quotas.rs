@@ -9,7 +9,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::site::FreeSpace;
-use landfall_proto::model::Replica;
+use landfall_proto::model::{Action, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::space::{self, Balance};
@@ -196,8 +196,9 @@ impl Space {
         let why = self.no_space_error(replica.vm.id, bytes, &allowance);
         let message =
             format!("the unreplicated changes in the VM's old copy at the home site cannot be saved: {}", why.message);
-        let discard = "to overwrite the old copy without saving it, run `landfall site failback --discard-old-copy`";
-        let remedy = [discard].into_iter().chain(why.remedy.as_deref()).collect::<Vec<_>>().join("; or ");
+        let failback = Action::SiteFailback.bare().discard_old_copy();
+        let discard = format!("to overwrite the old copy without saving it, run {failback}");
+        let remedy = [discard.as_str()].into_iter().chain(why.remedy.as_deref()).collect::<Vec<_>>().join("; or ");
         Err(Refusal { class: Class::Refused, message, ..why }.remedy(remedy))
     }
 

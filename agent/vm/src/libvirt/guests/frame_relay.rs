@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use landfall_proto::id::VmId;
+use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
@@ -61,7 +62,11 @@ impl Cables {
                 codes::NO_TEST_NETWORK,
                 format!("cannot open a loopback port for the drill's test network: {error}"),
             )
-            .remedy("restart the drill with `landfall site cancel`, then `landfall site drill`")
+            .remedy(format!(
+                "restart the drill with {}, then {}",
+                Action::SiteCancel.bare(),
+                Action::SiteDrill.bare()
+            ))
         })?;
         let (to_guest, queued) = mpsc::channel(MAX_QUEUED_FRAMES);
         let to_agent = AgentSender::default();

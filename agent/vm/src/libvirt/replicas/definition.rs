@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use landfall_proto::id::VmId;
-use landfall_proto::model::Addresses;
+use landfall_proto::model::{Action, Addresses};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::ImageFormat;
@@ -257,8 +257,11 @@ impl Derivation<'_> {
                  of its definition: {}",
                 format_list(&parts)
             ),
-            remedy: files::licence_advice(domain).unwrap_or_default()
-                + "remove these parts at the primary site, or try them with `landfall failover planned VM`",
+            remedy: format!(
+                "{}remove these parts at the primary site, or try them with {}",
+                files::licence_advice(domain).unwrap_or_default(),
+                Action::Planned.of(self.wanted.id)
+            ),
         });
     }
 

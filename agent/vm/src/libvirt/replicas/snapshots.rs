@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
-use landfall_proto::model::FailoverId;
+use landfall_proto::model::{Action, FailoverId};
 use landfall_proto::refusal::quoted;
 use landfall_replica::image::durable::remove;
 use serde::{Deserialize, Serialize};
@@ -92,11 +92,8 @@ pub(super) fn notes(replicas: &Path) -> Vec<Note> {
                 let message = format!(
                     "the VM's {name_list} can be restored only if the VM returns to its original images on this host"
                 );
-                (
-                    codes::SNAPSHOTS_SET_ASIDE,
-                    message,
-                    "use `landfall site failback` to return the VM to its original images".to_owned(),
-                )
+                let remedy = format!("use {} to return the VM to its original images", Action::SiteFailback.bare());
+                (codes::SNAPSHOTS_SET_ASIDE, message, remedy)
             }
             None => (
                 codes::SNAPSHOTS_LEFT_BEHIND,
