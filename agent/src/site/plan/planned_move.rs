@@ -346,7 +346,7 @@ pub(in crate::site) async fn handle_failback(
         vms_shared_with(&state, home).into_iter().map(|vm| vm.id).chain(scope.departing_vms(&state, home));
     affected_vms
         .filter(|vm| selection.considers(*vm))
-        .try_for_each(|vm| state.vm(vm).refuse_suspect("site failback"))?;
+        .try_for_each(|vm| state.vm(vm).refuse_suspect(landfall_proto::model::Action::SiteFailback.bare()))?;
     let run = SiteRun { goal: Goal::Failback, ..local_half(home, remote) };
     let choices = RunChoices { in_place, discard_old_copy, ..RunChoices::default() };
     plan_departure(context, run, (&selection, &scope), choices, dry_run).await.map(truncate_to_frame)
