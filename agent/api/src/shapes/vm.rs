@@ -472,7 +472,7 @@ pub fn replication_target(text: &str) -> Result<Fqdn, Refusal> {
     text.parse::<Fqdn>().map_err(|refusal| refusal.field("to"))
 }
 
-fn deserialize_target<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Fqdn, D::Error> {
+fn deserialize_target<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Fqdn, D::Error> {
     let text = String::deserialize(deserializer)?;
     replication_target(&text).map_err(serde::de::Error::custom)
 }

@@ -1,5 +1,6 @@
 //! A sample failover status and plan.
 
+use landfall_proto::model::Action;
 use super::*;
 
 pub fn failover_status() -> FailoverStatus {
