@@ -1,8 +1,8 @@
 // A run in words and tables: its plan, its progress and its result.
 
 import { make } from "./dom.js";
-import { capital, clock, count, exactClock, lossBasis, names, size, span, time } from "./format.js";
-import { advice, alert, bar, faint, label, named, paged, sentence, status, table, vmLink } from "./widgets.js";
+import { clock, exactClock, lossBasis, names, size, span, time } from "./format.js";
+import { advice, alert, bar, faint, named, paged, sentence, status, table, vmLink } from "./widgets.js";
 
 /** @import {RunStatus, RunSummary, RunVmStatus} from "Api" */
 /** @import {Child} from "./dom.js" */
@@ -10,6 +10,16 @@ import { advice, alert, bar, faint, label, named, paged, sentence, status, table
 
 /** @type {Record<string, Tone>} */
 const RESULTS = { booted: "good", unproven: "warning", failed: "critical" };
+/** The labels of a run's outcomes and, if its outcome is plain, of its states. @type {Record<string, [Tone, string]>} */
+const OUTCOMES = {
+  cancelling: ["busy", "Being cancelled"],
+  unproven: ["warning", "Boot not proven"],
+  passed: ["good", "Passed"],
+  running: ["busy", "Running"],
+  succeeded: ["good", "Succeeded"],
+  failed: ["critical", "Failed"],
+  cancelled: ["idle", "Cancelled"],
+};
 const ROWS_PER_PAGE = 50;
 
 /** @param {Pick<RunStatus, "goal">} run */
@@ -18,8 +28,8 @@ export const goalNoun = ({ goal }) => (goal === "move" ? "planned failover" : go
 /** @param {Pick<RunStatus, "goal">} run */
 export const cancelLabel = run => (run.goal === "failover" ? "Cancel the failover and stop the VMs" : `Cancel the ${goalNoun(run)}`);
 
-/** @param {Pick<RunStatus, "goal" | "id">} run */
-export const runTitle = run => `${capital(goalNoun(run))} ${run.id}`;
+/** @param {RunStatus | RunSummary} run */
+export const runTitle = run => run.title;
 
 /** @param {RunStatus} run */
 export const takingPart = run => run.vms.filter(vm => vm.result !== "left_out");
@@ -27,30 +37,11 @@ export const takingPart = run => run.vms.filter(vm => vm.result !== "left_out");
 /** @param {RunStatus} run @param {string} result */
 export const countOf = (run, result) => run.vms.filter(vm => vm.result === result).length;
 
-/** A run in which nothing failed may still have confirmed no boot, which only its rows tell. @param {RunStatus | RunSummary} run @returns {[Tone, string]} */
-export function outcome(run) {
-  if (run.state === "running") return ["busy", "Running"];
-  if (run.state === "cancelled") return ["idle", "Cancelled"];
-  if (!("vms" in run)) return run.state === "failed" ? ["critical", "Failed"] : ["idle", "Finished"];
-  const isDrill = run.goal === "drill";
-  const isInconclusive = isDrill && countOf(run, "failed") === 0 && (run.fault?.code ?? "nothing_proven") === "nothing_proven";
-  if (countOf(run, "unproven") > 0 && (isInconclusive || run.state !== "failed")) return ["warning", "Boot not proven"];
-  return run.state === "failed" ? ["critical", "Failed"] : ["good", isDrill ? "Passed" : "Succeeded"];
-}
+/** @param {RunStatus | RunSummary} run */
+export const outcome = run => OUTCOMES[run.outcome] ?? OUTCOMES[run.state];
 
 /** @param {RunStatus | RunSummary} run */
-export const outcomeLabel = run => label(...outcome(run));
-
-/** How many VMs have which result. @param {RunStatus} run */
-export function tally(run) {
-  if (run.state === "cancelled") return `Cancelled for ${count(takingPart(run).length)}`;
-  if (run.state === "running") return `${takingPart(run).length - countOf(run, "pending")} of ${count(takingPart(run).length)} done`;
-  const others = { booted: "booted", unproven: "started without proof of boot", failed: "failed", off: "left off" };
-  const rest = Object.entries(others).flatMap(([result, words]) => (countOf(run, result) > 0 ? `${countOf(run, result)} ${words}` : []));
-  const total = takingPart(run).length;
-  const [, only] = Object.entries(others).find(([result]) => countOf(run, result) === total) ?? [];
-  return only && total > 0 ? `${count(total)} ${only}` : `${count(total)}: ${rest.join(", ") || "none started"}`;
-}
+export const tally = run => run.tally;
 
 /** @param {RunStatus} run */
 export function progressBar(run) {
@@ -81,10 +72,9 @@ function notes({ obstacle, fault, result, notes, branch }) {
 function pointColumns(run) {
   // An outage that began after the run says nothing about the run's loss.
   const dead = run.goal === "failover" && run.vms.flatMap(vm => vm.loss_if_died ?? []).find(({ at }) => at <= run.begun_at);
-  const cells = (/** @type {RunVmStatus} */ { point, loss_seconds: age, loss_if_died: loss }) => {
-    if (age === null) return point === null ? ["–", "–"] : [`Point ${point}`, "Unknown"];
-    const [end, seconds] = dead && loss ? [loss.at, loss.seconds] : [run.begun_at, age];
-    return [exactClock(Date.parse(end) - 1000 * seconds), span(seconds)];
+  const cells = (/** @type {RunVmStatus} */ { point, taken_at: at, loss_seconds: age, loss_if_died: loss }) => {
+    if (!at || age === null) return point === null ? ["–", "–"] : [`Point ${point}`, "Unknown"];
+    return [exactClock(at), span(dead && loss ? loss.seconds : age)];
   };
   const upperBound =
     "Point age is the time from the recovery point until the failover. The data loss is smaller if the VM had stopped earlier.";
@@ -98,12 +88,9 @@ function pointColumns(run) {
   };
 }
 
-/** Whether the user left the VM out of the run. @param {RunVmStatus} vm */
-const isExcepted = vm => vm.fault?.code === "excepted";
-
 /** @param {RunStatus} run */
 function exceptions(run) {
-  const excepted = run.vms.filter(isExcepted).map(vm => vm.name);
+  const excepted = run.vms.filter(vm => vm.is_excepted).map(vm => vm.name);
   return excepted.length > 0 && make("p", "faint", `Not selected: ${names(excepted)}.`);
 }
 
@@ -123,7 +110,7 @@ export function progressTable(run, place) {
   const loss = hasLoss ? point.columns : [];
   const [shown, pager] = paged(
     `${place}-${run.id}`,
-    run.vms.filter(vm => !isExcepted(vm)),
+    run.vms.filter(vm => !vm.is_excepted),
     ROWS_PER_PAGE,
   );
   return [
@@ -166,7 +153,7 @@ export function planTable(run) {
   return [
     run.unprotected.length > 0 && alert("warning", `Without a replica, and not started: ${names(run.unprotected)}`),
     point.basis,
-    run.vms.length > 0 && table(columns, run.vms.filter(vm => !isExcepted(vm)).map(row)),
+    run.vms.length > 0 && table(columns, run.vms.filter(vm => !vm.is_excepted).map(row)),
     exceptions(run),
     memory.length > 0 && make("p", "faint", `Memory: ${memory.join(", ")}.`),
     run.start_at && make("p", "", `The VMs will restart at ${time(run.start_at)}.`),

@@ -1,15 +1,29 @@
 // Past and current drills, failovers, failbacks and restores, and the progress of the chosen one.
 
-import { ask } from "./agent.js";
 import { sheet, show } from "./dialog.js";
 import { make } from "./dom.js";
 import { clock, count, isolate, names, span, time } from "./format.js";
 import { runs, siteName } from "./known.js";
 import { cancel, downloadReport } from "./run-dialogs.js";
-import { cancelLabel, countOf, outcome, outcomeLabel, progressBar, progressTable, runTitle, tally } from "./run-table.js";
+import { cancelLabel, countOf, outcome, progressBar, progressTable } from "./run-table.js";
 import { drillAction } from "./situation.js";
 import { need, want } from "./store.js";
-import { actionButton, advice, alert, button, card, empty, facts, faint, named, paged, pending, sentence, status } from "./widgets.js";
+import {
+  actionButton,
+  advice,
+  alert,
+  button,
+  card,
+  empty,
+  facts,
+  faint,
+  label,
+  named,
+  paged,
+  pending,
+  sentence,
+  status,
+} from "./widgets.js";
 
 /** @import {RunStatus, RunSummary, Screenshot} from "Api" */
 /** @import {Refusal} from "./agent.js" */
@@ -60,7 +74,7 @@ function runCards(known, id) {
   const isUnproven = countOf(run, "unproven") > 0;
   const route = run.goal !== "restore" && `${siteName(known, run.from)} → ${siteName(known, run.to)}`;
   const summary = facts([
-    ["Result", tally(run)],
+    ["Result", run.tally],
     ["Sites", route],
     ["Started", `${time(run.begun_at)} by ${isolate(run.by)}`],
     ["Points from before", run.before && time(run.before)],
@@ -69,11 +83,11 @@ function runCards(known, id) {
       ? [isUnproven ? "Downtime until started" : "Downtime", span(downtime)]
       : [isUnproven ? "Time until started" : "Recovery time", isTimed && run.recovery_seconds !== null && span(run.recovery_seconds)],
   ]);
-  const [tone] = outcome(run);
+  const [tone, words] = outcome(run);
   const problem =
     run.fault &&
     alert(tone === "warning" ? tone : "critical", sentence(run.fault.message), run.fault.remedy && make("p", "", advice(run.fault.remedy)));
-  const title = make("span", "title", runTitle(run), outcomeLabel(run));
+  const title = make("span", "title", run.title, label(tone, words));
   return [
     card("run", title, tools, summary, problem, run.state === "running" && progressBar(run), ...progressTable(run, "run")),
     screenshots(run),
@@ -82,14 +96,12 @@ function runCards(known, id) {
 
 /** @param {RunSummary} run @param {boolean} isCurrent */
 export function runItem(run, isCurrent) {
-  /** @type {RunStatus | undefined} */
-  const detail = run.ended_at ? want(`site/runs/${run.id} ${run.state}`, 600, () => ask(`site/runs/${run.id}`)).value : undefined;
   const vms = run.vm_count > run.vm_names.length ? count(run.vm_count) : names(run.vm_names);
   const link = make(
     "a",
     { id: `run-${run.id}`, href: `#runs/${run.id}`, ariaCurrent: isCurrent ? "true" : null },
-    make("strong", "", runTitle(run)),
-    status(...outcome(detail ?? run)),
+    make("strong", "", run.title),
+    status(...outcome(run)),
     make("small", "", `${clock(run.begun_at)} · ${vms}`),
   );
   return make("li", { id: `item-${run.id}` }, link);

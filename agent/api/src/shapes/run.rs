@@ -106,6 +106,23 @@ pub enum RunState {
     Cancelled,
 }
 
+/// The state of a run in more detail than its `state`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum RunOutcome {
+    /// The run is in progress, and its work is being undone.
+    Cancelling,
+    /// Nothing failed, but a VM has started without evidence that its guest booted.
+    Unproven,
+    /// The run is a drill that has succeeded.
+    Passed,
+    /// The run's `state` says it all.
+    #[default]
+    #[serde(other)]
+    Plain,
+}
+
 /// The status of a run. For a run that involves both sites, this covers the local half.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -135,6 +152,15 @@ pub struct RunStatus {
     pub recovery_seconds: Option<u64>,
     /// A short description of the run's state and the next step.
     pub summary: String,
+    /// The run's kind and number, such as `Planned failover 3`.
+    #[serde(default)]
+    pub title: String,
+    /// How many VMs have which result, such as `12 VMs: 11 booted, 1 failed`.
+    #[serde(default)]
+    pub tally: String,
+    /// The state in more detail.
+    #[serde(default)]
+    pub outcome: RunOutcome,
     /// The run's VMs, in boot order.
     pub vms: Vec<RunVmStatus>,
     /// The names of the other site's VMs that have no replica.
@@ -179,6 +205,15 @@ pub struct RunSummary {
     pub ended_at: Option<Utc>,
     /// A short description of the run's state and the next step.
     pub summary: String,
+    /// The run's kind and number, such as `Planned failover 3`.
+    #[serde(default)]
+    pub title: String,
+    /// How many VMs have which result, such as `12 VMs: 11 booted, 1 failed`.
+    #[serde(default)]
+    pub tally: String,
+    /// The state in more detail.
+    #[serde(default)]
+    pub outcome: RunOutcome,
     /// The number of VMs that take part in the run.
     pub vm_count: usize,
     /// The names of the first three of them, in boot order.
@@ -190,24 +225,26 @@ pub struct RunSummary {
 }
 
 impl RunSummary {
-    /// Summarizes run `id`. The result has no downtime and is not cancellable.
-    pub fn new(id: u64, run: RunStatus) -> Self {
-        let RunStatus { goal, state, from, to, by, begun_at, ended_at, summary, mut vms, .. } = run;
-        vms.retain(|vm| vm.step != RunStep::LeftOut);
+    /// Summarizes run `id`.
+    pub fn new(id: u64, mut run: RunStatus) -> Self {
+        run.vms.retain(|vm| vm.step != RunStep::LeftOut);
         Self {
             id,
-            goal,
-            state,
-            from,
-            to,
-            by,
-            begun_at,
-            ended_at,
-            summary,
-            vm_count: vms.len(),
-            vm_names: vms.into_iter().take(3).map(|vm| vm.name).collect(),
-            downtime_seconds: None,
-            cancellable: false,
+            goal: run.goal,
+            state: run.state,
+            from: run.from,
+            to: run.to,
+            by: run.by,
+            begun_at: run.begun_at,
+            ended_at: run.ended_at,
+            summary: run.summary,
+            title: run.title,
+            tally: run.tally,
+            outcome: run.outcome,
+            vm_count: run.vms.len(),
+            vm_names: run.vms.into_iter().take(3).map(|vm| vm.name).collect(),
+            downtime_seconds: run.downtime_seconds,
+            cancellable: run.cancellable,
         }
     }
 }
@@ -249,6 +286,9 @@ pub struct RunVmStatus {
     pub since: Utc,
     /// The outcome for the VM.
     pub result: RunResult,
+    /// Whether the VM is left out because the request did not select it.
+    #[serde(default)]
+    pub is_excepted: bool,
     /// A short description of `step` and `result`.
     pub words: String,
     /// The host that starts the VM.
@@ -257,6 +297,9 @@ pub struct RunVmStatus {
     pub memory_bytes: Option<u64>,
     /// The recovery point from which the VM starts.
     pub point: Option<u64>,
+    /// When `point` was taken. Null in a failback or move.
+    #[serde(default)]
+    pub taken_at: Option<Utc>,
     /// The root hash of `point`.
     pub root: Option<RootHex>,
     /// The age of `point` when the run started. The plan of a failback has it only if the old copy's later writes will

@@ -1,19 +1,24 @@
 //! Builds the status and summary text of a site run, shared by the command line, the web page and the report.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::run::{RunResult, RunState, RunStatus, RunVmStatus};
+use landfall_api::shapes::failure::ErrorBody;
+use landfall_api::shapes::run::{RunOutcome, RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_proto::display::format_duration;
-use landfall_proto::id::UnixMillis;
-use landfall_proto::model::{Goal, Primary, Progress, RunChoices, RunStep, RunVm, SiteRun, StepOutcome};
+use landfall_proto::id::{Fqdn, UnixMillis};
+use landfall_proto::model::{Action, Goal, Progress, RunChoices, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
-use landfall_store::state::departure_in;
+use landfall_store::state::{VmRecord, departure_in};
 
 use super::run::obstacles;
+use super::run::repeated_commands::{EXCEPTED, can_cancel};
 use super::summarize_names;
 use crate::codes;
 use crate::operations::unreachable_peer::loss_if_died;
 use crate::vms::health_rules::known_age_ms;
+
+/// The remedy that replaces the promise of a retry once a run is over.
+const REPEAT: &str = "repeat the command to try again";
 
 /// Formats a count as "1 VM" or "N VMs".
 pub fn format_vm_count(count: usize) -> String {
@@ -47,6 +52,7 @@ pub fn run_state(run: &SiteRun) -> RunState {
 /// Builds the status of run `id`, or of a plan if `id` is `None`. `silent_since` is when the peer became unreachable.
 pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: Option<UnixMillis>) -> RunStatus {
     let here = state.cap().unwrap_or(&run.peer).clone();
+    let by = initiator(run, &here).to_owned();
     let from = if run.arrives && run.goal != Goal::Rewind { run.peer.clone() } else { here.clone() };
     let to = if run.arrives { here } else { run.peer.clone() };
     let is_peer_down = silent_since.is_some();
@@ -64,30 +70,35 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         },
         from,
         to,
-        by: run.by.clone(),
+        by,
         begun_at: run.begun_at.into(),
         ended_at: run.ended_at.map(Into::into),
         before: run.options.before.map(Into::into),
         start_at: run.options.start_at.map(Into::into),
         recovery_seconds: recovery_seconds(run),
         summary: String::new(),
+        title: title(run.goal, id),
+        tally: String::new(),
+        outcome: RunOutcome::Plain,
         vms: run.vms.iter().map(|row| vm_status(state, run, row, silent_since)).collect(),
         unprotected: unprotected.into_iter().flatten().map(ToString::to_string).collect(),
         memory: Vec::new(),
         warnings: Vec::new(),
         blockers: Vec::new(),
         confirm_with: None,
-        fault: run.fault.clone().map(Into::into),
+        fault: run.fault.clone().map(|fault| shown_error(run, fault)),
         downtime_seconds: id.and_then(|id| state.runs.downtime_seconds(id)),
-        cancellable: id.is_some() && super::run::repeated_commands::can_cancel(state, run),
+        cancellable: id.is_some() && can_cancel(state, run),
     };
     if status.state == RunState::Failed && !run.has_failed() {
         let nothing = Refusal::new(Class::Failed, codes::NOTHING_PROVEN, "no VM was confirmed to boot")
             .remedy("install the QEMU guest agent, or set a port to probe with `landfall vm set VM --port PORT`");
         status.fault = Some(unprotected_error(run).unwrap_or(nothing).into());
     }
+    status.outcome = outcome(run, &status);
+    status.tally = tally(&status);
     status.summary = match run.vms.first().filter(|_| run.goal.is_restore()) {
-        Some(row) => restore_summary(run, row, status.state, state.vm(row.vm).primary(), &state.runs.choices_of(run)),
+        Some(row) => restore_summary(run, row, status.state, state.vm(row.vm), &state.runs.choices_of(run)),
         None => run_summary(state, run, &status, is_peer_down),
     };
     let is_timed = has_downtime(run.goal) && status.state != RunState::Running;
@@ -97,6 +108,74 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         .summary
         .extend(downtime.map(|seconds| format!(" The {qualifier}downtime was {}.", format_duration(seconds))));
     status
+}
+
+/// Returns who started `run`. A failback that is requested at the home site returns there as a request of the other
+/// site, and each site that receives a request appends the sender's name.
+fn initiator<'a>(run: &'a SiteRun, here: &Fqdn) -> &'a str {
+    let relayed = run.by.strip_suffix(&format!(" of {}", run.peer));
+    relayed.filter(|by| by.ends_with(&format!(" of {here}"))).unwrap_or(&run.by)
+}
+
+fn title(goal: Goal, id: Option<u64>) -> String {
+    let kind = match goal {
+        Goal::Failover => "Failover",
+        Goal::Move => "Planned failover",
+        Goal::Failback => "Failback",
+        Goal::Drill => "Drill",
+        Goal::Restore | Goal::Rewind => "Restore",
+    };
+    id.map_or_else(|| kind.to_owned(), |id| format!("{kind} {id}"))
+}
+
+fn count_of(status: &RunStatus, result: RunResult) -> usize {
+    status.vms.iter().filter(|vm| vm.result == result).count()
+}
+
+fn outcome(run: &SiteRun, status: &RunStatus) -> RunOutcome {
+    let is_unproven = count_of(status, RunResult::Unproven) > 0;
+    match (status.state, run.goal) {
+        (RunState::Running, _) if run.cancelled => RunOutcome::Cancelling,
+        (RunState::Succeeded, _) if is_unproven => RunOutcome::Unproven,
+        (RunState::Failed, Goal::Drill) if is_unproven && !run.has_failed() => RunOutcome::Unproven,
+        (RunState::Succeeded, Goal::Drill) => RunOutcome::Passed,
+        _ => RunOutcome::Plain,
+    }
+}
+
+fn tally(status: &RunStatus) -> String {
+    let total = status.vms.len() - count_of(status, RunResult::LeftOut);
+    let vms = format_vm_count(total);
+    let results = [
+        (RunResult::Booted, "booted"),
+        (RunResult::Unproven, "started without proof of boot"),
+        (RunResult::Failed, "failed"),
+        (RunResult::Off, "left off"),
+        (RunResult::Cancelled, "cancelled"),
+    ];
+    let counts = results.map(|(result, words)| (count_of(status, result), words));
+    let parts: Vec<String> =
+        counts.iter().filter(|(count, _)| *count > 0).map(|(count, words)| format!("{count} {words}")).collect();
+    match (status.state, counts.iter().find(|(count, _)| *count == total)) {
+        _ if status.outcome == RunOutcome::Cancelling => format!("Being cancelled for {vms}"),
+        (RunState::Running, _) => format!("{} of {vms} done", total - count_of(status, RunResult::Pending)),
+        (RunState::Cancelled, _) => format!("Cancelled for {vms}"),
+        _ if parts.is_empty() => format!("{vms}: none started"),
+        (_, Some((_, words))) => format!("{vms} {words}"),
+        (_, None) => format!("{vms}: {}", parts.join(", ")),
+    }
+}
+
+/// Converts an error of `run`. Its remedy was written where the error arose, perhaps by another version, and may
+/// promise a retry, which a run that is over never makes. Replication does continue without a run.
+fn shown_error(run: &SiteRun, mut error: Refusal) -> ErrorBody {
+    if let Some(remedy) = error.remedy.as_mut().filter(|_| run.ended_at.is_some() || run.cancelled) {
+        let clauses = remedy.split("; ").filter(|clause| !clause.starts_with("no action is needed"));
+        let is_retry = |clause: &str| clause.contains("automatically") && !clause.starts_with("replication then");
+        let clauses: Vec<&str> = clauses.map(|clause| if is_retry(clause) { REPEAT } else { clause }).collect();
+        *remedy = if clauses.is_empty() { REPEAT.to_owned() } else { clauses.join("; ") };
+    }
+    error.into()
 }
 
 /// Returns true if a run is measured by its downtime, because it stops VMs in order to restart them. A failover or a
@@ -227,20 +306,32 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
     let if_died = progress.taken_at.zip(silent_since).and_then(|(taken_at, since)| loss_if_died(taken_at, since));
     let damage_error =
         progress.fault.as_ref().filter(|fault| fault.code == codes::DISK_DAMAGED && progress.step == RunStep::LeftOut);
+    // The run keeps a VM's former result until the cancellation has reached that VM.
+    let is_being_undone = run.cancelled
+        && run.ended_at.is_none()
+        && run.goal == Goal::Failover
+        && matches!(vm_result(progress), RunResult::Booted | RunResult::Unproven);
+    let obstacle = obstacles::shown_obstacle(state, run, row).filter(|_| !is_left_unprotected(progress));
     RunVmStatus {
         uuid: row.vm,
         name: row.name.to_string(),
         order: row.boot.order,
         step: progress.step,
         since: progress.since.into(),
-        result: vm_result(progress),
-        words: describe_progress(run, progress, ready_seconds),
+        result: if is_being_undone { RunResult::Pending } else { vm_result(progress) },
+        is_excepted: progress.fault.as_ref().is_some_and(|fault| fault.code == EXCEPTED),
+        words: if is_being_undone {
+            "being cancelled".to_owned()
+        } else {
+            describe_progress(run, progress, ready_seconds)
+        },
         node: progress.node.clone(),
         memory_bytes: state.vm(row.vm).plan().map(|plan| plan.profile.memory).filter(|bytes| *bytes > 0),
         point: progress
             .point
             .map(|point| point.sequence)
             .filter(|number| *number != landfall_proto::message::rounds::UNSTORED),
+        taken_at: progress.taken_at.filter(|_| !run.goal.has_two_halves()).map(Into::into),
         root: progress.point.map(|point| point.root.into()),
         loss_seconds: progress
             .taken_at
@@ -255,8 +346,8 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
         verify_seconds: progress.verified.map(|(_, millis)| millis.div_ceil(1000)),
         branch: progress.branch.map(|branch| branch.to_string()),
         notes: progress.note.iter().cloned().chain(damage_error.and_then(|fault| fault.remedy.clone())).collect(),
-        obstacle: obstacles::shown_obstacle(state, run, row).filter(|_| !is_left_unprotected(progress)).map(Into::into),
-        fault: progress.fault.clone().map(Into::into),
+        obstacle: obstacle.map(|obstacle| shown_error(run, obstacle)),
+        fault: progress.fault.clone().map(|fault| shown_error(run, fault)),
     }
 }
 
@@ -264,12 +355,14 @@ fn restore_summary(
     run: &SiteRun,
     RunVm { name, progress, .. }: &RunVm,
     state: RunState,
-    primary: Option<&Primary>,
+    vm: VmRecord<'_>,
     choices: &RunChoices,
 ) -> String {
-    const PAUSE_NOTE: &str = " Its replication is paused until you run `landfall vm resume`.";
-    let is_rewind = run.goal == Goal::Rewind;
-    let is_paused = primary.is_some_and(|primary| primary.paused.is_some());
+    let (is_rewind, primary) = (run.goal == Goal::Rewind, vm.primary());
+    let pause_note = match primary.is_some_and(|primary| primary.paused.is_some()) {
+        true => format!(" Its replication is paused until you run {}.", vm.advise(Action::Resume)),
+        false => String::new(),
+    };
     // A restore that a pause keeps from sending ends at once, and its row keeps the pause as the obstacle.
     let is_unsent = !is_rewind
         && progress.note.is_some()
@@ -295,10 +388,9 @@ fn restore_summary(
         }
         RunState::Running => format!("{name} is being restored to {point}."),
         _ if is_unsent => {
-            let pause_note = if is_paused { PAUSE_NOTE } else { "" };
             format!("{name} is restored to {point}, but its restored disks were not replicated to {peer}.{pause_note}")
         }
-        RunState::Succeeded if is_paused => format!("{name} is restored to {point}.{PAUSE_NOTE}"),
+        RunState::Succeeded if !pause_note.is_empty() => format!("{name} is restored to {point}.{pause_note}"),
         RunState::Succeeded => format!("{name} is restored to {point}, and protected by {peer}."),
         // The note, which names the undo point, is set just before the first write.
         _ if progress.note.is_some() => {
@@ -312,10 +404,9 @@ fn restore_summary(
 }
 
 fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: bool) -> String {
-    let count = |results: &[RunResult]| status.vms.iter().filter(|vm| results.contains(&vm.result)).count();
     let (vm_count, operation, to) = (format_vm_count(run.taking_part().count()), goal_noun(run.goal), &status.to);
-    let (booted, unproven, failed) =
-        (count(&[RunResult::Booted]), count(&[RunResult::Unproven]), count(&[RunResult::Failed]));
+    let [booted, unproven, failed] =
+        [RunResult::Booted, RunResult::Unproven, RunResult::Failed].map(|result| count_of(status, result));
     let started = run.taking_part().filter(|row| row.progress.started_at.is_some()).count();
     let succeeded = run.taking_part().count().saturating_sub(failed);
     let report = format!("`landfall site report {} > {operation}.html`", status.id.unwrap_or_default());
@@ -336,8 +427,8 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: b
         }
         (_, _, Some(fault)) => format!("The {operation} was aborted: {}.", fault.message),
         (_, Goal::Drill, _) => {
-            let keep_hint =
-                if run.ended_at.is_none() { " The VMs keep running until you run `landfall site cancel`." } else { "" };
+            let keep_hint = format!(" The VMs keep running until you run {}.", Action::SiteCancel.bare());
+            let keep_hint = if run.ended_at.is_none() { keep_hint.as_str() } else { "" };
             format!(
                 "{booted} of {vm_count} booted, {unproven} unproven, {failed} failed.{warning_text}{keep_hint} Report: {report}"
             )
@@ -373,7 +464,7 @@ fn after_failover(state: &State, run: &SiteRun, is_peer_down: bool) -> String {
     } else if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) {
         format!("{lead} `landfall status` to see how to keep this site's version.")
     } else {
-        format!("{lead} `landfall site failback`.")
+        format!("{lead} {}.", Action::SiteFailback.bare())
     }
 }
 

@@ -3,7 +3,6 @@
 use landfall_api::shapes::run::RunSummary;
 use landfall_proto::model::SiteRun;
 
-use crate::decide::site::run::repeated_commands::can_cancel;
 use crate::decide::site::run_view::run_status;
 use crate::vms::context::AgentContext;
 
@@ -11,11 +10,7 @@ use crate::vms::context::AgentContext;
 pub fn list(context: &AgentContext) -> Vec<RunSummary> {
     let state = context.node.state();
     let summarize = |(id, run): (&u64, &SiteRun)| {
-        let status = run_status(&state, Some(*id), run, context.monitor.unreachable_since(&run.peer));
-        let mut summary = RunSummary::new(*id, status);
-        summary.downtime_seconds = state.runs.downtime_seconds(*id);
-        summary.cancellable = can_cancel(&state, run);
-        summary
+        RunSummary::new(*id, run_status(&state, Some(*id), run, context.monitor.unreachable_since(&run.peer)))
     };
     let mut runs: Vec<RunSummary> =
         state.runs.iter().filter(|(_, run)| !state.vm_records().is_selftest_run(run)).map(summarize).collect();

@@ -2,7 +2,7 @@
 
 use landfall_api::shapes::failure::{ErrorBody, Failure};
 use landfall_api::shapes::next::Need;
-use landfall_api::shapes::run::{Goal, NodeMemory, RunReport, RunResult, RunState, RunStatus, RunVmStatus};
+use landfall_api::shapes::run::{Goal, NodeMemory, RunOutcome, RunReport, RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_api::shapes::site::SiteProtected;
 use landfall_api::shapes::site::{GuestFiles, SiteAction, SitePeer, SiteRule, SiteStatus, UnprotectedVm, VmBoot};
 use landfall_api::shapes::third_site::VmExtended;
@@ -209,7 +209,10 @@ fn peer_facts(peer: &SitePeer) -> Facts {
     ];
     let counts: Vec<String> =
         counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
-    let run = |run: &RunStatus| format!("{} {}: {}", json_name(&run.goal), or_dash(run.id), json_name(&run.state));
+    let run = |run: &RunStatus| {
+        let state = if run.outcome == RunOutcome::Cancelling { json_name(&run.outcome) } else { json_name(&run.state) };
+        format!("{} {}: {state}", json_name(&run.goal), or_dash(run.id))
+    };
     // Show the counts, because a drill can succeed without confirming that any VM booted.
     let drill = |drill: &RunStatus| {
         let [booted, unproven, failed] = [RunResult::Booted, RunResult::Unproven, RunResult::Failed]
@@ -237,6 +240,7 @@ fn describe_next(peer: &SitePeer) -> Option<String> {
     let next = peer.next.as_ref()?;
     let is_waiting = next.need == Need::Waiting && next.action == SiteAction::Status;
     Some(match peer.run.as_ref().filter(|run| is_waiting && run.ended_at.is_none()) {
+        Some(run) if run.outcome == RunOutcome::Cancelling => format!("a {} is being cancelled", run.goal.word()),
         Some(run) => format!("a {} is under way; its progress is shown below", run.goal.word()),
         None => next.sentence.clone(),
     })

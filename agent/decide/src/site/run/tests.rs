@@ -1,6 +1,6 @@
 use landfall_proto::model::{Boot, FailoverId, RunOptions};
 
-use landfall_api::shapes::run::RunState;
+use landfall_api::shapes::run::{RunOutcome, RunState};
 use landfall_proto::model::Action;
 
 use super::*;
@@ -316,6 +316,60 @@ fn failback_and_restore_progress_is_labelled_as_percentage_of_the_current_write_
     assert_eq!(words(Goal::Failback, RunStep::Writing), "writing disk images in passes (this pass: 25 %)");
     assert_eq!(words(Goal::Restore, RunStep::Released), "writing disk images in passes (this pass: 25 %)");
     assert_eq!(words(Goal::Move, RunStep::Writing), "writing disk images: 25 %");
+}
+
+#[test]
+fn failover_that_is_being_cancelled_does_not_count_its_vms_as_done() {
+    let mut failover = run(Goal::Failover, vec![row(1, 5, RunStep::Booted), row(2, 5, RunStep::Booting)]);
+    let status = run_status(&State::default(), Some(3), &failover, None);
+    assert_eq!([status.title, status.tally], ["Failover 3", "1 of 2 VMs done"]);
+    failover.cancelled = true;
+    let status = run_status(&State::default(), Some(3), &failover, None);
+    assert_eq!((status.state, status.outcome), (RunState::Running, RunOutcome::Cancelling));
+    assert_eq!([status.tally.as_str(), &status.vms[0].words], ["Being cancelled for 2 VMs", "being cancelled"]);
+}
+
+#[test]
+fn drill_without_a_confirmed_boot_is_unproven_unless_a_vm_failed() {
+    let mut drill = run(Goal::Drill, vec![row(1, 5, RunStep::Done), row(2, 5, RunStep::Done)]);
+    drill.ended_at = Some(UnixMillis(MINUTE));
+    let shown = |drill: &SiteRun| {
+        let status = run_status(&State::default(), Some(1), drill, None);
+        (status.outcome, status.tally)
+    };
+    assert_eq!(shown(&drill), (RunOutcome::Unproven, "2 VMs started without proof of boot".to_owned()));
+    drill.vms[1].progress.fault = Some(run_error(codes::DISK_FULL, "the disk is full", "add storage"));
+    assert_eq!(shown(&drill), (RunOutcome::Plain, "2 VMs: 1 started without proof of boot, 1 failed".to_owned()));
+}
+
+#[test]
+fn run_that_has_ended_promises_no_retry() {
+    let shown = |remedy: &'static str, ended_at| {
+        let mut failback = run(Goal::Failback, vec![row(1, 5, RunStep::Failed)]);
+        let fault = Some(run_error(codes::PEER_SILENT, "it failed", remedy));
+        failback.vms[0].progress.fault.clone_from(&fault);
+        let status = run_status(&State::default(), Some(1), &SiteRun { fault, ended_at, ..failback }, None);
+        assert_eq!(status.vms[0].fault, status.fault);
+        status.fault.unwrap().remedy.unwrap()
+    };
+    let (ended, repeat) = (Some(UnixMillis(MINUTE)), "repeat the command to try again");
+    assert_eq!(shown("Landfall retries automatically", None), "Landfall retries automatically");
+    assert_eq!(shown("fix it; Landfall retries automatically", ended), format!("fix it; {repeat}"));
+    assert_eq!(shown("no action is needed; the failback continues automatically", ended), repeat);
+    assert_eq!(shown("no action is needed: the point is copied again automatically", ended), repeat);
+    let resumes = "free space; replication then resumes automatically";
+    assert_eq!(shown(resumes, ended), resumes);
+}
+
+#[test]
+fn failback_that_was_requested_at_home_names_only_that_site_as_its_origin() {
+    let [home, _] = Sites::new().states;
+    let shown = |by: &str| {
+        let half = SiteRun { by: by.to_owned(), peer: "away.test".parse().unwrap(), ..run(Goal::Failback, Vec::new()) };
+        run_status(&home, Some(1), &half, None).by
+    };
+    assert_eq!(shown("root at p1 of home.test of away.test"), "root at p1 of home.test");
+    assert_eq!(shown("root at r1 of away.test"), "root at r1 of away.test");
 }
 
 #[test]
