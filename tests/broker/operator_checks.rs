@@ -114,6 +114,8 @@ fn authorization_removal_lists_affected_vms_and_unknown_storage_is_rejected() {
     let refused = r1.try_cli(["authorization", "add", "q.contoso.test", "--storage", "defualt"]).unwrap_err();
     assert_eq!((refused.exit, refused.field.as_deref()), (2, Some("storage")), "{refused}");
     assert!(refused.remedy.unwrap().ends_with("storage locations: default"));
+    let refused = r1.try_cli(["settings", "set", "default_storage_location=defualt"]).unwrap_err();
+    assert_eq!((refused.exit, refused.field.as_deref()), (2, Some("default_storage_location")), "{refused}");
     // A non-interactive call needs no confirmation.
     assert_eq!(r1.cli(["authorization", "remove", P_CAP])["stopped"][0]["name"], WORK);
     drop(p);

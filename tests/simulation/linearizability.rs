@@ -32,7 +32,7 @@ use crate::stub_vm_service::STORAGE;
 use crate::world::{NODES, OWNER_DEADLINE, World};
 
 /// This setting accepts any word, so each write can use a unique value.
-const SETTING: &str = "default_storage_location";
+const SETTING: &str = "notify_mail";
 
 /// The numbers of clients for the setting (at most eight, since the search grows with overlapping calls) and for
 /// replicas.

@@ -137,7 +137,7 @@ async fn client(seed: u64, running: Running, audit: Audit) -> u64 {
     let (begun, mut acknowledged) = (Instant::now(), 0);
     while begun.elapsed() < STORM {
         sleep(Duration::from_millis(random.random_range(100..1500))).await;
-        let settings = [("default_storage_location".to_owned(), Some(format!("v{}", random.random::<u32>())))].into();
+        let settings = [("notify_mail".to_owned(), Some(format!("v{}", random.random::<u32>())))].into();
         let request = SettingsSet { settings, expect: None, wait_seconds: None };
         let set = running.ask(random.random_range(0..NODES), |agent| async move {
             Box::pin(agent.settings_set(request, Caller { uid: 0, pid: None })).await

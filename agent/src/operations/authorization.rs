@@ -72,6 +72,11 @@ pub async fn change(
 /// Fails if no host has the storage location, or the site's settings cannot work there.
 pub fn check_storage(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
     super::storage::limits::check_rewind_in(node, &node.state(), |name| name == storage)?;
+    check_storage_exists(node, storage)
+}
+
+/// Fails if all hosts have reported their storage locations, and none has `storage`.
+pub fn check_storage_exists(node: &Node, storage: &StorageName) -> Result<(), Refusal> {
     let alternatives = storage_name::alternatives_if_unknown(storage, &storage_hosts(node, &node.state()));
     alternatives.map_or(Ok(()), |available| Err(storage_name::unknown_storage_error(storage, &available)))
 }

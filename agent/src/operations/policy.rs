@@ -77,6 +77,10 @@ pub async fn settings_set(node: &Node, request: SettingsSet, caller: Caller) -> 
             .with_settings(&changes)
             .map_or(Ok(()), |changed| super::storage::limits::check_rewind(node, &changed))?;
     }
+    if let Some(storage) = changes.get("default_storage_location").and_then(|name| name.as_ref()?.parse().ok()) {
+        super::authorization::check_storage_exists(node, &storage)
+            .map_err(|why| why.field("default_storage_location"))?;
+    }
     let command = Command::Set { changes, expect: request.expect, by };
     let (outcome, _) = node.proposer.commit(command).await?;
     let Outcome::Set(revision) = outcome else {
