@@ -157,7 +157,9 @@ export function settingsView({ cluster }, chosen) {
   const { control, element } = form(`settings-${shown}`, async changes => {
     const settings = Object.fromEntries(Object.entries(changes).map(([key, value]) => [key, value || null]));
     if (!(await confirmRetention({ settings }))) return false;
-    return ask("settings", "PATCH", { settings, expect: current.revision });
+    return ask("settings", "PATCH", { settings, expect: current.revision }).catch(refusal => {
+      throw refusal.field === "expect" ? { message: "the settings have just changed", remedy: "check them, and save again" } : refusal;
+    });
   });
   const rows = Object.entries(group).map(([key, about]) => {
     const declared = declarations.find(one => one.key === key);

@@ -175,6 +175,9 @@ fn parse_json<T: DeserializeOwned>(text: &[u8]) -> Result<T, ErrorResponse> {
         // Syntax errors have no field. The name of a missing field is only in the message, not in the path.
         let missing_field = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
         let field = missing_field.map(str::to_owned).or_else(|| (cause.is_data() && path != ".").then_some(path));
+        // A field locates the error better than a position in JSON that the user may never have seen.
+        let position = format!(" at line {} column {}", cause.line(), cause.column());
+        let message = message.strip_suffix(&position).filter(|_| field.is_some()).unwrap_or(&message).to_owned();
         Refusal { field, ..Refusal::new(Class::Usage, codes::INVALID_BODY, message) }
     })?;
     reader.end().map_err(|error| Refusal::new(Class::Usage, codes::INVALID_BODY, error.to_string()))?;

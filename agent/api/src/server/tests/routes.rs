@@ -193,6 +193,7 @@ async fn invalid_http_request_gets_specific_error_and_calls_no_api_method() {
     for (method, path, body, status, code, field, word) in wrong {
         let (got, answer) = served.ask(method, path, body).await;
         let error = &answer["error"];
+        assert!(field.is_none() || !error["message"].to_string().contains(" column "), "{error}");
         assert_eq!(
             (got, error["code"].as_str(), error["field"].as_str()),
             (status, Some(code), field),
