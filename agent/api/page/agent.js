@@ -9,6 +9,17 @@
 const { cockpit } = /** @type {{cockpit?: Cockpit}} */ (window);
 const channel = cockpit?.http("/run/landfall/landfall.sock", { superuser: "try" });
 
+/** Reaches only the tabs of this origin, which includes the port. An empty message asks for the token. */
+const tabs = new BroadcastChannel("token");
+const TAB_ANSWER_MS = 300;
+/** A tab of an earlier `landfall web` must not hand out its dead token. */
+let isTokenValid = false;
+
+tabs.onmessage = ({ data }) => {
+  if (!data && isTokenValid) tabs.postMessage(token());
+  if (data && !token()) sessionStorage.setItem("token", data);
+};
+
 /** Moves the token out of the address, which the page needs for its views. */
 export function token() {
   const given = new URLSearchParams(location.hash.slice(1)).get("token");
@@ -57,7 +68,13 @@ async function exchange(method, path, body, take) {
       }),
     );
   }
+  // A link that opens in a new tab has no token. Asking the other tabs keeps it out of links and of lasting storage.
+  if (!token()) {
+    tabs.postMessage("");
+    await new Promise(resolve => setTimeout(resolve, TAB_ANSWER_MS));
+  }
   const response = await fetch(path, { method, body: body || null, headers: { ...headers, Authorization: `Bearer ${token()}` } });
+  isTokenValid = response.status !== 403;
   const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
   for (let piece; (piece = await reader?.read())?.value;) take(piece.value);
   if (!response.ok) throw response;

@@ -48,9 +48,7 @@ function drawPage() {
   const lost = trouble();
   document.body.classList.toggle("stale", Boolean(lost));
   drawHeader(known, current);
-  // The usual advice covers a host that was never set up, but this agent has answered before.
-  const remedy = lost?.fault.code === "unreachable" ? "run `systemctl status landfall` on that host" : lost?.fault.remedy;
-  const why = lost && make("p", "", advice([lost.fault.message, remedy].filter(Boolean).join("; ")), ". The page keeps trying.");
+  const why = lost && make("p", "", advice([lost.fault.message, lost.fault.remedy].filter(Boolean).join("; ")), ". The page keeps trying.");
   draw(
     "trouble",
     lost ? alert("critical", `Connection lost. This page was last updated ${time(lost.since)}.`, why) : fault && refused(fault),

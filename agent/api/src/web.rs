@@ -137,8 +137,12 @@ async fn handle_request(
     }
     // Only now wait for the body, so that a client without the token cannot occupy a connection with it.
     let body = read_proxied_body(body).await?;
-    let (response, connection) =
-        agent.open(method, uri.path_and_query().map_or("/", |path| path.as_str()), body).await?;
+    let opened = agent.open(method, uri.path_and_query().map_or("/", |path| path.as_str()), body).await;
+    // The client's advice covers a host that was never set up, but this agent has answered before.
+    let (response, connection) = opened.map_err(|why| match why.field.as_deref() {
+        Some("socket") => why.remedy("run `systemctl status landfall` on that host"),
+        _ => why,
+    })?;
     Ok(response.map(|body| {
         Body::new(body.map_frame(move |frame| {
             // Keep the connection to the agent open while its response is being streamed.
