@@ -10,10 +10,12 @@ import { takeStep } from "./vm-dialogs.js";
 import { isReplicated } from "./vm-state.js";
 import { alert, button, refused, sentence } from "./widgets.js";
 
-/** @import {GuestFiles, RunStatus, VmSummary} from "Api" */
+/** @import {GuestFiles, RunStatus, TrailStatus, VmSummary} from "Api" */
 /** @import {Known} from "./known.js" */
 /** @import {Moment} from "./timeline-chart.js" */
 /** @import {Action} from "./widgets.js" */
+
+const READING = "Reading the disks… This can take minutes, and has no time limit. Keep this page open.";
 
 /** @param {VmSummary} vm @param {Moment} moment @param {boolean} isStoredHere */
 function restore(vm, moment, isStoredHere) {
@@ -57,7 +59,7 @@ function files(vm, moment, typed, found) {
     const now = { path: path.value, dir: dir.value };
     const request = { point: moment.point, path: now.path, dir: copies ? now.dir : null };
     const task = async () => files(vm, moment, now, await ask(`vms/${vm.uuid}/points/files`, "POST", request));
-    work(title, "Reading the disks…", task, () => show(files(vm, moment, now)));
+    work(title, READING, task, () => show(files(vm, moment, now)));
   };
   return sheet(
     title,
@@ -73,28 +75,35 @@ function files(vm, moment, typed, found) {
   );
 }
 
-/** @param {Known} known @param {VmSummary} vm @param {Moment} moment @param {boolean} isStoredHere @returns {Action[]} */
-export function pointActions(known, vm, moment, isStoredHere) {
+/** @param {Known} known @param {VmSummary} vm @param {Moment} moment @param {TrailStatus} trail @returns {Action[]} */
+export function pointActions(known, vm, moment, { site, advice }) {
   const { point } = moment;
+  const isStoredHere = site === null;
   const other = siteName(known, vm.connection_point);
   const target = `${vmArgument(known, vm)} --point ${point}`;
+  const advised = (/** @type {string} */ name) => `${advice.find(one => one.action === name)?.command} --point ${point}`;
   const stored = `${other} stores this point.`;
   /** @type {(title: string, isHere: boolean, act: () => void, why: string, line: string) => Action} */
-  const action = (title, isHere, act, why, line) =>
-    isHere ? { label: `${title}…`, act } : howTo(uncapital(title), other, why, `landfall ${line}`);
+  const action = (title, isHere, act, why, line) => (isHere ? { label: `${title}…`, act } : howTo(uncapital(title), other, why, line));
   return [
-    action("Test", isStoredHere, () => takeStep(vm, "test", { point }), stored, `failover test ${target} --wait`),
-    action("Recover files", isStoredHere, () => show(files(vm, moment, { path: "/", dir: "" })), stored, `point files ${target} /`),
+    action("Test", isStoredHere, () => takeStep(vm, "test", { point }), stored, advised("test")),
+    action(
+      "Recover files",
+      isStoredHere,
+      () => show(files(vm, moment, { path: "/", dir: "" })),
+      stored,
+      `landfall point files ${target} /`,
+    ),
     action(
       "Restore",
       !isReplica(vm),
       () => restore(vm, moment, isStoredHere),
       `A restore rewrites the VM's disks at ${other}.`,
-      `vm restore ${target}`,
+      `landfall vm restore ${target}`,
     ),
     // A VM that is already failed over returns to a point with Restore.
     ...(isReplicated(vm) || offered(vm).includes("unplanned")
-      ? [action("Fail over", isStoredHere, () => takeStep(vm, "unplanned", { point }), stored, `failover unplanned ${target} --wait`)]
+      ? [action("Fail over", isStoredHere, () => takeStep(vm, "unplanned", { point }), stored, advised("unplanned"))]
       : []),
   ];
 }

@@ -117,7 +117,8 @@ function chooser(known, vm, trail, moments, chosen) {
     );
   const onchange = (/** @type {Event} */ { target }) =>
     look({ chosen: moments.find(({ point }) => `${point}` === /** @type {HTMLSelectElement} */ (target).value) });
-  const listed = options([...moments].reverse().map(({ point, at, kind }) => [`${point}`, `${time(at)} · ${KINDS[kind][0]}`]));
+  const text = (/** @type {Moment} */ { at, kind, label }) => `${time(at)} · ${KINDS[kind][0]}${label ? ` “${isolate(label)}”` : ""}`;
+  const listed = options([...moments].reverse().map(moment => [`${moment.point}`, text(moment)]));
   for (const option of listed) option.id = `point-${option.value}`;
   const zoom = () => look({ range: "", from: moments[index - 2]?.at ?? view.from, to: moments[index + 2]?.at ?? Date.now(), chosen });
   const changed =
@@ -133,7 +134,7 @@ function chooser(known, vm, trail, moments, chosen) {
       step("right", "Later point", moments[index + 1]),
       chosen.grouped > 1 && button("Zoom in", zoom, { id: "zoom", className: "link" }),
     ),
-    make("div", "buttons", ...pointActions(known, vm, chosen, trail.site === null).map(action => actionButton("point", action))),
+    make("div", "buttons", ...pointActions(known, vm, chosen, trail).map(action => actionButton("point", action))),
     make("p", "faint", [`Point ${chosen.point}`, changed, ...chosen.tags].filter(Boolean).join(" · ")),
   );
 }

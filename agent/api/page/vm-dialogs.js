@@ -102,6 +102,7 @@ export function takeStep(vm, name, choice) {
           make("p", "", `Data loss: ${plan.loss_seconds === null ? "unknown" : span(plan.loss_if_died?.seconds ?? plan.loss_seconds)}`),
           plan.loss_if_died && make("p", "faint", lossBasis(plan.loss_if_died)),
         );
+      const origin = choice?.branch ? `branch ${choice.branch}` : plan.taken_at && `point ${plan.point} of ${time(plan.taken_at)}`;
       const peers = name === "cancel" && vm.phase === "failed_over" ? /** @type {SiteStatus} */ (await ask("site")).peers : [];
       const silent = peers.find(peer => peer.cap === vm.connection_point && peer.silent_since);
       const steps = plan.steps.length > 0 && make("ol", "", ...plan.steps.map(step => make("li", "", advice(step))));
@@ -110,6 +111,7 @@ export function takeStep(vm, name, choice) {
         [
           ...plan.blockers.map(refused),
           loss,
+          name === "test" && origin && make("p", "", `The test starts from ${origin}.`),
           silent ? runsNowhere("the VM", silent.cluster) : make("p", "", says),
           steps,
           warnings(plan.warnings),

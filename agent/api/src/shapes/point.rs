@@ -8,7 +8,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::{Consistency, Point, PointState};
 use landfall_proto::message::rewind::{JournalListing, ROWS_MAX, Which, Window};
-use landfall_proto::model::{HeldPoint, HoldReason};
+use landfall_proto::model::{Advice, HeldPoint, HoldReason};
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::values::RootHex;
@@ -312,6 +312,9 @@ pub struct JournalStatus {
     pub points: Vec<PointStatus>,
     /// The labels of the recovery points.
     pub labels: Vec<PointLabel>,
+    /// If `site` is set, the commands that test the VM and fail it over there. Each accepts `--point`.
+    #[serde(default)]
+    pub advice: Vec<Advice>,
 }
 
 /// A period that the rewind journal does not cover.
@@ -393,6 +396,7 @@ impl JournalStatus {
             last_at,
             rewind_points: journal.rewind_points,
             stored_bytes: journal.stored_bytes,
+            advice: Vec::new(),
             gaps: gaps.collect(),
             rows: rows.collect(),
             points: points.into_iter().map(Into::into).collect(),

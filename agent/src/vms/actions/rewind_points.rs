@@ -9,7 +9,7 @@ use landfall_proto::id::{DiskTarget, Fqdn, MemberId, UnixMillis, VmId};
 use landfall_proto::message::control::Point;
 use landfall_proto::message::rewind::{JournalListing, RestoreRequest, RewindAnswer, RewindRequest, Which, Window};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest};
-use landfall_proto::model::{HoldReason, Label, Primary, SiteChange};
+use landfall_proto::model::{Action, HoldReason, Label, Primary, SiteChange};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::check_label_limit;
@@ -244,7 +244,10 @@ pub async fn journal(context: &AgentContext, vm: &VmSelector, query: JournalQuer
         Some(primary) => (Some(primary.to.clone()), rewind::ask_replica_site(&context.node, primary, request).await?),
         None => (None, send_to_member(context, find_points_host(context, vm).await?.0, vm, request).await?),
     };
-    Ok(JournalStatus::of(vm, site, into_listing(answer)?))
+    let advise =
+        |site: &Fqdn| [Action::Test, Action::Unplanned].map(|action| state.vm(vm).advise(action).wait().at(site));
+    let advice = site.iter().flat_map(advise).collect();
+    Ok(JournalStatus { advice, ..JournalStatus::of(vm, site, into_listing(answer)?) })
 }
 
 /// Builds the chosen recovery point at this site. The point is retained for a few minutes.
