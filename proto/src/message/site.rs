@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::admission::{Admission, Freshness, Verdict};
 use crate::id::{Fqdn, MemberId, StorageName, UnixMillis, VmId, VmName};
+use crate::level::Since;
 use crate::message::point::Point;
 use crate::message::rewind::{RewindAnswer, RewindRequest};
 use crate::message::space::{SiteSpace, SpaceNeed, VmLoad, VmUsage};
@@ -330,6 +331,10 @@ pub struct KeptBranch {
     pub files: Vec<String>,
     /// When the branch is deleted, or `None` if only an operator deletes it.
     pub expires_at: Option<UnixMillis>,
+    /// When the branch's files were last written.
+    pub written_at: Since<10, Option<UnixMillis>>,
+    /// The disk space that the branch uses.
+    pub bytes: Since<10, Option<u64>>,
 }
 
 /// A request to list or copy guest files from a recovery point.

@@ -420,7 +420,14 @@ fn job_answers() -> Vec<MemberAnswer> {
         guest: GuestSigns::Silent("port 80".into()),
     };
     let files = vec!["/srv/vda.qcow2".into()];
-    let branch = KeptBranch { id: failover_id(), point: Some(5), files, expires_at: Some(UnixMillis(33)) };
+    let branch = KeptBranch {
+        id: failover_id(),
+        point: Some(5),
+        files,
+        expires_at: Some(UnixMillis(33)),
+        written_at: Since(None),
+        bytes: Since(None),
+    };
     vec![
         MemberAnswer::Signs(vec![signs]),
         MemberAnswer::Bytes(vec![0x89, b'P']),

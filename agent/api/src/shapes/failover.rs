@@ -364,13 +364,20 @@ pub struct BranchStatus {
     pub files: Vec<PathBuf>,
     /// When the branch will be deleted, or null if it remains until `failover discard`.
     pub expires_at: Option<Utc>,
+    /// When the branch's images were last written. Null if `node` runs 0.7.0.
+    #[serde(default)]
+    pub written_at: Option<Utc>,
+    /// The disk space that the branch uses on `node`. Null if `node` runs 0.7.0.
+    #[serde(default)]
+    pub bytes: Option<u64>,
 }
 
 impl BranchStatus {
     /// Creates the status of a branch stored on `node`.
-    pub fn of(KeptBranch { id, point, files, expires_at }: KeptBranch, node: NodeName) -> Self {
+    pub fn of(KeptBranch { id, point, files, expires_at, written_at, bytes }: KeptBranch, node: NodeName) -> Self {
         let files = files.into_iter().map(Into::into).collect();
-        Self { branch: id.to_string(), node, point, files, expires_at: expires_at.map(Into::into) }
+        let [expires_at, written_at] = [expires_at, written_at.0].map(|at| at.map(Utc));
+        Self { branch: id.to_string(), node, point, files, expires_at, written_at, bytes: bytes.0 }
     }
 }
 

@@ -115,12 +115,13 @@ fn brief_status(status: &FailoverStatus, style: &Style) -> String {
 
 /// Lists where each branch (a saved, diverged version of the VM's disks) is stored and when it expires.
 pub(super) fn format_branches(branches: &[BranchStatus], style: &Style) -> String {
-    let format_branch = |BranchStatus { branch, node, point, files, expires_at, .. }: &BranchStatus| {
+    let format_branch = |BranchStatus { branch, node, point, files, expires_at, written_at, bytes }: &BranchStatus| {
+        let about = bytes.zip(*written_at).map(|(bytes, at)| format!(" ({}, last written {at})", format_size(bytes)));
         let base = point.map(|point| format!(", based on point {point}")).unwrap_or_default();
         let until = expires_at.map_or("you discard it".to_owned(), |at| at.to_string());
         let files: String = files.iter().map(|file| printable(&file.to_string_lossy()) + "\n").collect();
-        let heading = style.paragraph("", &format!("Branch {branch} is kept on {node} until {until}{base}:"));
-        format!("\n{heading}{files}")
+        let heading = format!("Branch {branch}{} is kept on {node} until {until}{base}:", about.unwrap_or_default());
+        format!("\n{}{files}", style.paragraph("", &heading))
     };
     branches.iter().map(format_branch).collect()
 }

@@ -66,6 +66,12 @@ impl Branch {
         Self { id, point: read_base_point(&folder).ok().flatten(), files, expires_at, folder }
     }
 
+    /// Returns when the branch's files were last written.
+    pub fn written_at(&self) -> Option<UnixMillis> {
+        let newest = self.files.iter().filter_map(|file| fs::metadata(file).ok()?.modified().ok()).max()?;
+        newest.duration_since(std::time::UNIX_EPOCH).ok()?.as_millis().try_into().ok().map(UnixMillis)
+    }
+
     /// Returns the evidence that permits deleting the branch because an operator discarded it by name.
     pub fn discarded(&self, uses: &Uses) -> Result<Evidence, Refusal> {
         evidence::decide(list_files(&self.folder)?.into_iter().map(|file| (file, Data::Discarded)).collect(), uses)

@@ -85,8 +85,9 @@ fn images_of_a_handed_over_vm_are_kept_until_expiry_or_longer_if_modified() {
     assert_eq!((branch.expires_at, branch.files.len()), (Some(WEEK), 2));
     assert!(branch.expired(UnixMillis(999), &unused()).is_err());
     assert!(branch.expired(WEEK, &unused()).is_ok());
+    let written_at = branch.written_at().unwrap();
     write_later(branch.files.last().unwrap());
-    assert!(branch.expired(WEEK, &unused()).is_err());
+    assert!(branch.expired(WEEK, &unused()).is_err() && branch.written_at() > Some(written_at));
 
     let evidence = branch.discarded(&unused()).unwrap();
     fs::write(branch.folder.join("late"), "put there after the decision").unwrap();

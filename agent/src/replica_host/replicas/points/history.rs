@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Root, StorageName, UnixMillis, VmId};
+use landfall_proto::level::Since;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::site::KeptBranch;
 use landfall_proto::model::{HeldPoint, PointName};
@@ -45,9 +46,10 @@ impl Points {
     /// Returns the branches of `vm` on this node, truncated to fit into one message.
     pub(crate) async fn list_branches(&self, vm: VmId) -> Result<Vec<KeptBranch>, Refusal> {
         let folders = self.stores.locations.candidate_folders(vm);
-        let summarize = |Branch { id, point, files, expires_at, .. }| {
-            let files = files.iter().map(|file| file.to_string_lossy().into_owned()).collect();
-            KeptBranch { id, point, files, expires_at }
+        let summarize = |branch: Branch| {
+            let (written_at, bytes) = (Since(branch.written_at()), Since(Some(size_of(&branch.folder))));
+            let files = branch.files.iter().map(|file| file.to_string_lossy().into_owned()).collect();
+            KeptBranch { id: branch.id, point: branch.point, files, expires_at: branch.expires_at, written_at, bytes }
         };
         let mut branches: Vec<KeptBranch> =
             blocking(move || Ok(folders.iter().flat_map(|(_, folder)| described(folder)).map(summarize).collect()))
