@@ -84,7 +84,7 @@ async function settingsAreJudgedAndSaved(page) {
   await sees(page, "Default: 5m");
   await page.getByLabel("Alert after").fill("<b>x</b>");
   await click(page, "Save settings");
-  await sees(page, "'<b>x</b>'");
+  await sees(page, "Alert after: '<b>x</b>'");
   await inspect(page, "settings-refused");
   await page.getByLabel("Alert after").fill("7m");
   await click(page, "Save settings");
@@ -96,6 +96,15 @@ async function settingsAreJudgedAndSaved(page) {
   await sees(page, /^Saved$/);
   await page.reload();
   assert.equal(await page.getByLabel("Recovery target").inputValue(), "20m");
+  await page.getByLabel("Recovery target").fill("25m");
+  await page.evaluate('import("./agent.js").then(({ ask }) => ask("settings", "PATCH", { settings: { recovery_target: "30m" } }))');
+  for (let polls = 0; polls < 2; polls++) await page.waitForResponse("**/v1/settings");
+  await click(page, "Save settings");
+  await sees(page, "Recovery target: changed to “30m” while you were editing it");
+  await click(page, "Discard");
+  const [tab] = await Promise.all([page.context().waitForEvent("page"), page.evaluate('open("#settings", "_blank", "noopener")')]);
+  assert.equal(await tab.getByLabel("Recovery target").inputValue(), "30m", "a new tab lacks the token");
+  await tab.close();
 }
 
 async function aLowerRetentionNeedsConfirmation(page) {
@@ -127,7 +136,9 @@ async function anyPointCanBeTestedAndRead(away) {
   await sees(away, "landfall vm restore db --point 1");
   await click(away, "Close", "Fail over…");
   await sees(away, "which is reachable");
-  await click(away, "Close", "Test…", "Test", "Stop test…", "Stop test");
+  await click(away, "Close", "Test…");
+  await sees(away, "The test starts from point 1 of");
+  await click(away, "Test", "Stop test…", "Stop test");
   await away.locator("dialog[open]").waitFor({ state: "hidden" });
   await button(away, "Stop test…").waitFor({ state: "hidden" });
 }
@@ -150,7 +161,7 @@ async function aDrillOfASelectionHasAReport(away) {
 
 async function aLabelledPointIsRestored(home) {
   await openVm(home, "db");
-  const labelled = await home.locator("#point option", { hasText: "Labelled point" }).getAttribute("value");
+  const labelled = await home.locator("#point option", { hasText: /Labelled point.*before the upgrade/ }).getAttribute("value");
   await home.getByRole("combobox", { name: "Point", exact: true }).selectOption(labelled);
   await sees(home, "before the upgrade");
   await click(home, "Restore…");
