@@ -12,6 +12,7 @@
 
 pub mod authorization;
 pub mod cluster;
+pub mod display;
 pub mod doctor;
 pub mod event;
 pub mod failover;

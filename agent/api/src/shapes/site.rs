@@ -9,6 +9,7 @@ use landfall_proto::id::{ClusterName, Fqdn, NodeName, VmId};
 use landfall_proto::model::Frequency;
 use serde::{Deserialize, Serialize};
 
+use super::display::Headline;
 use super::doctor::Problem;
 use super::failover::{
     BranchExport, BranchExported, BranchStatus, FailbackAllow, FailbackAllowed, LostHost, Restart, RestartedVm,
@@ -66,6 +67,9 @@ pub struct SiteStatus {
     /// The data at risk for VMs failed over to this site if one host fails. Null if there are no such VMs.
     #[serde(default)]
     pub host_loss: Option<Readiness>,
+    /// What a user interface says first about this site and each peer, worst first.
+    #[serde(default)]
+    pub headlines: Vec<Headline>,
 }
 
 /// The protection rule that `site protect` sets, which replicates all current and future VMs.

@@ -13,6 +13,7 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::{Deserialize, Serialize};
 
+use super::display::VmCondition;
 use super::third_site::VmHops;
 use crate::codes;
 use crate::shapes::failure::ErrorBody;
@@ -564,12 +565,16 @@ pub struct VmSummary {
     /// Both hops of a VM that has a third site. Omitted for other VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hops: Option<VmHops>,
+    /// The VM's state in words, and its possible actions.
+    #[serde(default)]
+    pub condition: VmCondition,
 }
 
 impl VmSummary {
     /// Creates a row whose other fields are empty.
     pub fn new(status: VmStatus, protection: VmProtection) -> Self {
-        Self { status, protection, bytes: 0, host: None, vm_state: None, unusual_change: None, hops: None }
+        let condition = VmCondition::default();
+        Self { status, protection, bytes: 0, host: None, vm_state: None, unusual_change: None, hops: None, condition }
     }
 }
 

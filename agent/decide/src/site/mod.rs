@@ -2,6 +2,7 @@
 
 pub mod capacity;
 pub mod estimate;
+pub mod headlines;
 pub mod hook_scripts;
 mod imported;
 pub mod readiness;

@@ -1,6 +1,7 @@
 //! The user-facing status of one VM: its health and its suggested next step.
 
 pub mod claims;
+pub mod condition;
 pub mod doubts;
 pub mod failed_over;
 pub mod health;

@@ -4,6 +4,7 @@ use landfall_api::shapes::vm::{VmRole, VmState, VmStatus, VmSummary};
 
 use super::{hops, list_with_inventory};
 use crate::decide::replica_host::unusual_change::warning_status;
+use crate::decide::vms::condition::condition;
 use crate::decide::vms::protection::protection;
 use crate::vms::context::AgentContext;
 
@@ -12,6 +13,7 @@ pub(crate) async fn list(context: &AgentContext) -> Vec<VmSummary> {
     let ((statuses, inventory), all_hops) = tokio::join!(Box::pin(list_with_inventory(context)), hops::list(context));
     let state = context.node.state();
     let now = context.node.outside.clock.wall();
+    let silent: Vec<_> = state.peers.keys().filter(|cap| context.monitor.unreachable_since(cap).is_some()).collect();
     let summarize = |status: VmStatus| {
         let id = status.uuid;
         let local = inventory.vms.get(&id).map(|(_, local)| local);
@@ -25,6 +27,7 @@ pub(crate) async fn list(context: &AgentContext) -> Vec<VmSummary> {
         summary.vm_state = local.map(|local| if local.running { VmState::Running } else { VmState::Stopped });
         summary.unusual_change = warning_status(&state, id, now);
         summary.hops = all_hops.iter().find(|each| each.uuid == id).cloned();
+        summary.condition = condition(&state, &summary, &silent);
         summary
     };
     statuses.into_iter().map(summarize).collect()

@@ -87,5 +87,6 @@ pub fn site_status() -> SiteStatus {
         next,
         readiness: Vec::new(),
         host_loss: None,
+        headlines: Vec::new(),
     }
 }
