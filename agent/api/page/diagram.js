@@ -1,14 +1,14 @@
 // The sites with their hosts, and the direction and state of the links between them.
 
 import { make } from "./dom.js";
-import { clock, count, names } from "./format.js";
+import { capital, clock, count, names } from "./format.js";
 import { icon } from "./icons.js";
-import { groupBy, hopsOf, isReplica, siteName, sitesOf } from "./known.js";
+import { groupBy, hopsOf, siteName, sitesOf } from "./known.js";
 import { trouble, want } from "./store.js";
-import { forwardingState, replicaState, worstReplica } from "./vm-state.js";
+import { urgency } from "./vm-state.js";
 import { advice, card, faint, named, sentence, status } from "./widgets.js";
 
-/** @import {PeerStatus, ReplicaSiteStatus, SitePeer, VmHops} from "Api" */
+/** @import {Badge, HopBadges, PeerStatus, Presence, ReplicaSiteStatus, SitePeer, VmHops} from "Api" */
 /** @import {Child} from "./dom.js" */
 /** @import {Known} from "./known.js" */
 /** @import {Tone} from "./widgets.js" */
@@ -28,30 +28,38 @@ const host = (name, duty, state) => make("li", "", icon("host"), make("span", ""
 const box = (name, role, hosts, tag) =>
   make("div", "site", make("h3", "", icon("site"), named(name), tag), make("p", "faint", role), make("ul", "", ...hosts));
 
-/** @param {number} runs @param {number} stores */
-const roleText = (runs, stores) =>
-  [runs > 0 && `Runs ${count(runs)}`, stores > 0 && `${runs > 0 ? "stores" : "Stores"} ${count(stores, "replica")}`]
-    .filter(Boolean)
-    .join(", ") || "No VMs or replicas";
+/** @type {[Presence, (number: number) => string][]} */
+const PRESENCES = [
+  ["running", number => `runs ${count(number)}`],
+  ["off", number => `has ${count(number)} shut off`],
+  ["unobserved", number => `has ${count(number)}`],
+  ["version", number => `has its own version of ${count(number)}`],
+  ["old_copy", number => `has the old copies of ${count(number)}`],
+  ["replica", number => `stores ${count(number, "replica")}`],
+];
+/** @type {Badge} */
+const UNKNOWN = { tone: "unknown", label: "Unknown" };
+
+/** What a site has, such as "Runs 3 VMs, stores 2 replicas". @param {Presence[]} all */
+function roleText(all) {
+  const parts = PRESENCES.flatMap(([presence, words]) => {
+    const { length } = all.filter(one => one === presence);
+    return length > 0 ? words(length) : [];
+  });
+  return capital(parts.join(", ")) || "No VMs or replicas";
+}
 
 /** @param {Known} known @param {SitePeer} peer */
-function traffic({ vms }, { cap }) {
-  const related = vms.filter(vm => vm.connection_point === cap);
-  const of = (/** @type {string} */ phase) => related.filter(vm => vm.phase === phase).length;
-  return { out: of("sending"), in: of("receiving"), away: related.filter(vm => vm.protection === "elsewhere").length };
-}
+const conditionsWith = ({ vms }, { cap }) => vms.filter(vm => vm.connection_point === cap).map(vm => vm.condition);
 
 /** @param {Known} known */
 function ownBox({ cluster, vms }) {
   const hosts = cluster.members.map(({ node, state, role }) =>
     host(node, node === cluster.owner ? "leader" : role === "witness" ? "witness" : "", HOST_STATES[state] ?? ["unknown", state]),
   );
-  const stores = vms.filter(vm => isReplica(vm)).length;
-  const away = vms.filter(vm => vm.protection === "elsewhere" && !isReplica(vm)).length;
-  const role = away > 0 && away === vms.length ? `Has the old copies of ${count(away)}` : roleText(vms.length - stores - away, stores);
   return box(
     cluster.cluster,
-    trouble() ? "State unknown" : role,
+    trouble() ? "State unknown" : roleText(vms.map(vm => vm.condition.here)),
     [...hosts, !cluster.quorate && make("li", "", status("critical", "No quorum"))],
     make("span", "tag", "This site"),
   );
@@ -62,71 +70,45 @@ function peerBox(known, peer, paired, duty) {
   const members = paired.find(({ cap }) => cap === peer.cap)?.members ?? [];
   const { doctor, cluster } = known;
   const hosts = members.map(({ node, fqdn, witness }) => {
-    const isMissed = doctor?.findings.some(({ code, about }) => code === "unreachable_control" && about === `${cluster.node} -> ${fqdn}`);
+    const fault = doctor?.findings.find(({ line }) => line?.from === cluster.node && line.to === fqdn);
+    /** @type {[Tone, string]} */
+    const probed = fault ? [fault.level === "critical" ? "critical" : "warning", "Link problem"] : ["good", "Reachable"];
     return host(
       node,
       witness ? "witness" : "",
-      peer.silent_since || isMissed ? ["critical", "Unreachable"] : doctor ? ["good", "Reachable"] : ["unknown", "Checking"],
+      peer.silent_since ? ["critical", "Unreachable"] : doctor ? probed : ["unknown", "Checking"],
     );
   });
-  const flow = traffic(known, peer);
-  const runs = flow.in + flow.away;
-  const role =
-    trouble() || peer.silent_since
-      ? "State unknown"
-      : (duty ?? (runs + flow.out === 0 && peer.failed_over > 0 ? `Home site of ${count(peer.failed_over)}` : roleText(runs, flow.out)));
-  return box(peer.cluster, role, hosts);
+  const role = duty ?? roleText(conditionsWith(known, peer).map(({ there }) => there));
+  return box(peer.cluster, trouble() || peer.silent_since ? "State unknown" : role, hosts);
 }
 
-/** @param {[Tone, string]} state @param {string} detail @param {boolean} isForward @param {boolean} isBackward */
-const wire = ([tone, words], detail, isForward, isBackward) =>
-  make(
-    "div",
-    `wire ${tone}`,
-    status(tone, words),
-    make("div", "line", isBackward && icon("left"), make("span", ""), isForward && icon("right")),
-    make("small", "", detail),
-  );
+/** @param {Badge} badge @param {string} detail @param {boolean} isForward @param {boolean} isBackward */
+function wire(badge, detail, isForward, isBackward) {
+  const { tone, label } = trouble() ? UNKNOWN : badge;
+  const line = make("div", "line", isBackward && icon("left"), make("span", ""), isForward && icon("right"));
+  return make("div", `wire ${tone}`, status(tone, label), line, make("small", "", detail));
+}
 
 /** @param {Known} known @param {SitePeer} peer @param {boolean} isPeerFirst */
 function link(known, peer, isPeerFirst) {
-  const flow = traffic(known, peer);
-  const total = flow.in + flow.out;
-  const [forward, backward] = isPeerFirst ? [flow.in, flow.out] : [flow.out, flow.in];
-  const isFlowing = known.vms.some(vm => vm.connection_point === peer.cap && ["protected", "pending", "moving"].includes(vm.protection));
-  /** @type {[Tone, string]} */
-  const [tone, words] = trouble()
-    ? ["unknown", "Unknown"]
-    : peer.silent_since
-      ? ["critical", "No contact"]
-      : total === 0
-        ? ["idle", "Connected"]
-        : isFlowing
-          ? ["good", "Replicating"]
-          : ["warning", "Behind"];
-  const directions = [
-    flow.out > 0 && `${count(flow.out)} to ${peer.cluster}`,
-    flow.in > 0 && `${count(flow.in)} to ${known.cluster.cluster}`,
-  ];
+  const conditions = conditionsWith(known, peer);
+  const sent = conditions.filter(({ there }) => there === "replica").length;
+  const received = conditions.filter(({ here }) => here === "replica").length;
+  const [forward, backward] = isPeerFirst ? [received, sent] : [sent, received];
+  const directions = [sent > 0 && `${count(sent)} to ${peer.cluster}`, received > 0 && `${count(received)} to ${known.cluster.cluster}`];
   const detail = peer.silent_since ? `since ${clock(peer.silent_since)}` : directions.filter(Boolean).join(", ") || "No replication";
-  return wire([tone, words], detail, forward > 0, backward > 0);
+  return wire(known.site.headlines.find(one => one.peer === peer.cap)?.link ?? UNKNOWN, detail, forward > 0, backward > 0);
 }
 
-/** One hop of `vms`. This site sees for itself only whether a link of its own is down. @param {Known} known @param {string[]} ends @param {[Tone, string]} state @param {number} vms */
-function hop(known, ends, state, vms) {
-  const since = ends.includes(known.cluster.cap) && known.site.peers.find(({ cap }) => ends.includes(cap))?.silent_since;
-  if (since && !trouble()) return wire(["critical", "No contact"], `since ${clock(since)}`, true, false);
-  const isSenderSilent = known.site.peers.some(peer => peer.cap === ends[0] && peer.silent_since);
-  if (trouble() || isSenderSilent) return wire(["unknown", "Unknown"], "", true, false);
-  return wire(state, `${count(vms)} to ${siteName(known, ends[1])}`, true, false);
-}
-
-/** The verdict about a replica site, which is that about its worst replica. @param {ReplicaSiteStatus[]} replicas */
+/** The verdict about a replica site, which is that about its worst and oldest replica. @param {[ReplicaSiteStatus, Badge][]} replicas */
 function replicaVerdict(replicas) {
-  const worst = worstReplica(replicas);
-  const { length } = replicas.filter(({ verdict }) => verdict === worst.verdict);
+  const [[worst, { tone }]] = replicas.sort(
+    ([a, ofA], [b, ofB]) => urgency(ofA) - urgency(ofB) || (b.age_seconds ?? 0) - (a.age_seconds ?? 0),
+  );
+  const { length } = replicas.filter(([{ verdict }]) => verdict === worst.verdict);
   const share = length < replicas.length && faint(` (${length} of ${count(replicas.length)})`);
-  return make("p", "verdict", status(replicaState(worst)[0], trouble() ? "Unknown" : advice(worst.sentence), !trouble() && share));
+  return make("p", "verdict", status(tone, trouble() ? "Unknown" : advice(worst.sentence), !trouble() && share));
 }
 
 /** The agent's advice where to fail over, without repetitions. @param {Known} known @param {VmHops[]} all */
@@ -141,20 +123,23 @@ const failoverAdvice = (known, all) =>
 /** Both hops of VMs that have the same three sites. @param {Known} known @param {VmHops[]} all @param {PeerStatus[]} paired */
 function chain(known, all, paired) {
   const caps = sitesOf(all[0]);
-  const [nears, fars] = [all.map(hops => hops.near), all.map(hops => hops.far)];
+  const badges = new Map(known.vms.map(vm => [vm.uuid, vm.condition.hops]));
+  const badgeOf = (/** @type {VmHops} */ hops, /** @type {keyof HopBadges} */ part) => badges.get(hops.uuid)?.[part] ?? UNKNOWN;
   const [home, near, far] = ["Home site", "Replica site", "Third site"].map((duty, index) => {
     const peer = known.site.peers.find(({ cap }) => cap === caps[index]);
     if (peer) return peerBox(known, peer, paired, `${duty} of ${count(all.length)}`);
     return caps[index] === known.cluster.cap ? ownBox(known) : box(caps[index], "Not paired with this site", []);
   });
-  near.append(replicaVerdict(nears));
-  far.append(replicaVerdict(fars));
-  const first = hop(known, caps.slice(0, 2), replicaState(worstReplica(nears)), all.length);
-  const second = hop(known, caps.slice(1), forwardingState(all), all.length);
+  near.append(replicaVerdict(all.map(hops => [hops.near, badgeOf(hops, "near")])));
+  far.append(replicaVerdict(all.map(hops => [hops.far, badgeOf(hops, "far")])));
+  const hop = (/** @type {keyof HopBadges} */ part, /** @type {string} */ to) => {
+    const [worst] = all.map(hops => badgeOf(hops, part)).sort((a, b) => urgency(a) - urgency(b));
+    return wire(worst, `${count(all.length)} to ${siteName(known, to)}`, true, false);
+  };
   const failed = all.filter(hops => hops.forwarding_error);
   const error = failed.length > 0 && status("warning", `${names([failed[0].name])}: `, sentence(failed[0].forwarding_error ?? ""));
   return [
-    make("div", "diagram chain", home, first, near, second, far),
+    make("div", "diagram chain", home, hop("first", caps[1]), near, hop("second", caps[2]), far),
     !trouble() && make("ul", "reasons", ...failoverAdvice(known, all), error && make("li", "", error)),
   ];
 }

@@ -39,11 +39,8 @@ export const vmArgument = ({ vms }, { name, uuid }) =>
 /** Whether this site only stores the VM. The role does not tell, because a failed-over VM keeps it. @param {Pick<VmSummary, "phase">} vm */
 export const isReplica = ({ phase }) => phase === "receiving" || phase === "returning";
 
-/** The VMs of this site that have no replica and could have one. @param {Known} known */
-export const protectable = ({ site }) => site.unprotected.filter(vm => !vm.is_exempt && !vm.fault);
-
-/** The actions that the agent offers for a VM at this site. @param {Pick<VmSummary, "next">} vm */
-export const offered = ({ next }) => (next ? [...(next.site === "here" && next.action ? [next.action] : []), ...next.alternatives] : []);
+/** The actions that the agent offers for a VM at this site. @param {VmSummary} vm */
+export const offered = vm => vm.condition.actions;
 
 /** The hops of the VMs that have a third site. @param {VmSummary[]} vms @returns {VmHops[]} */
 export const hopsOf = vms => vms.flatMap(({ hops }) => (hops && hops.state !== "off" ? hops : []));
@@ -58,7 +55,3 @@ export function groupBy(items, keyOf) {
   for (const item of items) groups.get(keyOf(item))?.push(item) ?? groups.set(keyOf(item), [item]);
   return [...groups.values()];
 }
-
-/** A site that has failed the VM over, and is neither this site nor its peer for that VM. @param {Known} known @param {VmSummary} vm */
-export const otherClaimant = ({ cluster }, { hops, connection_point: peer }) =>
-  hops && [hops.near, hops.far].find(({ claims, site }) => claims && site !== cluster.cap && site !== peer)?.site;

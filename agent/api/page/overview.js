@@ -9,10 +9,9 @@ import { hopsOf, runs, siteName } from "./known.js";
 import { problemsCard } from "./problems.js";
 import { outcome, tally } from "./run-table.js";
 import { NO_RUNS, runItem } from "./runs.js";
-import { situations } from "./situation.js";
 import { freeBytes } from "./storage.js";
 import { redraw, trouble, want } from "./store.js";
-import { headlines, heroes } from "./verdict.js";
+import { heroes } from "./verdict.js";
 import { census, isReplicated, rpoOf, rpoText, sparkline, stateOf } from "./vm-state.js";
 import { button, card, empty, faint, named, paged, pending, sentence, status, table, vmLink } from "./widgets.js";
 
@@ -117,7 +116,7 @@ function vmsCard(known) {
     [make("a", { id: "all-vms", href: "#vms" }, "All VMs")],
     table(
       ["VM", "State", ["RPO", "number"], ["Lag, up to 24 h", "wide"]],
-      rows.map(vm => [vmLink(vm, "top"), status(...stateOf(known, vm)), rpoText(vm), sparkline(vm)]),
+      rows.map(vm => [vmLink(vm, "top"), stateOf(vm), rpoText(vm), sparkline(vm)]),
     ),
   );
 }
@@ -151,11 +150,10 @@ function eventsCard({ vms }) {
 
 /** @param {Known} known */
 export function overview(known) {
-  const all = situations(known);
-  const explained = all.filter(({ isNormal, run }) => !isNormal && run?.goal !== "drill").map(({ peer }) => peer);
+  const all = trouble() ? [] : known.site.headlines;
   // A headline that lists the VMs needs no second list, and an outage leaves room for nothing but the decision.
-  const listsVms = !trouble() && all.some(({ isOutage, run }) => isOutage || run);
-  const isOutage = !trouble() && all.some(situation => situation.isOutage);
+  const isOutage = all.some(headline => headline.is_outage);
+  const listsVms = isOutage || all.some(headline => headline.shows_run);
   // Three sites in a row need the whole width.
   const isChain = hopsOf(known.vms).length > 0;
   return [
@@ -166,11 +164,7 @@ export function overview(known) {
       "div",
       isChain ? "columns even" : "columns",
       !isChain && sitesCard(known),
-      problemsCard(
-        known,
-        explained,
-        headlines(known).every(({ tone }) => ["good", "idle", "info"].includes(tone)),
-      ),
+      problemsCard(known),
       !listsVms && known.vms.some(isReplicated) && vmsCard(known),
       !listsVms && runsCard(),
     ),

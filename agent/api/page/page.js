@@ -8,9 +8,10 @@ import { load } from "./known.js";
 import { overview } from "./overview.js";
 import { runsView } from "./runs.js";
 import { settingsView } from "./settings.js";
+import { headlines, titleOf } from "./situation.js";
 import { storageView } from "./storage.js";
 import { redraw, start, trouble } from "./store.js";
-import { headlines, strip } from "./verdict.js";
+import { strip } from "./verdict.js";
 import { vmList } from "./vm-list.js";
 import { vmView } from "./vm.js";
 import { advice, alert, closeMenus, faint, named, pending, refused } from "./widgets.js";
@@ -56,7 +57,7 @@ function drawPage() {
     lost ? alert("critical", `Connection lost. This page was last updated ${time(lost.since)}.`, why) : fault && refused(fault),
   );
   if (!known) return draw("view", !fault && pending());
-  draw("spoken", !lost && headlines(known)[0]?.title);
+  draw("spoken", !lost && headlines(known).map(titleOf)[0]);
   draw("view", current !== "overview" && strip(known), ...VIEWS[current][1](known, item));
 }
 

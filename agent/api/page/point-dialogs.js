@@ -16,7 +16,7 @@ import { alert, button, refused, sentence } from "./widgets.js";
 /** @import {Action} from "./widgets.js" */
 
 /** @param {VmSummary} vm @param {Moment} moment @param {boolean} isStoredHere */
-function restore(vm, moment, isStoredHere) {
+export function restore(vm, moment, isStoredHere) {
   const title = `Restore ${isolate(vm.name)}`;
   // Each site numbers its points separately. `before` tells the agent that one of this site's is meant.
   const request = { point: moment.point, before: isStoredHere ? new Date(moment.at).toISOString() : null };

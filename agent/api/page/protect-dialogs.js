@@ -13,7 +13,7 @@ import { advice, alert, named, sentence } from "./widgets.js";
 
 /** @type {[string, string][]} */
 export const FREQUENCIES = [5, 15, 30, 300, 900].map(seconds => [`${seconds}`, `Every ${span(seconds)}`]);
-export const PAIRING = "run `landfall peer invite --authorize` at one site, then `landfall peer accept CODE` at the other";
+const PAIRING = "run `landfall peer invite --authorize` at one site, then `landfall peer accept CODE` at the other";
 const THIRD_SITE_HELP = "Optional. The replica site forwards the VMs there.";
 
 /** @param {UnprotectedVm} vm */
@@ -173,4 +173,8 @@ export function pause(vms) {
 }
 
 /** @param {VmStatus[]} vms */
-export const resume = vms => forEachVm("Resume replication", vms, vm => ask(`vms/${vm.uuid}/resume`, "POST"));
+export const resume = vms =>
+  forEachVm("Resume replication", vms, async vm => {
+    const { state, health_reasons: reasons } = /** @type {VmStatus} */ (await ask(`vms/${vm.uuid}/resume`, "POST"));
+    if (state === "suspended") throw { message: "the replication is still paused", remedy: reasons.join("; ") };
+  });

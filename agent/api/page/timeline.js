@@ -5,8 +5,8 @@ import { make } from "./dom.js";
 import { options } from "./form.js";
 import { clock, count, isolate, size, span, time } from "./format.js";
 import { icon } from "./icons.js";
-import { siteName } from "./known.js";
-import { pointActions } from "./point-dialogs.js";
+import { isReplica, siteName } from "./known.js";
+import { pointActions, restore } from "./point-dialogs.js";
 import { redraw, want } from "./store.js";
 import { KINDS, chart } from "./timeline-chart.js";
 import { actionButton, button, card, empty, pending, sentence, status } from "./widgets.js";
@@ -168,11 +168,19 @@ export function timeline(known, vm) {
   const moments = momentsOf(trail, holds);
   if (moments.length === 0) return frame(empty("There are no points in this range."));
   const chosen = moments.find(({ point }) => point === view.chosen?.point) ?? moments[moments.length - 1];
+  const undoing = holds.filter(held => held.site === trail.site && held.holds.some(({ reason }) => reason === "undo"));
+  const undo = !isReplica(vm) && moments.filter(({ point }) => undoing.some(held => held.point === point)).at(-1);
   const damage = trail.gaps.filter(gap => gap.is_damage).slice(-3);
   return frame(
     make("p", "faint", `${retention(known, trail)} Click the chart to choose a point.`),
     chart(moments, trail.gaps, chosen, moment => look({ chosen: moment })),
     ...damage.map(gap => make("p", "", status("warning", `The journal is damaged from ${time(gap.from)} to ${time(gap.to)}.`))),
     chooser(known, vm, trail, moments, chosen),
+    undo &&
+      make(
+        "div",
+        "buttons",
+        button("Undo the restore…", () => restore(vm, undo, trail.site === null), { id: "undo" }),
+      ),
   );
 }

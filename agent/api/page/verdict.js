@@ -1,21 +1,22 @@
 // The headline of a site: large on the overview, and as one line above every other view.
 
 import { make } from "./dom.js";
-import { clock, exactClock, lossBasis, names, span } from "./format.js";
+import { clock, exactClock, lossBasis, span } from "./format.js";
 import { icon } from "./icons.js";
-import { openFindings, remedyAction } from "./problems.js";
-import { PAIRING } from "./protect-dialogs.js";
+import { failOverToTime } from "./run-dialogs.js";
 import { progressBar, progressTable, runTitle, tally } from "./run-table.js";
-import { cancelAction, siteActions, situations, verdictOf, verdictsFor } from "./situation.js";
+import { actionOf, adviceFor, headlines, titleOf } from "./situation.js";
 import { trouble } from "./store.js";
 import { rpoOf } from "./vm-state.js";
 import { actionButton, advice, faint, menu, paged, refused, sentence, status, table, vmLink } from "./widgets.js";
 
-/** @import {Readiness, SitePeer} from "Api" */
+/** @import {Headline, Readiness, SitePeer} from "Api" */
 /** @import {Child} from "./dom.js" */
 /** @import {Known} from "./known.js" */
-/** @import {Situation} from "./situation.js" */
-/** @import {Tone} from "./widgets.js" */
+/** @import {Action, Tone} from "./widgets.js" */
+
+/** @type {Record<Readiness["verdict"], Tone>} */
+const VERDICTS = { ready: "good", unproven: "warning", not_ready: "critical" };
 
 /** @param {string} id @param {Tone} tone @param {string} title @param {Child[]} text @param {Child[]} buttons @param {Child[]} body */
 const hero = (id, tone, title, text, buttons, ...body) =>
@@ -56,68 +57,51 @@ function losses({ vms }, peer) {
   ];
 }
 
-/** Why a site is not ready. A remedy that a button carries out is not repeated. @param {Known} known @param {SitePeer} peer @param {Readiness} verdict @param {string} [shownLabel] */
-const reasons = (known, peer, verdict, shownLabel) =>
-  verdict.reasons.map((reason, index) => {
-    const action = remedyAction(known, reason, peer);
+/** @param {Known} known @param {Headline} headline @returns {Action | undefined} */
+function nextAction(known, { peer, tone, next, needs_port: vm, is_outage: isOutage }) {
+  if (vm) return { label: "Set a Ready port…", act: () => void (location.hash = `#vms/${vm}`) };
+  const action = actionOf(known, next, { peer });
+  return action && { ...action, kind: action.hint || tone === "good" ? undefined : isOutage ? "danger" : "primary" };
+}
+
+/** A verdict and its reasons. A remedy that a button carries out is not repeated. @param {Known} known @param {Headline} headline @param {Readiness} verdict */
+const reasons = (known, headline, verdict) => [
+  verdict.sentence !== headline.title && make("li", "", status(VERDICTS[verdict.verdict], sentence(verdict.sentence))),
+  ...verdict.reasons.map((reason, index) => {
+    const action = actionOf(known, reason.action, { peer: headline.peer, vms: reason.vms });
     const remedy = action
-      ? action.label !== shownLabel &&
-        !(shownLabel && reason.code === "vm_unproven") &&
-        actionButton(`reason-${verdict.from}-${index}`, action)
+      ? action.label !== nextAction(known, headline)?.label && actionButton(`reason-${verdict.from}-${index}`, action)
       : make("span", "faint", advice(reason.remedy));
     return make("li", "", status(reason.level === "critical" ? "critical" : "warning", sentence(reason.message)), remedy);
-  });
+  }),
+];
 
-/** @param {Known} known @param {Situation & {peer: SitePeer}} situation */
-function peerHero(known, { peer, tone, title, text, next, run, isOutage, isNormal }) {
+/** @param {Known} known @param {Headline} headline @param {SitePeer} peer */
+function peerHero(known, headline, peer) {
   const id = `peer-${peer.cap}`;
-  const { host_loss: hostLoss } = known.site;
-  const verdicts = isNormal ? verdictsFor(known, peer) : peer.failed_over > 0 && hostLoss && run?.state !== "running" ? [hostLoss] : [];
-  const why = verdicts.flatMap(verdict => [
-    verdict.sentence !== title && make("li", "", status(verdictOf(verdict)[0], sentence(verdict.sentence))),
-    ...reasons(known, peer, verdict, next?.label),
-  ]);
-  const cancel = isOutage ? undefined : cancelAction(known, peer);
-  const others = siteActions(known, peer).filter(({ label }) => label !== next?.label && label !== cancel?.label);
+  const run = headline.shows_run ? peer.run : null;
+  const why = headline.verdicts.flatMap(verdict => reasons(known, headline, verdict));
+  const [next, cancel] = [nextAction(known, headline), actionOf(known, headline.cancel, headline)];
+  const others = headline.actions.flatMap(one => actionOf(known, one, headline) ?? []);
+  if (adviceFor(known, peer).some(({ action, target, site }) => action === "site_failover" && target === peer.cap && !site))
+    others.push({ label: "Fail over to an earlier time…", act: () => failOverToTime(peer) });
   return hero(
     id,
-    tone,
-    title,
-    [text && make("p", "", advice(text)), why.some(Boolean) && make("ul", "reasons", ...why)],
+    headline.tone,
+    titleOf(headline),
+    [headline.text && make("p", "", advice(headline.text)), why.some(Boolean) && make("ul", "reasons", ...why)],
     [
       next && actionButton(id, next),
       run && make("a", { id: `${id}-run`, className: "button", href: `#runs/${run.id}` }, "View run"),
       cancel && actionButton(id, cancel),
       menu(`${id}-more`, next || cancel ? "More" : "Actions", others),
     ],
-    ...(isOutage ? losses(known, peer) : []),
+    ...(headline.is_outage ? losses(known, peer) : []),
     run?.fault && refused(run.fault),
-    run && (run.state === "running" ? progressBar(run) : make("h3", "", `${runTitle(run)} at ${clock(run.begun_at)} · ${tally(run)}`)),
+    run && make("h3", "", `${runTitle(run)} at ${clock(run.begun_at)} · ${tally(run)}`),
+    run?.state === "running" && progressBar(run),
     ...(run ? progressTable(run, "hero") : []),
   );
-}
-
-/** A fault of this site that the peers' headlines do not mention. @param {Known} known @param {Situation[]} all @returns {Situation | undefined} */
-function siteFault(known, all) {
-  const { members, quorate, cluster } = known.cluster;
-  const down = members.filter(({ state }) => state === "down").map(({ node }) => node);
-  const text = "See Open problems for what to do.";
-  if (!quorate) return { tone: "critical", title: `${cluster} has no quorum`, text };
-  if (down.length > 0)
-    return { tone: "critical", title: down.length > 1 ? `Hosts ${names(down)} are down` : `Host ${down[0]} is down`, text };
-  // During an outage or a run, critical findings are mostly its consequences.
-  if (!all.every(({ isNormal, tone }) => isNormal && tone !== "critical")) return undefined;
-  const worst = openFindings(known, []).find(({ level }) => level === "critical");
-  return worst && { tone: "critical", title: `Critical problem with ${names([worst.about])}`, text: worst.message };
-}
-
-/** All headlines, the worst first. @param {Known} known @returns {(Situation & {peer?: SitePeer})[]} */
-export function headlines(known) {
-  const all = situations(known);
-  const fault = siteFault(known, all);
-  if (!fault) return all;
-  const isWorse = (/** @type {Situation} */ { tone, isNormal }) => tone === "critical" && !isNormal;
-  return [...all.filter(isWorse), fault, ...all.filter(one => !isWorse(one))];
 }
 
 /** @param {Known} known */
@@ -132,24 +116,23 @@ export function heroes(known) {
         [],
       ),
     ];
-  const { next } = known.site;
-  const all = headlines(known).map(({ peer, ...one }) =>
-    peer ? peerHero(known, { peer, ...one }) : hero("fault", one.tone, one.title, [make("p", "", sentence(one.text ?? ""))], []),
-  );
-  if (known.site.peers.length > 0) return all;
-  return [...all, hero("alone", "info", "This site is not paired with another", [make("p", "", advice(next?.sentence ?? PAIRING))], [])];
+  return headlines(known).map(one => {
+    const peer = known.site.peers.find(({ cap }) => cap === one.peer);
+    return peer ? peerHero(known, one, peer) : hero(`site-${one.tone}`, one.tone, one.title, [make("p", "", sentence(one.text))], []);
+  });
 }
 
 /** The most urgent headline with its button. @param {Known} known */
 export function strip(known) {
   const [first] = headlines(known);
   if (!first || trouble()) return null;
-  const { tone, title, text, next } = first;
+  const { tone, text } = first;
+  const next = nextAction(known, first);
   const link = make("a", { id: "strip-link", href: "#overview" }, "Details");
   return make(
     "div",
     `strip ${tone}`,
-    status(tone, make("strong", "", title)),
+    status(tone, make("strong", "", titleOf(first))),
     tone !== "good" && !next && text && advice(text),
     tone !== "good" && link,
     next && tone !== "good" && actionButton("strip", next),

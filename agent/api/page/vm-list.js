@@ -8,22 +8,22 @@ import { icon } from "./icons.js";
 import { hopsOf, isReplica, siteName, vmArgument } from "./known.js";
 import { pause, protect, resume } from "./protect-dialogs.js";
 import { drill, failOver, move } from "./run-dialogs.js";
+import { adviceFor } from "./situation.js";
 import { redraw } from "./store.js";
-import { ageText, census, forwardingState, isReplicated, rpoOf, rpoText, sparkline, stateOf } from "./vm-state.js";
+import { ageText, census, rpoOf, rpoText, sparkline, stateOf, urgency } from "./vm-state.js";
 import { button, empty, faint, firstPage, paged, sentence, status, vmLink } from "./widgets.js";
 
-/** @import {SitePeer, VmSummary} from "Api" */
+/** @import {SitePeer, VmCondition, VmSummary} from "Api" */
 /** @import {Child} from "./dom.js" */
 /** @import {Known} from "./known.js" */
 
 const ROWS_PER_PAGE = 50;
-const URGENCY = ["critical", "warning", "unknown", "busy", "info", "good", "idle"];
 const collator = new Intl.Collator(undefined, { numeric: true });
 
-/** Each column's title, class and sort key. @type {[string, string, (vm: VmSummary, known: Known) => string | number][]} */
+/** Each column's title, class and sort key. @type {[string, string, (vm: VmSummary) => string | number][]} */
 const COLUMNS = [
   ["Name", "", vm => vm.name],
-  ["State", "", (vm, known) => URGENCY.indexOf(stateOf(known, vm)[0])],
+  ["State", "", vm => urgency(vm.condition.badge)],
   ["RPO", "number", vm => rpoOf(vm) ?? Number.MAX_SAFE_INTEGER],
   ["Size", "number wide", vm => vm.bytes ?? 0],
   ["Host", "wide", vm => vm.host ?? ""],
@@ -32,10 +32,10 @@ const COLUMNS = [
 ];
 /** Shown only while a VM has a third site. @type {typeof COLUMNS[number]} */
 const THIRD_SITE = ["Third site", "wide", vm => (vm.hops ? (vm.hops.far.age_seconds ?? Number.MAX_SAFE_INTEGER) : -1)];
-/** @type {Record<string, [string, (vm: VmSummary, known: Known) => boolean]>} */
+/** @type {Record<string, [string, (vm: VmSummary) => boolean]>} */
 const FILTERS = {
   all: ["All VMs", () => true],
-  attention: ["Need attention", (vm, known) => URGENCY.indexOf(stateOf(known, vm)[0]) < 3 || Boolean(vm.hops?.problems.length)],
+  attention: ["Need attention", vm => urgency(vm.condition.badge) < 3 || Boolean(vm.hops?.problems.length)],
   unprotected: ["Without a replica", vm => vm.protection === "unprotected"],
   primary: ["Of this site", vm => vm.role === "primary"],
   replica: ["Replicas", vm => isReplica(vm)],
@@ -43,6 +43,8 @@ const FILTERS = {
 };
 
 const view = { text: "", filter: "all", column: "Name", direction: 1 };
+// A reload keeps the filter and the order.
+Object.assign(view, JSON.parse(sessionStorage.getItem("vm-list") ?? "{}"));
 /** The UUIDs of the selected VMs. @type {Set<string>} */
 const selected = new Set();
 /** Each VM's position when the table was last sorted. @type {Map<string, number>} */
@@ -50,7 +52,7 @@ let positions = new Map();
 
 /** @param {Partial<typeof view>} change */
 function arrange(change) {
-  Object.assign(view, change);
+  sessionStorage.setItem("vm-list", JSON.stringify(Object.assign(view, change)));
   positions.clear();
   firstPage("vms");
   redraw();
@@ -59,13 +61,15 @@ function arrange(change) {
 /** @param {Known} known */
 function matching(known) {
   const text = view.text.trim().toLowerCase();
-  const found = known.vms.filter(vm => FILTERS[view.filter][1](vm, known) && `${vm.name} ${vm.host ?? ""}`.toLowerCase().includes(text));
+  const found = known.vms.filter(
+    vm => (FILTERS[view.filter] ?? FILTERS.all)[1](vm) && `${vm.name} ${vm.host ?? ""}`.toLowerCase().includes(text),
+  );
   // Rows stay in place while the user is working in them.
   if (positions.size > 0 && document.querySelector("#vms tbody:is(:hover, :focus-within)")) {
     return found.sort((a, b) => (positions.get(a.uuid) ?? positions.size) - (positions.get(b.uuid) ?? positions.size));
   }
   const [, , keyOf] = [...COLUMNS, THIRD_SITE].find(([title]) => title === view.column) ?? COLUMNS[0];
-  const keyed = found.map(vm => ({ vm, key: keyOf(vm, known) }));
+  const keyed = found.map(vm => ({ vm, key: keyOf(vm) }));
   /** @type {(a: string | number, b: string | number) => number} */
   const compare = (a, b) => (typeof a === "string" ? collator.compare(a, `${b}`) : a - Number(b));
   keyed.sort((a, b) => view.direction * compare(a.key, b.key) || compare(a.vm.name, b.vm.name));
@@ -84,27 +88,25 @@ function withPeer({ site }, vms, act) {
 
 /** @param {Known} known @param {VmSummary[]} vms the selection */
 function selectionButtons(known, vms) {
-  const inPhase = (/** @type {string} */ phase) => vms.filter(vm => vm.phase === phase);
-  const [replicas, primaries] = [inPhase("receiving"), inPhase("sending")];
-  const isPaused = (/** @type {VmSummary} */ vm) => vm.state === "suspended";
+  const those = (/** @type {(condition: VmCondition) => boolean} */ isWanted) => vms.filter(vm => isWanted(vm.condition));
+  const [replicas, primaries] = [those(({ here }) => here === "replica"), those(({ there }) => there === "replica")];
+  const [unprotected, paused] = [those(({ actions }) => actions.includes("enable")), those(({ actions }) => actions.includes("resume"))];
+  const replicating = those(condition => condition.can_pause);
   /** @type {(label: string, eligible: VmSummary[], act: (vms: VmSummary[]) => void, end?: string) => Child} */
   const action = (label, eligible, act, end = "…") => {
     const { length } = eligible;
     const part = length < vms.length ? `${length} of the` : length;
     return length > 0 && button(`${label} ${part} selected${end}`, () => act(eligible), { id: `selection-${label.replace(/ /g, "")}` });
   };
-  /** @type {(label: string, here: (peer: SitePeer, uuids: string[]) => void, line: string) => Child} */
-  const onReplicas = (label, here, line) => {
+  /** @type {(label: string, here: (peer: SitePeer, uuids: string[]) => void, name: string) => Child} */
+  const onReplicas = (label, here, name) => {
     if (replicas.length > 0 || primaries.length === 0) return action(label, replicas, chosen => withPeer(known, chosen, here));
     const there = (/** @type {SitePeer} */ peer, /** @type {string[]} */ uuids) => {
-      const rest = known.vms.filter(vm => vm.phase === "sending" && vm.connection_point === peer.cap && !uuids.includes(vm.uuid));
+      const advice = adviceFor(known, peer).find(({ action, site, target }) => action === name && site === peer.cap && target !== site);
+      const rest = known.vms.filter(vm => vm.condition.there === "replica" && vm.connection_point === peer.cap && !uuids.includes(vm.uuid));
       const except = rest.map(vm => ` --except ${vmArgument(known, vm)}`).join("");
-      elsewhere(
-        uncapital(label),
-        peer.cluster,
-        `${peer.cluster} stores the replicas, so the VMs start there.`,
-        `landfall ${line}${except}`,
-      );
+      const why = `${peer.cluster} stores the replicas, so the VMs start there.`;
+      if (advice) elsewhere(uncapital(label), peer.cluster, why, advice.command + except);
     };
     return action(
       `How to ${uncapital(label)}`,
@@ -114,16 +116,12 @@ function selectionButtons(known, vms) {
     );
   };
   return [
-    action("Protect", inPhase("unprotected"), chosen => protect(known, chosen)),
-    action(
-      "Pause replication of",
-      vms.filter(vm => isReplicated(vm) && !isPaused(vm)),
-      pause,
-    ),
-    action("Resume replication of", vms.filter(isPaused), resume, ""),
-    onReplicas("Drill", drill, `site drill --peer ${known.cluster.cap}`),
+    action("Protect", unprotected, chosen => protect(known, chosen)),
+    action("Pause replication of", replicating, pause),
+    action("Resume replication of", paused, resume, ""),
+    onReplicas("Drill", drill, "site_drill"),
     action("Planned failover of", primaries, chosen => withPeer(known, chosen, (peer, uuids) => move(known, peer, uuids))),
-    onReplicas("Fail over", failOver, `site failover ${known.cluster.cap}`),
+    onReplicas("Fail over", failOver, "site_failover"),
   ];
 }
 
@@ -158,9 +156,9 @@ function head(found, hasThirdSite) {
 /** @param {Known} known @param {VmSummary} vm */
 function thirdSite(known, vm) {
   const [hops] = hopsOf([vm]);
-  if (!hops) return "–";
-  const [tone, words] = forwardingState([hops]);
-  const state = status(tone, `${siteName(known, hops.far.site)}: `, tone !== "good" && `${words}, `, ageText(hops.far));
+  if (!hops || !vm.condition.hops) return "–";
+  const { tone, label } = vm.condition.hops.second;
+  const state = status(tone, `${siteName(known, hops.far.site)}: `, tone !== "good" && `${label}, `, ageText(hops.far));
   return make("div", "lines", state, hops.forwarding_error && make("small", "", sentence(hops.forwarding_error)));
 }
 
@@ -171,12 +169,7 @@ const row = (known, vm, hasThirdSite) =>
     { id: `row-${vm.uuid}`, className: selected.has(vm.uuid) ? "selected" : "" },
     make("td", "narrow", checkbox(`select-${vm.uuid}`, `Select ${vm.name}`, [vm])),
     make("td", "", vmLink(vm, "open")),
-    make(
-      "td",
-      "",
-      status(...stateOf(known, vm)),
-      vm.vm_state === "stopped" && make("span", "tag", vm.protection === "elsewhere" ? "Old copy here must stay off" : "Off"),
-    ),
+    make("td", "", stateOf(vm), ...vm.condition.tags.map(tag => make("span", "tag", tag))),
     make("td", "number", rpoText(vm)),
     make("td", "wide", sparkline(vm)),
     make("td", "number wide", vm.bytes ? size(vm.bytes) : "–"),

@@ -2,15 +2,15 @@
 
 import { make } from "./dom.js";
 import { clock, exactClock, lossBasis, size, span, sum, time } from "./format.js";
-import { isReplica, offered, otherClaimant, siteName } from "./known.js";
+import { isReplica, offered, siteName } from "./known.js";
 import { disable, pause, protect, resume } from "./protect-dialogs.js";
 import { screenshot } from "./runs.js";
-import { situations } from "./situation.js";
+import { actionOf } from "./situation.js";
 import { need, trouble, want } from "./store.js";
 import { timeline } from "./timeline.js";
 import { STEPS, acknowledge, startVm, stopVm, takeStep, toggleDisk } from "./vm-dialogs.js";
 import { addressesCard, optionsCard } from "./vm-options.js";
-import { SITE_WIDE, ageText, forwardingState, isReplicated, isSplit, replicaState, rpoText, sparkline, stateOf } from "./vm-state.js";
+import { ageText, isReplicated, rpoText, sparkline } from "./vm-state.js";
 import {
   actionButton,
   advice,
@@ -30,7 +30,7 @@ import {
   table,
 } from "./widgets.js";
 
-/** @import {BranchStatus, FailoverStatus, VmDetail, VmHops, VmSummary} from "Api" */
+/** @import {BranchStatus, FailoverStatus, HopBadges, VmAlert, VmDetail, VmHops, VmSummary} from "Api" */
 /** @import {Refusal} from "./agent.js" */
 /** @import {Known} from "./known.js" */
 /** @import {Action} from "./widgets.js" */
@@ -39,20 +39,18 @@ import {
 const stepActions = vm =>
   offered(vm).flatMap(name => (STEPS[name] ? { name, label: `${STEPS[name].label}…`, act: () => takeStep(vm, name) } : []));
 
-/** The harmless actions have buttons. Those that cannot be undone are in the menu. @param {Known} known @param {VmSummary} vm @param {VmDetail} detail */
-function actions(known, vm, detail) {
+/** The harmless actions have buttons. Those that cannot be undone are in the menu. @param {Known} known @param {VmSummary} vm */
+function actions(known, vm) {
   const steps = stepActions(vm);
-  const runsHere = !isReplica(vm) && vm.protection !== "elsewhere";
+  const { condition } = vm;
   /** @type {(Action | false)[]} */
   const direct = [
-    vm.phase === "unprotected" && { label: "Protect…", kind: "primary", act: () => protect(known, [vm]) },
+    condition.actions.includes("enable") && { label: "Protect…", kind: "primary", act: () => protect(known, [vm]) },
     ...steps.filter(({ name }) => name === "stop_test"),
-    runsHere && detail.vm_state === "stopped" && { label: "Start", act: () => startVm(vm) },
-    runsHere && detail.vm_state === "running" && { label: "Shut down…", act: () => stopVm(vm) },
-    isReplicated(vm) &&
-      (detail.paused_since
-        ? { label: "Resume replication", act: () => resume([vm]) }
-        : { label: "Pause replication…", act: () => pause([vm]) }),
+    condition.can_start && { label: "Start", act: () => startVm(vm) },
+    condition.can_stop && { label: "Shut down…", act: () => stopVm(vm) },
+    condition.actions.includes("resume") && { label: "Resume replication", act: () => resume([vm]) },
+    condition.can_pause && { label: "Pause replication…", act: () => pause([vm]) },
   ];
   /** @type {Action[]} */
   const more = steps.filter(({ name }) => name !== "stop_test");
@@ -62,29 +60,16 @@ function actions(known, vm, detail) {
 
 /** @param {Known} known @param {VmSummary} vm @param {VmDetail} detail */
 function problems(known, vm, detail) {
-  const { next, unusual_change: change } = vm;
-  // The site's headline, above the view, has the next step for all of its VMs.
-  const lead = situations(known).find(({ peer, isNormal }) => peer.cap === vm.connection_point && !isNormal);
-  const isOldCopy = vm.protection === "elsewhere" && !isReplica(vm) && !isSplit(vm);
-  const details = vm.health_details.filter(({ code }) => code !== "unusual_change" && !(lead && isOldCopy && code === "branched"));
-  const remedyOf = (/** @type {typeof details[number]} */ { code, remedy, command }) => {
-    if (code === "paused" && detail.paused_since) return null;
-    if (lead && SITE_WIDE.has(code)) return lead.text && make("p", "", advice(lead.text));
-    const isStep = next?.site === "here" && remedy === next.sentence && STEPS[next.action ?? ""];
-    if (isStep) return make("div", "buttons", ...stepActions(vm).map(action => actionButton(code, action)));
-    return make("p", "", advice(remedy ?? `run \`${command}\``));
+  const { condition, unusual_change: change } = vm;
+  const lead = known.site.headlines.find(headline => headline.peer === vm.connection_point && !headline.is_normal);
+  const remedyOf = (/** @type {VmAlert} */ one, /** @type {number} */ index) => {
+    // The site's headline, above the view, has the next step for all of its VMs.
+    if (lead && one.is_site_wide) return lead.text && make("p", "", advice(lead.text));
+    const steps = one.actions.flatMap(step => actionOf(known, step, { vms: [vm.uuid] }) ?? []);
+    if (steps.length > 0) return make("div", "buttons", ...steps.map(step => actionButton(`alert-${index}`, step)));
+    return one.remedy && make("p", "", advice(one.remedy));
   };
   return [
-    isOldCopy &&
-      alert(
-        "warning",
-        "The old copy at this site must stay off",
-        make(
-          "p",
-          "",
-          `The VM was failed over to ${siteName(known, vm.connection_point)}. Starting it here too would create a second version.`,
-        ),
-      ),
     change &&
       alert(
         "warning",
@@ -99,9 +84,8 @@ function problems(known, vm, detail) {
           button("Accept the change…", () => acknowledge(vm), { id: "acknowledge" }),
         ),
       ),
-    ...details.map(one => alert(one.severity === "critical" ? "critical" : "warning", sentence(one.message), remedyOf(one))),
-    details.length === 0 && detail.fault && refused(detail.fault),
-    details.length === 0 && !lead && next && next.need !== "optional" && alert("info", sentence(next.sentence)),
+    ...condition.alerts.map((one, index) => alert(one.tone, sentence(one.message), remedyOf(one, index))),
+    vm.health_details.length === 0 && detail.fault && refused(detail.fault),
     ...detail.notes.map(note => make("p", "faint", status("info", sentence(note)))),
   ];
 }
@@ -109,15 +93,11 @@ function problems(known, vm, detail) {
 /** @param {Known} known @param {VmSummary} vm @param {VmDetail} detail */
 function summary(known, vm, detail) {
   const other = siteName(known, vm.connection_point);
-  const isAway = isReplica(vm) || vm.protection === "elsewhere";
   const power = detail.vm_state === "running" ? "Running" : detail.vm_state === "stopped" ? "Off" : "State unknown";
   const { copy } = vm;
   const left = copy?.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
   return facts([
-    [
-      "VM",
-      isAway ? `At ${siteName(known, otherClaimant(known, vm) ?? vm.connection_point)}` : `${power} on ${vm.host ?? "an unknown host"}`,
-    ],
+    ["VM", vm.condition.at ? `At ${siteName(known, vm.condition.at)}` : `${power} on ${vm.host ?? "an unknown host"}`],
     [
       "Replica",
       isReplicated(vm) && `At ${isReplica(vm) ? "this site" : other}${vm.in_sync.length > 0 ? `, on ${vm.in_sync.join(" and ")}` : ""}`,
@@ -131,26 +111,22 @@ function summary(known, vm, detail) {
   ]);
 }
 
-/** Both replica sites of a VM that has a third site. @param {Known} known @param {VmSummary} vm @param {VmHops} hops */
-function hopsCard(known, vm, hops) {
+/** Both replica sites of a VM that has a third site. @param {Known} known @param {VmHops} hops @param {HopBadges} badges */
+function hopsCard(known, hops, badges) {
   const { near, far, forwarding_error: error, holds } = hops;
   const rows = [near, far].map(replica => [
     make("span", "", named(siteName(known, replica.site)), replica === far && make("span", "tag", "Third site")),
-    status(replicaState(replica)[0], advice(replica.sentence)),
+    status((replica === far ? badges.far : badges.near).tone, advice(replica.sentence)),
     ageText(replica),
   ]);
-  const problems = hops.problems.filter(({ code }) => !vm.health_details.some(shown => shown.code === code));
   return card(
     "hops",
     "Replica sites",
-    [hops.state !== "off" && label(...forwardingState([hops]))],
+    [label(badges.second.tone, badges.second.label)],
     make("p", "faint", sentence(hops.summary)),
     table(["Site", "State", ["Newest point", "number"]], rows),
     !trouble() && alert("info", advice(hops.advice)),
     error && alert("warning", `${siteName(known, near.site)} cannot forward the VM`, make("p", "", sentence(error))),
-    ...problems.map(({ severity, message, remedy, command }) =>
-      alert(severity === "critical" ? "critical" : "warning", sentence(message), make("p", "", advice(remedy ?? `run \`${command}\``))),
-    ),
     hops.marked &&
       make("p", "faint", `The newest points at ${siteName(known, far.site)} come from a failover at ${siteName(known, near.site)}.`),
     holds.length > 0 && make("p", "faint", `Points that are held because other data has replaced them: ${holds.join(", ")}.`),
@@ -188,7 +164,7 @@ function disksCard(vm, { disks, excluded_disks: excluded }) {
 function branchesCard(vm) {
   /** @type {BranchStatus[]} */
   const branches = want(`vms/${vm.uuid}/branches`, 15).value ?? [];
-  const row = (/** @type {BranchStatus} */ { branch, node, point, expires_at: until }) => {
+  const row = (/** @type {BranchStatus} */ { branch, node, point, expires_at: until, written_at: at, bytes }) => {
     const step = (/** @type {string} */ name, /** @type {string} */ text) =>
       button(`${text}…`, () => takeStep(vm, name, { branch }), {
         id: `${name}-${branch}`,
@@ -200,6 +176,7 @@ function branchesCard(vm) {
         "div",
         "lines",
         make("span", "", make("code", { title: branch }, branch.slice(0, 8))),
+        at && make("small", "", `Last written ${clock(at)}${bytes === null ? "" : `, ${size(bytes)}`}`),
         point !== null && make("small", "", `Based on point ${point}`),
       ),
       node,
@@ -236,7 +213,7 @@ export function vmView(known, uuid) {
   if (!vm) return [crumbs, alert("info", "This site does not know this VM")];
   /** @type {{value?: VmDetail, fault?: Refusal}} */
   const { value: detail, fault } = need(`vms/${uuid}`, 3);
-  const title = make("span", "title", named(vm.name), label(...stateOf(known, vm)));
+  const title = make("span", "title", named(vm.name), label(vm.condition.badge.tone, vm.condition.badge.label));
   if (!detail) return [crumbs, card("vm", title, [], pending(fault))];
   const screen = vm.role !== "primary" && screenshot(vm);
   const isPaired = Boolean(vm.connection_point);
@@ -245,13 +222,13 @@ export function vmView(known, uuid) {
     card(
       "vm",
       title,
-      actions(known, vm, detail),
+      actions(known, vm),
       summary(known, vm, detail),
       isReplicated(vm) && vm.loss_if_died && make("p", "faint", lossBasis(vm.loss_if_died)),
       testAlert(vm),
       ...problems(known, vm, detail),
     ),
-    vm.hops && hopsCard(known, vm, vm.hops),
+    vm.hops && vm.condition.hops && hopsCard(known, vm.hops, vm.condition.hops),
     isPaired && timeline(known, vm),
     make(
       "div",

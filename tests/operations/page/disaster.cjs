@@ -86,6 +86,11 @@ async function theVmsFailBack(home, away) {
   await sees(home, "The old copy at this site must stay off");
   assert.doesNotMatch(await home.innerText("main"), /split brain/i);
   await tour(home, "returned-home");
+  // After a failover to an earlier time, Away does not obey Home.
+  await fromMenu(home, "Choose which version to keep…");
+  await home.locator("dialog .alert", { hasText: /Home cannot be chosen here.* at (Away|away\.example\.com)/ }).waitFor();
+  assert.equal(await button(home, "Keep Home…").count(), 0);
+  await click(home, "Close");
   await button(away, "Fail back…").waitFor();
   await inspect(away, "returned-away-overview");
 
@@ -137,6 +142,54 @@ async function oneVmHasAPlannedFailover(home, away) {
   await sees(away, /^At Home/);
 }
 
+async function aVmThatComesHomeIsOfferedAReversal(home, away) {
+  await fromMenu(away, "Planned failover…");
+  await untilUnblocked(away);
+  await confirm(away, "Planned failover", "dns");
+  for (const page of [away, home]) {
+    await go(page, "Overview");
+    await sees(page, "1 VM back at Home, without a replica");
+    assert.doesNotMatch(await page.locator(".hero").first().textContent(), /Fail back|not at their home/);
+  }
+  await home.locator(".hero").getByRole("button", { name: "Reverse replication…" }).click();
+  await untilUnblocked(home);
+  await confirm(home, "Reverse replication", "dns");
+  await sees(home, "12 protected");
+  await sees(away, "12 protected");
+}
+
+async function vmsThatAreLeftOffAreStarted(home, away, switchPower) {
+  switchPower();
+  await click(away, "Fail over all 12 VMs…");
+  await confirm(away, "Fail over", HOME);
+  await sees(away, FAILED_OVER);
+  await click(away, "Cancel the failover and stop the VMs…");
+  await confirm(away, "Cancel the failover and stop the VMs", HOME);
+  await button(away, "Fail over all 12 VMs…").waitFor();
+  switchPower();
+  for (const page of [home, away]) {
+    await sees(page, "12 VMs left off at both sites");
+    assert.doesNotMatch(await page.innerText("#view"), /Runs 12 VMs|have booted in a drill|No problems/);
+  }
+  await button(away, "How to start the VMs at Home…").waitFor();
+  await click(home, "Start the VMs…", "Start 12 VMs");
+  await sees(home, /^Started$/);
+  await click(home, "Close");
+  await sees(home, "Runs 12 VMs");
+}
+
+async function aSplitBrainShowsBothVersions(home, away) {
+  const request = { goal: "failover", site: HOME, vms: ["mail"], force: true, yes: true };
+  await away.evaluate(`import("./agent.js").then(({ ask }) => ask("site/runs", "POST", ${JSON.stringify(request)}))`);
+  await sees(home, "Split brain: both sites have a version of 1 VM");
+  await home.locator("#sites .site", { hasText: /^Away.*Has its own version of 1 VM/ }).waitFor();
+  await click(away, "Resolve split brain…", "Keep Away…");
+  await confirm(away, "Keep Away", "away.example.com");
+  await sees(away, "The version at Away is kept");
+  await click(away, "Close");
+  await sees(away, "1 VM can fail back");
+}
+
 /** The button appears only while a VM is neither protected nor exempt, which the demo's rule prevents. */
 async function protectAllCoversAVmWithoutARule(home) {
   await home.evaluate('import("./agent.js").then(({ ask }) => ask("site/protection", "DELETE"))');
@@ -164,4 +217,7 @@ module.exports = async (home, away, switchPower) => {
   await theVmsFailBack(home, away);
   await protectAllCoversAVmWithoutARule(home);
   await oneVmHasAPlannedFailover(home, away);
+  await aVmThatComesHomeIsOfferedAReversal(home, away);
+  await vmsThatAreLeftOffAreStarted(home, away, switchPower);
+  await aSplitBrainShowsBothVersions(home, away);
 };

@@ -47,6 +47,19 @@ async function aVmIsDisabledAndProtectedAgain(home) {
   for (const name of ["wiki", "git"]) await row(home, name).getByText("Protected", { exact: true }).waitFor();
 }
 
+async function aPauseIsResumedOnlyAtItsSite(home, away) {
+  await openVm(away, "mail");
+  await click(away, "Pause replication…", "Pause replication");
+  await openVm(home, "mail");
+  await sees(home, "Replication paused at Away");
+  assert.equal(await button(home, "Resume replication").count(), 0);
+  await click(home, "How to resume replication at Away…");
+  await sees(home, "landfall vm resume mail");
+  await click(home, "Close");
+  await click(away, "Resume replication");
+  await home.locator("#vm .title").getByText("Protected", { exact: true }).waitFor();
+}
+
 async function optionsAndPowerAreChanged(home, away) {
   await openVm(home, "intranet");
   await click(home, "Exclude vdc");
@@ -160,11 +173,16 @@ async function aLabelledPointIsRestored(home) {
   await confirm(home, "Restore", "db");
   await home.getByRole("heading", { name: /^Restore \d+ Boot not proven/ }).waitFor();
   await tour(home, "restored-home");
+  await openVm(home, "db");
+  await click(home, "Undo the restore…");
+  await sees(home, /disks return to .*before the restore/);
+  await click(home, "Close");
 }
 
 module.exports = async (home, away) => {
   await bothSitesShowTheVerdict(home, away);
   await aVmIsDisabledAndProtectedAgain(home);
+  await aPauseIsResumedOnlyAtItsSite(home, away);
   await optionsAndPowerAreChanged(home, away);
   await settingsAreJudgedAndSaved(away);
   await aLowerRetentionNeedsConfirmation(away);

@@ -78,6 +78,9 @@ async function twoThousandVmsArePagedSortedAndFiltered(browser, address) {
   await updates(page);
   await page.keyboard.type("7");
   assert.deepEqual(await shown(), ["vm-1997"]);
+  await page.reload();
+  await page.locator("#vms th[aria-sort=descending]", { hasText: "Size" }).waitFor();
+  assert.deepEqual(await shown(), ["vm-1997"], "a reload resets the filter");
   assert(histories.size < 500, `${histories.size} histories were requested`);
   await page.unrouteAll({ behavior: "ignoreErrors" });
   await page.close();

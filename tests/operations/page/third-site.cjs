@@ -1,4 +1,5 @@
 // A third site. The demo has two sites, so the third is added to the agent's answers, and no change reaches the agent.
+// These tests cover the rendering. The unit tests of the headlines cover what the agent decides.
 
 const assert = require("node:assert/strict");
 const { button, click, confirm, go, inspect, open, openVm, sees } = require("./browser.cjs");
@@ -51,14 +52,28 @@ const THIRD_PEER = {
   next: null,
 };
 
-/** Runs `check` on a page whose site is paired with Third. `hops` and `site` return the fields to change, and `answers` replace operations. */
-async function withThirdSite(browser, address, { hops, site = () => ({}), answers = {} }, check) {
+const GOOD = { tone: "good", label: "Replicating" };
+const BADGES = { first: GOOD, near: GOOD, second: { tone: "good", label: "Forwarding" }, far: GOOD };
+
+const advice = (action, more) => ({ action, target: null, command: "", site: null, ...more });
+
+/**
+ * Runs `check` on a page whose site is paired with Third. `hops` and `condition` return the fields to change, `headline` and
+ * `third` change the headlines of the real peer and of Third, and `answers` replace operations.
+ */
+async function withThirdSite(browser, address, { hops, condition = () => ({}), headline, third, answers = {} }, check) {
   const rewrite = change => async route => route.fulfill({ json: change(await (await route.fetch()).json()) });
   const addPeer = real => {
-    const changed = { ...real, ...site(real) };
-    return { ...changed, peers: [...changed.peers, THIRD_PEER] };
+    const first = real.headlines.find(({ peer }) => peer);
+    const plain = { ...first, next: null, needs_port: null, verdicts: [], actions: [] };
+    const headlines = [
+      { ...plain, ...headline },
+      { ...plain, peer: THIRD, tone: "idle", title: "No VMs replicate to or from Third", ...third },
+    ];
+    return { ...real, headlines, peers: [...real.peers, THIRD_PEER] };
   };
-  const addHops = vms => vms.map(vm => ({ ...vm, hops: hops && hopsOf(vm, hops(vm)) }));
+  const extend = vm => ({ ...vm, hops: hopsOf(vm, hops(vm)), condition: { ...vm.condition, hops: BADGES, ...condition(vm) } });
+  const addHops = vms => (hops ? vms.map(extend) : vms);
   const page = await open(browser, address, async page => {
     await page.route("**/v1/site", rewrite(addPeer));
     await page.route("**/v1/site/vms", rewrite(addHops));
@@ -82,7 +97,10 @@ async function aSiteWithoutAThirdSiteShowsNone(browser, home) {
 function aFailingSecondHopLeavesTheFirstAlone(browser, home) {
   const far = replica(THIRD, { age_seconds: 10_800, verdict: "late", sentence: "is late" });
   const hops = ({ name }) => (name === "db" ? { far, forwarding_error: ERROR } : {});
-  return withThirdSite(browser, home, { hops }, async page => {
+  const failing = { ...BADGES, second: { tone: "warning", label: "Forwarding failed" }, far: { tone: "warning", label: "Behind" } };
+  const condition = ({ name }) => (name === "db" ? { hops: failing } : {});
+  const third = { tone: "warning", title: "Replicas at Third: behind" };
+  return withThirdSite(browser, home, { hops, condition, third }, async page => {
     await sees(page, "Failover site: Away");
     assert.deepEqual(await page.locator(".chain .wire > .status").allTextContents(), ["Replicating", "Forwarding failed"]);
     const [atNear, atFar] = await page.locator(".chain .verdict").allTextContents();
@@ -101,14 +119,13 @@ function aFailingSecondHopLeavesTheFirstAlone(browser, home) {
 
 /** Here Away is the last of the three sites. */
 async function theThirdSiteOffersAFailoverOnlyIfTheAgentAdvisesIt(browser, away) {
-  for (const [advised, action, label] of [
-    [THIRD, "status", /^How to fail over at Third/],
-    [AWAY, "failover", /^Fail over all/],
+  for (const [advised, label] of [
+    [THIRD, /^How to fail over at Third/],
+    [AWAY, /^Fail over all/],
   ]) {
-    const outage = { silent_since: "2026-01-01T00:00:00.000Z", next: { need: "due", action, sentence: "if Home is down, fail over" } };
-    const site = ({ peers }) => ({ peers: peers.map(peer => ({ ...peer, ...outage })) });
+    const headline = { next: advice("site_failover", { target: HOME, site: advised }) };
     const hops = () => ({ role: "far", near: replica(THIRD), far: replica(AWAY), fail_over_at: advised });
-    await withThirdSite(browser, away, { hops, site }, async page => {
+    await withThirdSite(browser, away, { hops, headline }, async page => {
       assert.match(await page.locator(`[id="peer-${HOME}"] .hero-head > .buttons > button`).first().textContent(), label);
     });
   }
@@ -116,13 +133,14 @@ async function theThirdSiteOffersAFailoverOnlyIfTheAgentAdvisesIt(browser, away)
 
 function aSplitBrainOfBothReplicaSitesIsResolvedAtHome(browser, home) {
   const claim = { claims: true, verdict: "failed_over", sentence: "has failed the VM over" };
-  const problems = [{ code: "claimed_elsewhere", severity: "critical", message: "split brain", command: "", remedy: "choose" }];
   let db;
   const hops = vm => {
     if (vm.name !== "db") return {};
     db = vm;
-    return { near: replica(AWAY, claim), far: replica(THIRD, claim), fail_over_at: null, problems };
+    return { near: replica(AWAY, claim), far: replica(THIRD, claim), fail_over_at: null };
   };
+  const condition = ({ name }) => (name === "db" ? { is_split: true, versions: [HOME, AWAY, THIRD] } : {});
+  const headline = { tone: "critical", title: "Split brain: several sites have a version of 1 VM", next: advice("site_resolve") };
   const applied = [];
   const resolve = ({ keep, name, vms, dry_run: isDry }) => {
     if (keep === HOME && !vms) return { status: 409, json: { error: { message: "Home has only an old copy of db" } } };
@@ -130,7 +148,7 @@ function aSplitBrainOfBothReplicaSitesIsResolvedAtHome(browser, home) {
     const resolved = { uuid: db.uuid, name: db.name, versions: ["Third has its own version of the VM"], activity: [] };
     return { json: { keep, vms: [resolved], warnings: [], next: [] } };
   };
-  return withThirdSite(browser, home, { hops, answers: { "site/resolve": resolve } }, async page => {
+  return withThirdSite(browser, home, { hops, condition, headline, answers: { "site/resolve": resolve } }, async page => {
     await sees(page, "Split brain: several sites have a version of 1 VM");
     await click(page, "Resolve split brain…");
     await button(page, "Keep Away…").waitFor();
@@ -156,7 +174,7 @@ function protectAllTakesAThirdSite(browser, home) {
       return { json: { ...plan, third_site: far, extended: [vm.name], warnings: ["Third keeps no daily recovery points"] } };
     },
   };
-  return withThirdSite(browser, home, { site: () => ({ unprotected: [vm] }), answers }, async page => {
+  return withThirdSite(browser, home, { headline: { next: advice("site_protect") }, answers }, async page => {
     await page.locator(`[id="peer-${AWAY}"] .hero-head > .buttons > button`, { hasText: "Protect all…" }).click();
     await page.getByLabel("Third site").selectOption(THIRD);
     await sees(page, "Third keeps no daily recovery points");
