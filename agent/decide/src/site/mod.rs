@@ -2,6 +2,7 @@
 
 pub mod capacity;
 pub mod estimate;
+pub mod headlines;
 pub mod hook_scripts;
 pub mod next_step;
 pub mod readiness;
