@@ -17,7 +17,6 @@ use super::connectivity::{HostProbe, probe_all_hosts};
 use super::{authorization, cap_address, clusters, storage};
 use crate::cluster::membership::rollback;
 use crate::cluster::owner::flapping;
-use crate::decide::assessment::causes::summarize;
 use crate::decide::assessment::{Assessment, assess};
 use crate::decide::failover::network::plan_for_replica;
 use crate::decide::operations::doctor::{ClusterFact, HostFacts, LinkFact, NodeFact, StorageFact};
@@ -77,7 +76,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     }
     let mut routes = add_probe_results(context, &state, probes, &mut hosts);
     routes.sort();
-    let Assessment { site, problems, causes, mut advice } = assess(&state, &facts, &hosts);
+    let Assessment { site, problems, causes, summary, mut advice } = assess(&state, &facts, &hosts);
     let runs_commands = node.config.vm_service.as_ref().is_some_and(|service| service.kind == VmServiceKind::Directory);
     advice.extend(site::advice(&state, &site, runs_commands).into_iter().chain(estimates.unwrap_or_default()));
     Ok(DoctorReport {
@@ -85,7 +84,8 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         at: hosts.now.into(),
         level: problems.first().map_or(Level::Ok, |worst| worst.level),
         checks: hosts.check_count().saturating_add(facts.vms.len() as u32),
-        summary: summarize(&site, &causes),
+        summary,
+        headlines: site.headlines,
         causes,
         findings: problems,
         routes,

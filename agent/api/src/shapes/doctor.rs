@@ -8,6 +8,7 @@ use landfall_proto::model::Advice;
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::Utc;
+use crate::shapes::display::Headline;
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -152,6 +153,9 @@ pub struct DoctorReport {
     /// The root causes for display: those that differ only in their VM are joined into one.
     #[serde(default)]
     pub summary: Vec<Problem>,
+    /// The headlines of `site status`, after the probes.
+    #[serde(default)]
+    pub headlines: Vec<Headline>,
     /// Links that work, but not over UDP at the listed address. These are not errors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteInUse>,

@@ -18,6 +18,8 @@ use landfall_proto::message::control::{Consistency, PointState};
 use landfall_proto::model::{Adapter, AdapterKind, Addresses, DiskSpec, Frequency, VmSpec};
 use landfall_proto::{Class, Refusal};
 
+use super::doctor::Problem;
+
 pub use self::cap_address::*;
 pub use self::cluster::*;
 pub use self::doctor::*;

@@ -3,7 +3,7 @@
 //! The views share these rules, but not the gathering: only `doctor` adds the results of active probes to the facts.
 //! A fact that could not be gathered is a problem of its own, so that nothing unknown counts as healthy.
 
-pub mod causes;
+mod causes;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,6 +23,7 @@ use crate::codes;
 use crate::operations::doctor::{self, HostFacts};
 use crate::operations::unreachable_peer::{refusing_peer_finding, unreachable_peer_finding};
 use crate::site;
+use crate::site::headlines::headlines;
 use crate::site::next_step::{next_site_step, next_step_for_peer};
 use crate::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::vms::hops;
@@ -57,12 +58,14 @@ pub struct SiteFacts {
 /// The state of a site, for display.
 #[derive(Clone, Debug)]
 pub struct Assessment {
-    /// The next steps and the verdicts.
+    /// The next steps, the verdicts and the headlines.
     pub site: SiteStatus,
     /// All problems, most severe first.
     pub problems: Vec<Problem>,
     /// The problems that no other one explains, in the order in which to fix them.
     pub causes: Vec<Problem>,
+    /// The causes, with those that differ only in their VM joined into one.
+    pub summary: Vec<Problem>,
     /// What would be missing after a failover, but is no problem now.
     pub advice: Vec<Problem>,
 }
@@ -98,7 +101,9 @@ pub fn assess(state: &State, facts: &SiteFacts, hosts: &HostFacts) -> Assessment
     problems.extend(obstacles);
     problems.sort_by(|a, b| (Reverse(a.level), a).cmp(&(Reverse(b.level), b)));
     let causes = causes::explain(state, &mut problems);
-    Assessment { site, problems, causes, advice }
+    let summary = causes::summarize(&site, &causes);
+    site.headlines = headlines(state, &site, &facts.vms, &summary);
+    Assessment { site, problems, causes, summary, advice }
 }
 
 impl SiteFacts {

@@ -44,11 +44,11 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> 
             let (condition, failover) = (format!("if {cap} is down, "), Action::SiteFailover.of(cap));
             Some(advised(Need::Due, SiteAction::Failover, &condition, failover, "to start its VMs here"))
         }
-        Some((_, run)) => Some(step(
-            Need::Waiting,
-            SiteAction::Status,
-            format!("a {} is under way; run `landfall site status` to see its progress", goal_noun(run.goal)),
-        )),
+        Some((_, run)) => {
+            let (goal, doing) = (goal_noun(run.goal), if run.cancelled { "being cancelled" } else { "under way" });
+            let sentence = format!("a {goal} is {doing}; run `landfall site status` to see its progress");
+            Some(step(Need::Waiting, SiteAction::Status, sentence))
+        }
         None if is_refusing => {
             let is_outdated = state.level_with(cap) < Level::OLDEST_LIVE;
             Some(step(Need::Due, SiteAction::Status, refusing_peer_remedy(cap, is_outdated)))

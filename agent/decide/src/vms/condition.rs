@@ -1,9 +1,10 @@
 //! Decides what user interfaces say about a VM, and which actions they offer for it.
 
 use landfall_api::shapes::display::{Badge, HopBadges, Presence, Tone, VmAlert, VmCondition};
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::next::{Need, Phase};
 use landfall_api::shapes::third_site::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
-use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState, VmProtection, VmState, VmSummary};
+use landfall_api::shapes::vm::{Health, ReplicationState, VmProtection, VmState, VmSummary};
 use landfall_proto::Code;
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Action, Failover, Side};
@@ -63,7 +64,7 @@ fn replica_badge(replica: &ReplicaSiteStatus) -> Badge {
     }
 }
 
-fn is_pause(detail: &HealthDetail) -> bool {
+fn is_pause(detail: &Problem) -> bool {
     detail.code == codes::PAUSED || detail.code == Code::PausedAtReplica.word()
 }
 
@@ -76,7 +77,7 @@ struct VmFacts<'a> {
 
 impl VmFacts<'_> {
     /// Returns the VM's health details, followed by the problems of its third site that they lack.
-    fn details(&self) -> impl Iterator<Item = &HealthDetail> {
+    fn details(&self) -> impl Iterator<Item = &Problem> {
         let own = &self.vm.status.health_details;
         let of_hops = self.vm.hops.iter().flat_map(|hops| &hops.problems);
         own.iter().chain(of_hops.filter(move |problem| own.iter().all(|detail| detail.code != problem.code)))
@@ -216,7 +217,7 @@ impl VmFacts<'_> {
             ..VmAlert::default()
         });
         // An unusual change has a field of its own, and the old copy its own alert.
-        let is_shown = |detail: &&HealthDetail| {
+        let is_shown = |detail: &&Problem| {
             detail.code != codes::UNUSUAL_CHANGE && !(is_old_copy && detail.code == codes::BRANCHED)
         };
         let mut alerts = Vec::from_iter(old_copy);
@@ -230,8 +231,8 @@ impl VmFacts<'_> {
         alerts
     }
 
-    fn alert(&self, detail: &HealthDetail) -> VmAlert {
-        let remedy = detail.remedy.clone().unwrap_or_else(|| format!("run `{}`", detail.command));
+    fn alert(&self, detail: &Problem) -> VmAlert {
+        let remedy = detail.known_remedy().map_or_else(|| format!("run `{}`", detail.command), str::to_owned);
         let next = self.vm.status.next.as_ref().filter(|next| next.site == Side::Here && next.action.is_some());
         let resume = self.record.advise(Action::Resume);
         let actions = match self.record.peer() {
@@ -243,7 +244,7 @@ impl VmFacts<'_> {
             _ => Vec::new(),
         };
         VmAlert {
-            tone: if detail.severity == Health::Critical { Tone::Critical } else { Tone::Warning },
+            tone: if detail.level == Level::Critical { Tone::Critical } else { Tone::Warning },
             message: detail.message.clone(),
             remedy,
             actions,

@@ -13,6 +13,7 @@ pub fn doctor_report() -> DoctorReport {
         checks: 31,
         causes: Vec::new(),
         summary: Vec::new(),
+        headlines: Vec::new(),
         findings: vec![Problem::critical(
             "unreachable_data",
             "p1.contoso.com -> r1",
