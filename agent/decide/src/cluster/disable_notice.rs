@@ -3,7 +3,7 @@
 use landfall_proto::id::Fqdn;
 use landfall_proto::{Class, Code, Refusal};
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 
 use crate::codes;
 

@@ -13,7 +13,7 @@ use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;
 use serde::{Deserialize, Serialize};
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 
 use crate::codes;
 

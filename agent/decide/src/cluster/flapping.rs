@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::id::{MemberId, NodeName, UnixMillis};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::seam::Time;

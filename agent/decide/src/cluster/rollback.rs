@@ -20,7 +20,7 @@ use landfall_proto::model::LogMark;
 use landfall_proto::planted::{self, Bug};
 use serde::{Deserialize, Serialize};
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 
 use crate::codes;
 

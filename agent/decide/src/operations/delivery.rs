@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::notice::{Channel, DeliveryAttempt};
 use landfall_proto::id::UnixMillis;
 

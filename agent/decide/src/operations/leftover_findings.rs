@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::display::format_size;
 
 use crate::codes;

@@ -1,7 +1,7 @@
 //! Checks the advice that `doctor` gives for each kind of leftover.
 
 use super::*;
-use crate::operations::doctor::{self, Facts};
+use crate::operations::doctor::{self, HostFacts};
 
 fn leftover(kind: LeftoverKind, location: &str, name: &str) -> Leftover {
     Leftover { location: location.to_owned(), kind, name: name.to_owned(), bytes: 1 << 30, has_writes: false }
@@ -37,7 +37,7 @@ fn health_check_groups_leftover_replica_folders_by_kind_and_storage_location() {
     let subjects = Vec::from_iter(found.iter().map(|finding| (finding.code.as_str(), finding.about.as_str())));
     assert_eq!(subjects, [("not_imported", "r1:default"), ("not_imported", "r1:large"), ("files_left", "r1:default")]);
     assert!(found[0].message.starts_with("2 replicas (db, web) are"), "{}", found[0].message);
-    let all = doctor::findings(&Facts { leftovers, ..Facts::default() });
+    let all = doctor::findings(&landfall_store::State::default(), &HostFacts { leftovers, ..HostFacts::default() });
     assert!(found.iter().all(|finding| all.contains(finding)), "{all:?}");
 }
 

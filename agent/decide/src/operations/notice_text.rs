@@ -225,7 +225,6 @@ mod tests {
     use super::*;
 
     fn finding(code: &str, about: &str, message: &str) -> Problem {
-        let (code, about, message) = (code.to_owned(), about.to_owned(), message.to_owned());
         Problem::critical(code, about, message, message.to_uppercase())
     }
 

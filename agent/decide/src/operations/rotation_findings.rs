@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use landfall_proto::id::UnixMillis;
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 
 use crate::codes;
 

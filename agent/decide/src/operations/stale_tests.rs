@@ -1,7 +1,7 @@
 //! Warns about long-running test failovers. Each pins its recovery point, and thus all data overwritten since.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::id::UnixMillis;
 use landfall_store::State;
 

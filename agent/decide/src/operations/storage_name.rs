@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::Refusal;
 use landfall_proto::id::{NodeName, StorageName};
 

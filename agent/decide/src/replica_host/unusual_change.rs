@@ -4,7 +4,7 @@
 //! spread a large change over several. All times come from this site's clock, because a primary can lie about its own.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::vm::UnusualChangeStatus;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{UnixMillis, VmId};

@@ -3,7 +3,7 @@
 //! Growth is handled automatically: the replica is enlarged once both sites have committed the new size. Shrinking is
 //! usually a mistake and would lose the data beyond the new end, so an operator must decide.
 
-use landfall_api::shapes::doctor::{self, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::DiskTarget;
 use landfall_proto::model::{DiskSpec, Frequency};

@@ -9,7 +9,6 @@ use landfall_proto::id::{Fqdn, NodeName, VmId};
 use landfall_proto::message::space::{SiteSpace, VmUsage};
 use landfall_store::settings::Settings;
 
-use super::warning;
 use crate::codes;
 
 const DAY_SECONDS: u64 = 24 * 3600;
@@ -213,10 +212,10 @@ pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Problem> {
     let estimate_hint = "run `landfall site protect --dry-run` to see the estimate";
     let space_warnings = estimate.hosts.iter().filter(|host| !host.is_here).filter_map(shortage_note);
     let space_warnings = space_warnings.map(|message| {
-        warning(codes::NO_ROOM_FOR_OUTAGE, site, message, format!("add disk space on that host; {estimate_hint}"))
+        Problem::warning(codes::NO_ROOM_FOR_OUTAGE, site, message, format!("add disk space on that host; {estimate_hint}"))
     });
     let link_warning = slow_link_note(estimate).map(|message| {
-        warning(codes::LINE_TOO_SLOW, site, message, format!("raise `bandwidth_limit`; {estimate_hint}"))
+        Problem::warning(codes::LINE_TOO_SLOW, site, message, format!("raise `bandwidth_limit`; {estimate_hint}"))
     });
     space_warnings.chain(link_warning).collect()
 }

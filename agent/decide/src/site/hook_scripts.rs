@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 
 use super::run::RunAction;
 use super::run_view::vm_result;
-use super::warning;
 use crate::codes;
 use crate::failover::network::locally_assigned_addresses;
 
@@ -72,7 +71,7 @@ pub fn findings(nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Problem> {
     let content = |steps: &[StepFile]| BTreeSet::from_iter(steps.iter().map(|step| (step.name.clone(), step.hash)));
     for (node, steps) in nodes {
         for fault in steps.iter().filter_map(|step| step.fault.clone()) {
-            findings.push(warning(codes::STEP_UNUSABLE, node, fault.message, fault.remedy.unwrap_or_default()));
+            findings.push(Problem::warning(codes::STEP_UNUSABLE, node, fault.message, fault.remedy.unwrap_or_default()));
         }
         let differing = &content(steps) ^ &content(reference_steps);
         let names: BTreeSet<String> = differing.iter().map(|(name, _)| quoted(name)).collect();
@@ -83,7 +82,7 @@ pub fn findings(nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Problem> {
             );
             let remedy = "install the same hook scripts (`steps.d`) on every host, because whichever host leads the site \
                  runs its own";
-            findings.push(warning(codes::STEPS_DIFFER, node, message, remedy.to_owned()));
+            findings.push(Problem::warning(codes::STEPS_DIFFER, node, message, remedy.to_owned()));
         }
     }
     findings

@@ -123,7 +123,7 @@ fn title(goal: Goal, id: Option<u64>) -> String {
         Goal::Move => "Planned failover",
         Goal::Failback => "Failback",
         Goal::Drill => "Drill",
-        Goal::Restore | Goal::Rewind => "Restore",
+        _ => "Restore",
     };
     id.map_or_else(|| kind.to_owned(), |id| format!("{kind} {id}"))
 }

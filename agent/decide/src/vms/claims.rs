@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::display::{format_duration, shell_word};
 use landfall_proto::extension::{ClaimReport, ExtensionStep};
 use landfall_proto::id::{Fqdn, Root, UnixMillis, VmId};
@@ -113,7 +113,7 @@ impl UnrecordedClaim {
     /// Returns the `doctor` finding about the VMs called `names`.
     pub fn finding(&self, names: &[String]) -> Problem {
         let Refusal { code, message, remedy, .. } = self.error(names);
-        Problem::critical(code, self.site.to_string(), message, remedy.unwrap_or_default())
+        Problem::critical(&code, &self.site, message, remedy.unwrap_or_default())
     }
 }
 

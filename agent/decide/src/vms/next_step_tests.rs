@@ -270,10 +270,10 @@ fn failed_over_vm_is_critical_if_stopped_or_host_is_unreachable() {
     assert_eq!(shown(run(Step::Running, None), healthy_verdict()).health, Health::Warning);
     let stopped = shown(run(Step::Stopped, None), healthy_verdict()).details.remove(0);
     assert_eq!((stopped.code.as_str(), Health::from(stopped.level)), ("failed_over_stopped", Health::Critical));
-    assert!(stopped.remedy.unwrap().contains("log"));
+    assert!(stopped.remedy.contains("log"));
     let fault = Refusal::new(landfall_proto::Class::Failed, "start_failed", "qemu is missing").remedy("install it");
     let failed = shown(run(Step::Starting, Some(fault)), healthy_verdict()).details.remove(0);
-    assert!(failed.message.contains("qemu is missing") && failed.remedy.as_deref() == Some("install it"));
+    assert!(failed.message.contains("qemu is missing") && failed.remedy == "install it");
     let damaged =
         build_view(away, &away.vm(VM), &Reports { runs_damaged: true, ..Reports::default() }, healthy_verdict())
             .verdict;

@@ -2,12 +2,12 @@
 
 use landfall_api::shapes::samples;
 use landfall_api::shapes::third_site::{HopRole, ReplicaSiteStatus, ReplicaVerdict};
-use landfall_api::shapes::vm::{Health, HealthDetail, ReplicationState, VmState, VmStatus};
+use landfall_api::shapes::vm::{Health, ReplicationState, VmState, VmStatus};
 use landfall_proto::Code;
 use landfall_proto::model::Command;
 
 use super::*;
-use crate::site::next_step_for_peer;
+use crate::site::next_step::next_step_for_peer;
 use crate::vms::condition::condition;
 use crate::vms::next_step::{Observed, next_step};
 use crate::vms::protection::protection;
@@ -72,7 +72,7 @@ impl Site {
     fn add_detail(&mut self, code: &str) {
         self.vm
             .health_details
-            .push(HealthDetail { code: code.to_owned(), ..samples::vm_status().health_details.remove(0) });
+            .push(Problem { code: code.to_owned(), ..samples::vm_status().health_details.remove(0) });
     }
 }
 
@@ -198,7 +198,7 @@ fn outage_offers_the_failover_at_the_site_that_the_hops_advise() {
         Some(VmHops { fail_over_at: Some(name("third.test")), ..hops(HopRole::Far, "third.test", "away.test") });
     site.status.peers[0].silent_since = Some(samples::at());
     for (action, place) in [(SiteAction::Status, " at third.test"), (SiteAction::Failover, "")] {
-        site.status.peers[0].next = Some(SiteStep { need: Need::Due, action, sentence: String::new() });
+        site.status.peers[0].next = Some(SiteStep { need: Need::Due, action, sentence: String::new(), advice: None });
         assert_eq!(site.first().next.unwrap().to_string(), format!("`landfall site failover home.test`{place}"));
     }
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::third_site::VmHops;
 use landfall_proto::display::format_duration;
 use landfall_proto::extension::Cascade;

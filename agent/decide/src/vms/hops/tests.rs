@@ -189,7 +189,7 @@ fn lost_near_advises_a_move_to_far_after_which_near_is_stale() {
     let moved = home.after(ExtensionStep::Move(name("third.test"))).hears("away.test", replica(60));
     let hops = moved.hops();
     assert_eq!((hops.near.verdict, hops.fail_over_at), (ReplicaVerdict::Stale, Some(name("third.test"))));
-    assert!(hops.problems[0].remedy.as_ref().unwrap().contains("--to away.test --move --extend-to third.test"));
+    assert!(hops.problems[0].remedy.contains("--to away.test --move --extend-to third.test"));
 }
 
 #[test]
