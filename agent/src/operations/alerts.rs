@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
-use landfall_api::shapes::doctor::{DoctorReport, Level, Problem};
+use landfall_api::shapes::doctor::{DoctorReport, Problem};
 use landfall_api::shapes::notice::{
     Channel, DeliveryReport, DeliveryStatus, HeartbeatDue, INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail,
 };

@@ -56,6 +56,8 @@ pub(super) async fn check_host(agent: &Agent, no_site: Refusal) -> DoctorReport 
         level: findings.first().map_or(Level::Ok, |worst| worst.level),
         checks: (1 + service.storage().len() + vms.len()) as u32,
         causes: findings.clone(),
+        summary: findings.clone(),
+        headlines: Vec::new(),
         findings,
         routes: Vec::new(),
         advice: Vec::new(),

@@ -219,13 +219,17 @@ pub fn peer_list(AgentContext { node, monitor, .. }: &AgentContext) -> Vec<PeerS
         if let Some(since) = monitor.unreachable_since(&peer.list.cap) {
             (status.health, status.silent_since) = (Health::Critical, Some(since.into()));
             status.health_reasons.push(
-                crate::decide::operations::causes::unreachable_peer_finding(&node.state(), &peer.list.cap, since)
-                    .message,
+                crate::decide::operations::unreachable_peer::unreachable_peer_finding(
+                    &node.state(),
+                    &peer.list.cap,
+                    since,
+                )
+                .message,
             );
         }
         if let Some(why) = monitor.refusal_of(&peer.list.cap) {
             status.health = Health::Critical;
-            let finding = crate::decide::operations::causes::refusing_peer_finding(&peer.list.cap, &why);
+            let finding = crate::decide::operations::unreachable_peer::refusing_peer_finding(&peer.list.cap, &why);
             status.health_reasons.push(finding.message);
         }
         status

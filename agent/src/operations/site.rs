@@ -45,7 +45,7 @@ use crate::decide::vms::verb::no_failover_error;
 use crate::failover::test_vm_id;
 use crate::node::network::answers::unexpected_response_error;
 use crate::site::protection::vm_profiles;
-use crate::site::report::{free_space, overview, runs};
+use crate::site::report::{free_space, runs};
 use crate::site::run::screenshots;
 use crate::site::{ask_node, commands};
 use crate::vms::actions::points::with_point;

@@ -6,8 +6,8 @@ use crate::table::{Facts, Table, ToText, joined, json_name, or_dash, printable};
 use landfall_api::shapes::doctor::Level;
 use landfall_api::shapes::failover;
 use landfall_api::shapes::vm::{
-    DiskReading, DiskStatus, FreezeStatus, PointMark, ReplicationStatistics, VmDetail, VmDisabled, VmLocation,
-    VmPower, VmStatus,
+    DiskReading, DiskStatus, FreezeStatus, PointMark, ReplicationStatistics, VmDetail, VmDisabled, VmLocation, VmPower,
+    VmStatus,
 };
 use landfall_proto::display::{format_duration, format_size};
 

@@ -70,9 +70,7 @@ impl Site {
     }
 
     fn add_detail(&mut self, code: &str) {
-        self.vm
-            .health_details
-            .push(Problem { code: code.to_owned(), ..samples::vm_status().health_details.remove(0) });
+        self.vm.health_details.push(Problem { code: code.to_owned(), ..samples::vm_status().health_details.remove(0) });
     }
 }
 

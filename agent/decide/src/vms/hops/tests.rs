@@ -201,7 +201,7 @@ fn far_advises_a_failover_at_near_only_while_near_answers_with_the_newest_data()
     assert_eq!(Site::far(300).hears("third.test", replica(9000)).hops().fail_over_at, here);
     let without_near = Site::far(300).misses("third.test");
     assert_eq!(without_near.hops().fail_over_at, here);
-    assert_eq!(without_near.hops().problems[0].level, landfall_api::shapes::doctor::Level::Warning);
+    assert_eq!(without_near.hops().problems[0].level, Level::Warning);
 }
 
 #[test]
