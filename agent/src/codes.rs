@@ -53,7 +53,6 @@ landfall_proto::declare_codes! {
     NOTHING_TO_MOVE = "nothing_to_move", Stays, "No VM is eligible for the operation.";
     NOTHING_TO_SET = "nothing_to_set", Stays, "No setting to change was given.";
     OLDER_THAN_THIRD_SITE = "older_than_third_site", Stays, "A replica is not forwarded, because its data may be older than the third site's.";
-    OLDER_DISKS = "older_disks", Stays, "The disks on the source host differ from the newest recovery point and are older.";
     OTHER_DISKS = "other_disks", Stays, "The disks in the seed do not match the VM's disks.";
     OTHER_KEY = "other_key", Stays, "The host joined the site with a different key.";
     OTHER_NAME = "other_name", Stays, "The name given as confirmation does not match the VM or site.";
@@ -70,12 +69,10 @@ landfall_proto::declare_codes! {
     REPLICA_UNUSABLE = "replica_unusable", Stays, "The replica host cannot use the replica.";
     REPLICATION_STOPPED = "replication_stopped", Stays, "The replication is stopped.";
     RUN_UNDER_WAY = "run_under_way", Stays, "The operation is still in progress.";
-    RUNS_HERE = "runs_here", Stays, "The VM is already at this site, and is newer than the recovery point.";
     SCAN = "scan", Stays, "Reading the VM's disks stopped unexpectedly.";
     SENDER_UNREACHABLE = "sender_unreachable", Stays, "The VM's source host is unreachable.";
     SENDS_VMS = "sends_vms", Stays, "VMs are still being replicated from the host.";
     SESSION_ENDED = "session_ended", Stays, "A replication session has ended.";
-    STAYS_OFF = "stays_off", Stays, "The VM had been shut off for a long time, so Landfall does not start it.";
     STILL_COUNTED = "still_counted", Passes, "The recovery points were removed, but the count of retained points is not updated yet.";
     STORAGE_MOVE_FAILED = "storage_move_failed", Stays, "Moving the replica to another storage location has failed or was cancelled.";
     STORE_FAILED = "store_failed", Stays, "The host's database failed, so the host no longer votes.";
@@ -84,7 +81,6 @@ landfall_proto::declare_codes! {
     TEST_NOT_STARTED = "test_not_started", Stays, "The test failover did not start.";
     TEST_VM = "test_vm", Stays, "The VM is a temporary copy created by a test failover.";
     TOO_YOUNG = "too_young", Stays, "The host became the leader only a moment ago.";
-    TWO_DEFINITIONS = "two_definitions", Stays, "The VM is off and defined on two hosts, and either may have the newer disks.";
     UNKNOWN_TOKEN = "unknown_token", Stays, "The token or code is not known.";
     VM_OFF = "vm_off", Stays, "The VM was off, so it is started only if you name it.";
     VOLUME_NOT_WRITABLE = "volume_not_writable", Stays, "A volume cannot be opened, or another host does not block VMs from using it.";

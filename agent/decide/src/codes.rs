@@ -101,6 +101,7 @@ landfall_proto::declare_codes! {
     NOTHING_PROVEN = "nothing_proven", Stays, "No VM was confirmed to boot in the drill.";
     NOTHING_TO_CANCEL = "nothing_to_cancel", Stays, "There is no site operation to cancel.";
     OLD_DISKS = "old_disks", Stays, "The replica only has the VM's disks from when the VM left this site.";
+    OLDER_DISKS = "older_disks", Stays, "The disks on the source host differ from the newest recovery point and are older.";
     ON_SEVERAL_NODES = "on_several_nodes", Stays, "The VM is on more than one host, so it is not being replicated.";
     ONE_WAY = "one_way", Stays, "Connections between two sites work in one direction only.";
     OTHER_LINEAGE = "other_lineage", Stays, "No recovery point has the VM's state at that time. The VM was running at the replica's site, or a restore had rolled it back.";
@@ -145,6 +146,7 @@ landfall_proto::declare_codes! {
     RUN_STALLED = "run_stalled", Stays, "A VM has held up a site operation for more than five minutes.";
     RUN_TOO_LARGE = "run_too_large", Stays, "More VMs are replicated than one site operation can handle.";
     RUNS_FROM_LATER = "runs_from_later", Stays, "The VM is already at this site, with data newer than the requested time.";
+    RUNS_HERE = "runs_here", Stays, "The VM is already at this site, and is newer than the recovery point.";
     SECOND_VERSION = "second_version", Stays, "Split brain: the VM kept running at its home site through a failover, or was used there afterwards. Run `landfall site resolve` to choose a version.";
     RUNS_TWICE = "runs_twice", Stays, "The VM is running at both sites (split brain).", AlertsAtOnce;
     SELFTEST_LEFT = "selftest_left", Stays, "The temporary VM of a self-test exists. If no self-test is running, run `landfall site selftest --clean`.";
@@ -156,6 +158,7 @@ landfall_proto::declare_codes! {
     SLOW_LINE = "slow_line", Stays, "The round-trip time between two hosts is high.";
     SMALL_MTU = "small_mtu", Stays, "The link has a small MTU, which slows transfers.";
     STATIC_ADAPTER = "static_adapter", Stays, "An adapter has a static address at the primary site, but no failover address.";
+    STAYS_OFF = "stays_off", Stays, "The VM had been shut off for a long time, so Landfall does not start it.";
     STEPS_DIFFER = "steps_differ", Stays, "The hosts of this site have different hook scripts.";
     STILL_RUNNING = "still_running", Stays, "The VM did not stop, or another program is writing to its disks.";
     STILL_STOPPING = "still_stopping", Stays, "The VM has not stopped yet.";
@@ -175,6 +178,7 @@ landfall_proto::declare_codes! {
     TIME_SHOWN_TWICE = "time_shown_twice", Stays, "The replica host's clock was set back, so the requested time is ambiguous.";
     TOO_FEW_ISSUERS = "too_few_issuers", Stays, "Too few hosts can receive the new CA's key.";
     TRANSIENT_OFF = "transient_off", Stays, "The VM is transient and off. Its last writes are sent once it starts.";
+    TWO_DEFINITIONS = "two_definitions", Stays, "The VM is off and defined on two hosts, and either may have the newer disks.";
     UNDO_PENDING = "undo_pending", Passes, "A restore is still uploading the VM's present state. `--no-undo` skips that.";
     UNKNOWN_STORAGE = "unknown_storage", Stays, "A rule names a storage location that no host has.";
     UNREACHABLE_CONTROL = "unreachable_control", Stays, "One host cannot reach the control port of another.";

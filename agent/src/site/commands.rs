@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStatus, RunVmStatus};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::site::{RunPlan, SiteRequest};
-use landfall_proto::model::{FailoverId, FailoverState, Goal, RunChoices, RunOptions, SiteChange, SiteRun};
+use landfall_proto::model::{FailoverId, Goal, RunChoices, RunOptions, SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::check_start;
@@ -17,13 +16,13 @@ use tokio::time::timeout;
 use super::ask_peer;
 use super::names::{confirm_site, find_site, names_site, pick_peer, unknown_site_error};
 use super::plan::failback::FailbackScope;
-use super::plan::failover::Selection;
 use super::plan::options::{DISCARD_WARNING, ensure_no_new_options, ensure_supported};
 use super::plan::second_versions::overrules_suspect_site;
 use super::plan::{failback, failover, planned_move};
 use super::report::overview;
 use super::run::batching;
 use crate::codes;
+use crate::decide::plan::site::Selection;
 use crate::decide::site;
 use crate::decide::site::run::repeated_commands::{self, RunSelection};
 use crate::decide::site::run_view::{self, goal_noun};
@@ -153,7 +152,7 @@ pub async fn start_run(
     } else if goal.has_two_halves() {
         Box::pin(planned_move::plan_departure(context, run, (&selection, &scope), choices.clone(), dry_run)).await?
     } else {
-        plan_start(context, run, &selection, overcommit, dry_run).await
+        Box::pin(failover::plan_failover(context, &run, &selection, overcommit, dry_run)).await
     };
     if dry_run {
         let own_name = state.cap().filter(|_| overrules_suspect_site(&node.state(), &plan.run)).cloned();
@@ -185,27 +184,6 @@ fn empty_run(
         vms: Vec::new(),
         findings: None,
     }
-}
-
-/// Plans an unplanned failover or a drill.
-async fn plan_start(
-    context: &AgentContext,
-    run: SiteRun,
-    selection: &Selection,
-    overcommit: bool,
-    dry_run: bool,
-) -> RunPlan {
-    let state = context.node.state();
-    let mut plan = failover::plan_failover(context, run, selection, overcommit, dry_run).await;
-    plan.blockers.extend(before_conflict_error(context, &state, &plan.run).await);
-    plan.blockers.extend(repeated_commands::already_failed_over_error(&state, &plan.run));
-    if dry_run && plan.run.goal == Goal::Failover {
-        // Skip the memory check, which was done when the hosts were chosen.
-        plan.notes.extend(
-            context.failover.admissions.cached_warnings(&failover::planned_starts(&state, &plan.run), true).await,
-        );
-    }
-    plan
 }
 
 /// Plans, and unless `dry_run` starts, a failback requested at the home site. VMs already running here come first.
@@ -249,38 +227,6 @@ pub(super) async fn commit_plan(
         Happening::info("run_begun", format!("a {} with {peer} started", goal_noun(goal))).with("run", &number),
     );
     status(context, RunSelector(Some(number)))
-}
-
-/// Returns an error if a VM is already failed over from a later recovery point than `--before` allows.
-async fn before_conflict_error(context: &AgentContext, state: &State, run: &SiteRun) -> Option<Refusal> {
-    let before = run.options.before.filter(|_| run.goal == Goal::Failover)?;
-    let unrewound_rows = run.taking_part().filter(|row| !repeated_commands::may_rewind(state, run, row.vm));
-    for vm in unrewound_rows.map(|row| state.vm(row.vm)) {
-        let (Some(failover), Some(replica)) = (vm.failover(), vm.replica()) else { continue };
-        let wanted_point = match failover::find_point(context, state, replica, Some(before), None).await {
-            Ok(point) => point,
-            Err(why) => return Some(failover::unknown_age_error(replica, before, &why)),
-        };
-        if wanted_point.is_none_or(|wanted_point| wanted_point.sequence < failover.point.sequence) {
-            let (name, point) = (&replica.vm.name, failover.point.sequence);
-            let message = format!(
-                "{name} is already running here from recovery point {point}, which was not taken before {}",
-                Utc(before)
-            );
-            let remedy = match failover.state {
-                FailoverState::Running => {
-                    format!("first cancel that failover with {}", repeated_commands::cancel_command(state, vm.id))
-                }
-                _ => format!(
-                    "run `landfall failover unplanned {} --point N --force` to restart the VM from an earlier \
-                     point, or skip the VM with --except",
-                    vm.id
-                ),
-            };
-            return Some(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("before").remedy(remedy));
-        }
-    }
-    None
 }
 
 pub(super) fn plan_status(

@@ -14,6 +14,7 @@ use landfall_store::State;
 use tokio::time::{Instant, sleep};
 
 use crate::codes;
+pub(crate) use crate::decide::cluster::member_name;
 use crate::latest::Latest;
 use crate::node::network::rpc::Question;
 use crate::node::network::targets::control_target;
@@ -246,19 +247,6 @@ pub(crate) async fn copy_stats(context: &AgentContext, replica: &Replica) -> Vec
     let queries =
         others.map(|member| async move { Some((member, fetch_vm_stats(context, member, replica.vm.id).await?)) });
     join_all(queries).await.into_iter().flatten().collect()
-}
-
-pub(crate) fn member_name(state: &State, member: MemberId) -> NodeName {
-    let name = state.cluster.members.get(&member).map(|member| member.node.clone());
-    name.unwrap_or_else(|| removed_member_name(member))
-}
-
-/// Returns a placeholder name, based on the ID, for a member that has been removed.
-fn removed_member_name(member: MemberId) -> NodeName {
-    match format!("member-{}", member.number()).parse() {
-        Ok(name) => name,
-        Err(_) => unreachable!("a number and a fixed word are a label"),
-    }
 }
 
 /// Returns the newest reachable point, even if it is damaged.

@@ -19,3 +19,15 @@ pub mod retention_clock;
 pub mod rollback;
 pub mod rotation;
 pub mod voters;
+
+use landfall_proto::id::{MemberId, NodeName};
+use landfall_store::State;
+
+/// Returns the name of `member`, or a placeholder based on its ID if it has been removed.
+pub fn member_name(state: &State, member: MemberId) -> NodeName {
+    let name = state.cluster.members.get(&member).map(|member| member.node.clone());
+    name.unwrap_or_else(|| match format!("member-{}", member.number()).parse() {
+        Ok(name) => name,
+        Err(_) => unreachable!("a number and a fixed word are a label"),
+    })
+}

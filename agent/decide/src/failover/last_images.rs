@@ -1,10 +1,13 @@
 //! Decides whether a failover starts from the *last images* that a VM left at a full site, instead of a recovery point.
 
+use landfall_api::shapes::Utc;
 use landfall_proto::id::VmId;
 use landfall_proto::message::rounds::UNSTORED;
 use landfall_proto::model::{FailoverId, FailoverStep, PointName};
 use landfall_store::State;
 use landfall_store::state::LastImages;
+
+use crate::cluster::member_name;
 
 /// Returns the last images of `vm`, unless the current failover has taken them over.
 pub fn unused_images(state: &State, vm: VmId) -> Option<LastImages> {
@@ -39,4 +42,20 @@ pub fn start_from_newer_images(state: &State, vm: VmId, step: &mut FailoverStep)
     {
         point.sequence = UNSTORED;
     }
+}
+
+/// Returns a failover plan warning if this site has saved images of `vm` that are newer than its recovery points.
+pub fn last_images_note(state: &State, vm: VmId) -> Option<String> {
+    let LastImages { branch, host, at, resumed_by, .. } = unused_images(state, vm)?;
+    let later_writes = if resumed_by.is_some() { ", with any writes of the cancelled failover" } else { "" };
+    let images =
+        format!("its images from {} (saved as branch {branch} on {}{later_writes})", Utc(at), member_name(state, host));
+    Some(match state.vm(vm).replica()?.host == host {
+        true => {
+            format!("the VM will start from {images}, unless you choose a recovery point or a newer one has arrived")
+        }
+        false => format!(
+            "the VM will not use {images}; run `landfall point export {vm} DIR --branch {branch}` to export them"
+        ),
+    })
 }

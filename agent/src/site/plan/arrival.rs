@@ -10,11 +10,11 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 
 use super::failover;
-use super::failover::Selection;
 use super::planned_move::{PLAN_TIMEOUT, vms_shared_with};
 use crate::codes;
 use crate::decide::failover::admission;
 use crate::decide::failover::hosts::old_images_host;
+use crate::decide::plan::site::{Selection, assign_hosts};
 use crate::failover::admission::Start;
 use crate::node::network::answers::count_fitting;
 use crate::node::{members::member_view, vm_service::vm_locations};
@@ -109,7 +109,7 @@ pub(in crate::site) async fn plan_arrival(
         blockers: Vec::new(),
     };
     // Allow overcommit here: the admission check later rejects a VM that fits on no host.
-    failover::assign_hosts(context, &state, &mut plan, true, |vm| state.vm(vm).replica());
+    assign_hosts(&state, &member_view::capacity_offers(&context.node), &mut plan, true, |vm| state.vm(vm).replica());
     for row in &mut plan.run.vms {
         // A VM that returns home starts on the host that has its original images.
         row.progress.node.take_if(|_| state.vm(row.vm).is_home());

@@ -7,10 +7,10 @@ use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use super::failover::Selection;
 use super::second_versions::OldCopies;
 use super::{arrival, planned_move};
 use crate::codes;
+use crate::decide::plan::site::Selection;
 use crate::decide::site::{summarize_names, vms_failed_over_home};
 use crate::site::names::pick_peer;
 use crate::site::protection::rule;

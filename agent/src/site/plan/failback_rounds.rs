@@ -1,5 +1,4 @@
-//! Decides which VMs fail back in rounds, which copy changes straight to the original disks while the VM runs. Also
-//! lets a failover start a VM from the last complete round of an interrupted failback.
+//! Decides which VMs fail back in rounds, which copy changes straight to the original disks while the VM runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,17 +6,12 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{DiskSpec, Goal, RunStep, RunVm, SiteRun};
-use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use super::failover::{Selection, leave_out};
 use super::planned_move::PLAN_TIMEOUT;
 use crate::codes;
-use crate::decide::failover::peer_vm::refused_error;
-use crate::node::network::peers::NoAnswer;
 use crate::node::vm_service::vm_locations;
 use crate::site::ask_node;
-use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
 use crate::vms::requests::join_bounded;
 
@@ -77,75 +71,4 @@ pub(in crate::site) fn half_for_peer(state: &State, run: &SiteRun) -> SiteRun {
         row.progress.fault.take_if(|fault| fault.code == codes::GIVEN_BACK);
     }
     half
-}
-
-/// Adds to a failover `plan` the VMs that were failing back to this site when the other site was lost.
-pub(in crate::site) async fn add_inbound_vms(
-    context: &AgentContext,
-    state: &State,
-    plan: &mut RunPlan,
-    selection: &Selection,
-) {
-    let peer = plan.run.peer.clone();
-    let inbound_vms =
-        state.vms.inbound.iter().filter_map(|(vm, inbound)| Some((state.vms.primaries.get(vm)?, inbound)));
-    let inbound_vms: Vec<_> =
-        inbound_vms.filter(|(primary, _)| primary.to == peer && selection.considers(primary.vm.id)).collect();
-    if inbound_vms.is_empty() {
-        return plan.run.vms.sort_by_key(|row| row.boot.order);
-    }
-    let contact = super::primary_site::probe_site(&context.node, state, &peer).await;
-    let is_reachable = contact.is_ok();
-    let rejection = match contact {
-        Err(NoAnswer::Rejected(why)) if !state.runs.choices_of(&plan.run).may_run_twice => {
-            Some(refused_error(&peer, &why))
-        }
-        _ => None,
-    };
-    for (primary, inbound) in inbound_vms {
-        let mut row = selection.row(state, &primary.vm);
-        let round = inbound.content.round();
-        let refused = |code, why: String, remedy: &str| Some(Refusal::new(Class::Refused, code, why).remedy(remedy));
-        let blocker = if is_reachable && state.vm(row.vm).is_leaving_or_branched() {
-            refused(
-                codes::PRIMARY_RUNS,
-                format!("the VM is failed over to {peer}, which is reachable"),
-                "run `landfall site failback` to move the VM back without data loss",
-            )
-        } else if rejection.is_some() {
-            rejection.clone()
-        } else if plan.run.options.before.is_some_and(|before| round.is_none_or(|round| round.taken_at > before)) {
-            refused(
-                codes::NO_POINT,
-                "this site has no earlier recovery point of the VM, only the state last copied by the unfinished \
-                 failback"
-                    .to_owned(),
-                "repeat the command without --before",
-            )
-        } else if !state.cluster.members.contains(&inbound.host) {
-            refused(
-                codes::NO_DISKS,
-                "the host that received the VM's disks during the failback was removed from this site".to_owned(),
-                "bring the other site back online",
-            )
-        } else {
-            state.vm(row.vm).refuse_torn().err()
-        };
-        match blocker {
-            _ if row.progress.step == RunStep::LeftOut => {}
-            Some(why) => leave_out(&mut row, why),
-            None => {
-                let source = match round {
-                    Some(_) => "the last complete state that the unfinished failback copied".to_owned(),
-                    None => format!("its old copy at this site, without any of the changes made at {peer}"),
-                };
-                plan.notes.push((row.vm, format!("the VM will start from {source}")));
-                row.progress.node = Some(member_name(state, inbound.host));
-                row.progress.point = round.map(|round| round.point);
-                row.progress.taken_at = round.map(|round| round.taken_at);
-            }
-        }
-        plan.run.vms.push(row);
-    }
-    plan.run.vms.sort_by_key(|row| row.boot.order);
 }

@@ -20,9 +20,9 @@ use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use super::failover::{Selection, leave_out};
 use crate::codes;
 use crate::decide::failover::own_points::restart_candidates;
+use crate::decide::plan::site::{Selection, leave_out};
 use crate::decide::replica_host::arrival_times;
 use crate::decide::vms::next_step::force_cancel_remedy;
 use crate::decide::vms::verb::{no_replica_error, stay_command};

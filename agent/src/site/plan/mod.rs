@@ -9,7 +9,6 @@ pub(super) mod last_run;
 pub mod lost_host;
 pub(crate) mod options;
 pub(super) mod planned_move;
-mod primary_site;
 pub mod restore;
 pub(super) mod second_versions;
 pub mod space_check;

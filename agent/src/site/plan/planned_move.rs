@@ -17,11 +17,11 @@ use landfall_vm::service::PACEMAKER_GROUP;
 
 use super::arrival::{local_half, truncate_to_frame};
 use super::failback::FailbackScope;
-use super::failover::Selection;
 use super::second_versions::OldCopies;
-use super::{failback, failover, storage_faults};
+use super::{failback, storage_faults};
 use crate::codes;
 use crate::decide::failover::shutdown_blockers;
+use crate::decide::plan::site::{Selection, leave_out};
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::{network::rpc, vm_service::vm_locations};
 use crate::site::ask_peer;
@@ -86,7 +86,7 @@ async fn departing_rows(
             if scope.with.contains(&vm) { Selection::default().row(state, spec) } else { selection.row(state, spec) };
         if state.vm(vm).gone_since().is_some() && row.progress.step == RunStep::Waiting {
             let why = Refusal::new(Class::Refused, codes::VM_GONE, "the VM no longer exists on any host");
-            failover::leave_out(
+            leave_out(
                 &mut row,
                 why.remedy(format!("run `landfall vm show {vm}` to see how to recover or remove the VM")),
             );

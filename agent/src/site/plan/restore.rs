@@ -19,10 +19,10 @@ use landfall_proto::model::{
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
-use super::failover::Selection;
 use super::options::{ensure_no_new_options, ensure_supported};
 use crate::codes;
 use crate::decide::failover::own_disks::NO_UNDO_NOTE;
+use crate::decide::plan::site::Selection;
 use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::site::restore_source::{self, Arrival};
@@ -30,7 +30,7 @@ use crate::decide::vms::verb::no_replica_error;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::{Node, replication::rewind};
 use crate::site::commands::{commit_plan, plan_status, status};
-use crate::vms::actions::failover::{confirm_name, history};
+use crate::vms::actions::failover::{confirm_name, prepare_rewind};
 use crate::vms::actions::rewind_points;
 use crate::vms::census::{member_name, resolve};
 use crate::vms::context::AgentContext;
@@ -208,7 +208,7 @@ async fn plan_local_restore(
         result => result?,
     };
     state.vm(vm).refuse_rewind()?;
-    let rewind = history::prepare_rewind(context, vm, point.sequence, false).await?;
+    let rewind = prepare_rewind(context, vm, point.sequence, false).await?;
     let node = Some(member_name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
     let mut notes = rewind_points::dropped_data_warnings(context, vm, point.sequence).await?;

@@ -1,17 +1,14 @@
-//! Adjusts the plan of a failover, move or failback for damaged or full storage.
+//! Adjusts the plan of a move or failback for damaged or full storage.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{RunChoices, RunStep, RunVm, SiteRun};
-use landfall_proto::{Class, Refusal};
-use landfall_store::State;
 
-use super::failover::{Selection, leave_out};
 use super::options::DISCARD_WARNING;
 use crate::codes;
-use crate::decide::failover::last_images::images_newer_than;
-use crate::vms::actions::storage_checks::{host_storage_error, last_images_note, local_disk_damage};
-use crate::vms::census::member_name;
+use crate::decide::plan::site::leave_out;
+use crate::vms::actions::storage_checks::{host_storage_error, local_disk_damage};
 use crate::vms::context::AgentContext;
 use crate::vms::requests::join_bounded;
 
@@ -47,36 +44,4 @@ pub(in crate::site) async fn adjust_failback(context: &AgentContext, plan: &mut 
              cannot start the VM until the copy has caught up";
         plan.notes.push((vm, note.to_owned()));
     }
-}
-
-/// Makes a failover resume each VM from the images that it last ran on at this site, if usable, and on their host.
-pub(in crate::site) fn prefer_last_images(state: &State, plan: &mut RunPlan) {
-    for RunVm { vm, progress, .. } in plan.run.vms.iter_mut().filter(|_| plan.run.options.before.is_none()) {
-        plan.notes.extend(last_images_note(state, *vm).map(|note| (*vm, note)));
-        if let Some(images) = progress.point.and_then(|point| images_newer_than(state, *vm, point)) {
-            (progress.node, progress.taken_at) = (Some(member_name(state, images.host)), Some(images.at));
-        }
-    }
-}
-
-/// Returns the row of a VM that has moved to this site and should be rolled back, but whose earlier recovery points no
-/// host reports. The row fails: without it, the run would report success while the VM keeps running on bad data.
-pub(super) fn row_without_points(state: &State, selection: &Selection, vm: VmId) -> Option<RunVm> {
-    // A VM in an unfinished failback gets its row from `add_inbound_vms`.
-    let mut row = selection.row(state, state.vm(vm).spec().filter(|_| !state.vm(vm).inbound().is_some())?);
-    if row.progress.step != RunStep::LeftOut {
-        let message = "the VM keeps its present data, because no reachable host here has its earlier recovery points";
-        let remedy = "start the hosts that are down and repeat this command, or run `landfall vm restore VM`";
-        let why = Refusal::new(Class::NotFound, codes::NO_REPLICA, message).remedy(remedy);
-        (row.progress.step, row.progress.fault) = (RunStep::Failed, Some(why));
-    }
-    Some(row)
-}
-
-/// Returns true if the plan has failed the VM of `row` because its recovery points cannot be read.
-pub(super) fn lacks_readable_points(row: &RunVm) -> bool {
-    row.progress
-        .fault
-        .as_ref()
-        .is_some_and(|fault| [codes::REPLICA_FAULT, codes::NO_REPLICA].contains(&fault.code.as_str()))
 }

@@ -26,16 +26,17 @@ use super::hook_scripts;
 use super::vm_probes::confirm_vms_are_off;
 use crate::codes;
 use crate::decide::failover::last_images::start_from_newer_images;
+use crate::decide::plan::points::{Cutoff, no_point_error};
 use crate::decide::replica_host::arrival_times;
 use crate::decide::site::hook_scripts::schedule_hooks;
 use crate::decide::site::run::repeated_commands::may_rewind;
 use crate::decide::site::run::{PeerRun, RunAction, RunContext, node_to_query, terminal_step};
 use crate::decide::site::run_view;
 use crate::node::{members::member_view, network::rpc};
-use crate::site::plan::failover;
 use crate::site::protection::destination;
 use crate::site::{ask_node, ask_peer};
-use crate::vms::actions::{failover::split_brain, verification};
+use crate::vms::actions::failover::{points, prepare_rewind, split_brain};
+use crate::vms::actions::verification;
 use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
 use crate::vms::requests::VM_CONCURRENCY;
@@ -302,23 +303,24 @@ impl<'p> RunExecutor<'p> {
 
     async fn prepare_start(&self, state: &State, run: &SiteRun, row: &RunVm) -> Result<SiteChange, Refusal> {
         let (node, vm, is_drill) = (&self.context.node, row.vm, run.goal == Goal::Drill);
-        let replica = failover::source_replica(self.context, state, vm)
+        let replica = points::source_replica(self.context, state, vm)
             .await
             .ok_or_else(|| crate::decide::vms::verb::no_replica_error(vm))?;
         let action = if is_drill { FailoverAction::Test } else { FailoverAction::Unplanned };
-        let held_sequence = crate::vms::actions::failover::pin_newest_point(
+        let held_sequence = points::pin_newest_point(
             self.context,
             vm,
             action,
             self.context.node.state().runs.choices_of(run).may_run_twice,
         )
         .await;
-        let point = failover::find_point(self.context, state, &replica, run.options.before, held_sequence).await?;
+        let cutoff = Cutoff { before: run.options.before, up_to: held_sequence };
+        let point =
+            points::list_points(self.context, state, &replica, cutoff, true).await?.newest(state, vm, cutoff)?;
         // A point that arrived after planning loses less data. Never use a point older than the planned point.
         let planned = row.progress.point.map_or(0, |point| point.sequence);
-        let point = point
-            .filter(|point| point.sequence >= planned)
-            .ok_or_else(|| failover::no_point_error(run.options.before))?;
+        let point =
+            point.filter(|point| point.sequence >= planned).ok_or_else(|| no_point_error(run.options.before))?;
         let skip_verify = is_drill || run.options.skip_verify;
         let force = may_rewind(state, run, vm);
         let request = FailoverRequest { point: Some(point.sequence), skip_verify, force, ..action.into() };
@@ -344,10 +346,8 @@ impl<'p> RunExecutor<'p> {
     /// Restores a VM by restarting it from the planned recovery point at this site.
     async fn rewind_vm(&self, row: &RunVm) -> Result<(), Refusal> {
         let node = &self.context.node;
-        let planned = row.progress.point.ok_or_else(|| failover::no_point_error(None))?;
-        let rewind =
-            crate::vms::actions::failover::history::prepare_rewind(self.context, row.vm, planned.sequence, true)
-                .await?;
+        let planned = row.progress.point.ok_or_else(|| no_point_error(None))?;
+        let rewind = prepare_rewind(self.context, row.vm, planned.sequence, true).await?;
         if rewind.point != planned {
             return Err(crate::decide::site::restore_source::changed_content_error(planned.sequence));
         }

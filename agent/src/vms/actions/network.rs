@@ -1,15 +1,13 @@
 //! The `network` commands: per-adapter failover addresses, subnet mapping rules, and a preview of their effect.
 
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::model::{Addresses, Command, Family, NetworkChange, NetworkRule, Replica, RuleServers, SiteChange};
+use landfall_proto::model::{Addresses, Command, Family, NetworkChange, NetworkRule, RuleServers, SiteChange};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::failover::network::{
-    FamilyPlan, Origin, emulated_adapter_warnings, plan_adapters, plan_for_replica, readdress_problem,
-};
+use crate::decide::failover::network::{FamilyPlan, Origin, plan_adapters, plan_for_replica};
 use crate::node::Node;
 use crate::vms::census::resolve;
 use landfall_api::events::Happening;
@@ -161,38 +159,6 @@ fn preview(planned: &FamilyPlan, role: VmRole, peer: &Fqdn) -> FamilyPreview {
     };
     let Addresses { addresses, gateways, dns } = planned.addresses.clone();
     FamilyPreview { source, addresses, gateways, dns, reason }
-}
-
-/// Returns the network part of a failover plan: a step for each adapter that gets new addresses, and warnings, for
-/// example about static addresses that remain unchanged.
-pub fn steps_and_warnings(state: &State, replica: &Replica) -> (Vec<String>, Vec<String>) {
-    let (mut steps, mut warnings) = (Vec::new(), Vec::new());
-    for plan in plan_for_replica(state, replica) {
-        let name = quoted(&plan.adapter.name);
-        for (family, FamilyPlan { origin, addresses }) in plan.changed_families() {
-            let assigned: Vec<String> = addresses.addresses.iter().map(ToString::to_string).collect();
-            let assigned =
-                if assigned.is_empty() { format!("no static {family} address") } else { assigned.join(", ") };
-            let why = match origin {
-                Origin::Setting => "as set here",
-                Origin::Rule(_) => "by a subnet rule",
-                Origin::Home | Origin::Primary | Origin::Unknown => "as it had here before the failover",
-            };
-            steps.push(format!("configure the guest's adapter {name} with {assigned}, {why}"));
-        }
-        for family in plan.unmapped_families() {
-            warnings.push(format!(
-                "adapter {name} has a static {family} address at the primary, but none for a failover: set one with \
-                 `landfall network set`"
-            ));
-        }
-    }
-    warnings.extend(
-        readdress_problem(state, replica)
-            .map(|(why, _)| format!("{why}, so only cloud-init can set the guest's addresses")),
-    );
-    warnings.extend(emulated_adapter_warnings(state, replica));
-    (steps, warnings)
 }
 
 /// Returns the failback warning about adapters that were given addresses at this site, if there are any.

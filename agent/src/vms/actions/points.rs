@@ -12,8 +12,8 @@ use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, Point, Point
 use landfall_proto::{Class, Refusal};
 
 use super::exports::{self, NO_DEADLINE};
-use super::failover::point_not_found_error;
 use crate::codes;
+use crate::decide::plan::points::point_not_found_error;
 use crate::decide::replica_host::arrival_times;
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::network::rpc;

@@ -2,17 +2,12 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::Utc;
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::{MemberRequest, SiteRequest};
-use landfall_store::State;
-use landfall_store::state::LastImages;
 
 use crate::codes;
-use crate::decide::failover::last_images::unused_images;
 use crate::node::{Node, members::member_view, network::peers, network::rpc};
-use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
 
 /// How long a host may take to read the headers of a VM's images.
@@ -49,20 +44,4 @@ pub(crate) async fn remote_disk_damage(node: &Node, site: &Fqdn, vm: VmId) -> Op
         .ok()?
         .err()
         .filter(|why| why.code == codes::DISK_DAMAGED)
-}
-
-/// Returns a failover plan warning if this site has saved images of `vm` that are newer than its recovery points.
-pub(crate) fn last_images_note(state: &State, vm: VmId) -> Option<String> {
-    let LastImages { branch, host, at, resumed_by, .. } = unused_images(state, vm)?;
-    let later_writes = if resumed_by.is_some() { ", with any writes of the cancelled failover" } else { "" };
-    let images =
-        format!("its images from {} (saved as branch {branch} on {}{later_writes})", Utc(at), member_name(state, host));
-    Some(match state.vm(vm).replica()?.host == host {
-        true => {
-            format!("the VM will start from {images}, unless you choose a recovery point or a newer one has arrived")
-        }
-        false => format!(
-            "the VM will not use {images}; run `landfall point export {vm} DIR --branch {branch}` to export them"
-        ),
-    })
 }

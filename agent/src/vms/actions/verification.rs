@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::points::with_point;
 use crate::codes;
+use crate::decide::plan::start::START_FIRST_SECONDS;
 use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
 use crate::vms::status::verification::{is_finished, request_progress};
@@ -131,9 +132,6 @@ pub(crate) async fn verify_on_member(
 
 /// How long a failover waits for verification by default.
 const FAILOVER_WAIT_SECONDS: u64 = 45;
-
-/// How long an unplanned failover verifies before it starts the VM. Enough to finish for a small VM.
-pub(crate) const START_FIRST_SECONDS: u64 = 3;
 
 /// Verifies `point` before a failover starts from it, and fails if it is damaged.
 ///

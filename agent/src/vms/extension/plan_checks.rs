@@ -4,28 +4,24 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use landfall_proto::extension::{ExtensionAnswer, ExtensionRequest};
-use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_store::state::CascadeRole;
 
 use super::claims::ask_afresh;
 use super::{answers, ask_site};
-use crate::decide::vms::claims::{self, FailoverFacts, PlanCheck};
+use crate::decide::vms::claims::{self, PlanCheck, SiteView};
 use crate::node::Node;
 
 /// How long Near may take to find out whether Home answers it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Checks an unplanned failover of `vms`, each with the capture time of its point. Home is asked separately, as with two
-/// sites. VMs without a third site get no entry.
-pub(crate) async fn check_failovers(
-    node: &Node,
-    vms: &BTreeMap<VmId, Option<UnixMillis>>,
-    force: bool,
-) -> BTreeMap<VmId, PlanCheck> {
+/// Asks the other replica site of each of `vms` that has one, before an unplanned failover. Also returns whether that site
+/// reaches Home although this site does not. Home is asked separately, as with two sites.
+pub(crate) async fn ask_replica_sites(node: &Node, vms: &[VmId]) -> (BTreeMap<VmId, (Fqdn, SiteView)>, bool) {
     let state = node.state();
     let home_of = |vm: VmId| state.vm(vm).extension().map(|row| &row.cascade.home);
     let is_replica_site = |vm: &VmId| state.vm(*vm).cascade_role().is_some_and(|role| role != CascadeRole::Home);
-    let ids: Vec<VmId> = vms.keys().copied().filter(is_replica_site).collect();
+    let ids: Vec<VmId> = vms.iter().copied().filter(is_replica_site).collect();
     let mut views = ask_afresh(node, &ids, |vm, site| home_of(vm) != Some(site)).await;
     views.retain(|(vm, _), view| view.report.is_ok() || state.vm(*vm).live_cascade().is_some());
     // All VMs of a plan have the same Home, so one answer serves.
@@ -39,13 +35,7 @@ pub(crate) async fn check_failovers(
         }
         None => false,
     };
-    let check = |((vm, other), view): (&(VmId, Fqdn), _)| {
-        let captured_at = vms.get(vm).copied().flatten();
-        let (home, superseded) = (home_of(*vm)?, &state.vm(*vm).superseded_failovers());
-        let facts = FailoverFacts { home, other: (other, view), superseded, captured_at, is_home_heard, force };
-        Some((*vm, claims::check_failover(facts)))
-    };
-    views.iter().filter_map(check).collect()
+    (views.into_iter().map(|((vm, other), view)| (vm, (other, view))).collect(), is_home_heard)
 }
 
 /// Checks that `vms` may move between this site and `peer`, or that `peer` may become their destination. VMs without a
@@ -53,7 +43,7 @@ pub(crate) async fn check_failovers(
 pub(crate) async fn check_transfers(node: &Node, vms: &[VmId], peer: &Fqdn) -> Vec<(VmId, PlanCheck)> {
     let state = node.state();
     let views = ask_afresh(node, vms, |_, site| site != peer && state.peers.contains(site)).await;
-    let check = |((vm, third), view): ((VmId, Fqdn), claims::SiteView)| {
+    let check = |((vm, third), view): ((VmId, Fqdn), SiteView)| {
         let is_relevant = view.report.is_ok() || state.vm(vm).live_cascade().is_some();
         is_relevant.then_some((vm, claims::check_transfer(&state.vm(vm).extension()?.cascade.home, &third, &view)))
     };

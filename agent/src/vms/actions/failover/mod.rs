@@ -4,67 +4,31 @@
 use landfall_api::events::Happening;
 use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::message::control::{Point, PointState};
-use landfall_proto::model::{Command, FailoverId, FailoverStep, HistoryStep, Replica};
+use landfall_proto::id::VmId;
+use landfall_proto::model::{Command, FailoverStep, HistoryStep, Rewind};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
-use landfall_store::State;
-use landfall_store::state::FILLED_BY;
-use landfall_vm::launching::Starter;
-use landfall_vm::naming;
-use std::collections::BTreeMap;
 
-pub(crate) use self::early_verification::start_verification;
-use self::intact_point::plan_verification;
-use self::loss::select_point;
-pub(crate) use self::newest_point::pin_newest_point;
-use self::readable_points::readable_report;
-use super::{branches, network};
+use self::points::pin_newest_point;
+use super::branches;
 use crate::codes;
-use crate::decide::replica_host::arrival_times::point_name;
-use crate::decide::replica_host::reported_restores::{preferred_point, start_note};
-use crate::decide::vms::verb::{self, FailoverParams, no_replica_error};
-use crate::vms::census::{member_name, newest_reachable, resolve};
+use crate::decide::plan::one_vm::{self, PreparedAction};
+use crate::decide::plan::{Request, VmPlan, draft};
+use crate::decide::vms::verb::{self, no_replica_error};
+use crate::vms::census::resolve;
 use crate::vms::context::AgentContext;
-use crate::vms::extension::plan_checks;
 use crate::vms::status::failover_status::full_status;
 use crate::vms::status::history::resolve_with_branches;
 use crate::vms::status::reports::remedy_if_down;
 
 mod cancellation;
-mod early_verification;
-pub(crate) mod history;
+pub(crate) mod facts;
 mod intact_point;
-mod loss;
-mod newest_point;
 pub(crate) mod planned;
-pub(crate) mod primary;
-pub(crate) mod readable_points;
+pub(crate) mod points;
 mod rights;
 pub(crate) mod split_brain;
 mod wait;
-
-/// A failover command's plan and blockers, and the inputs for committing it.
-struct PreparedAction {
-    plan: FailoverPlan,
-    blockers: Vec<Refusal>,
-    chosen_point: Option<Point>,
-    choice: FailoverParams,
-    /// The node that must verify the chosen point first. `None` if verification is unnecessary or skipped.
-    verify_on: Option<MemberId>,
-    /// The former replica that stores the chosen point, if the VM itself is now at this site.
-    former_replica: Option<Replica>,
-    /// True if the failover is forced or uses an older point, which marks the home site as possibly compromised.
-    is_recovery: bool,
-}
-
-impl PreparedAction {
-    /// Returns the node that would start `vm`.
-    fn start_node(&self, state: &State, vm: VmId) -> Option<MemberId> {
-        self.former_replica.as_ref().or(state.vm(vm).replica()).map(|replica| replica.host)
-    }
-}
 
 /// Runs a failover command, or only returns its plan for a dry run.
 pub async fn run_action(
@@ -87,7 +51,8 @@ pub async fn run_action(
     prepared.blockers.extend(Box::pin(planned::check_target_host(context, &request, &mut prepared.plan)).await);
     if let Some(branch) = &branch {
         prepared.plan.steps.insert(0, branch.plan_step());
-        prepared.blockers.extend(branch.ensure_stored_on(id, prepared.start_node(&context.node.state(), id)).err());
+        let host = prepared.vm.replica_in(&context.node.state()).map(|replica| replica.host);
+        prepared.blockers.extend(branch.ensure_stored_on(id, host).err());
     }
     if request.dry_run {
         let PreparedAction { mut plan, blockers, .. } = prepared;
@@ -127,19 +92,17 @@ async fn commit_action(
     if request.action == FailoverAction::Discard {
         return branches::discard(context, id, request.branch.as_deref()).await;
     }
-    if let (Some(point), Some(member)) = (&prepared.chosen_point, prepared.verify_on) {
-        intact_point::ensure_intact(context, id, member, point, request).await?;
-    }
+    intact_point::ensure_intact(context, &prepared.vm, request).await?;
     // Read the state again: the verification may have moved the replica to another node.
     let state = context.node.state();
-    let (mut step, history_step) = history::build_step(&state, id, request.action, &prepared)?;
+    let (mut step, history_step) = prepared.vm.step(&state, request.action)?;
     if request.point.is_none() {
         crate::decide::failover::last_images::start_from_newer_images(&state, id, &mut step);
     }
     if let (Some(branch), FailoverStep::Test { id: run, .. } | FailoverStep::Unplanned { id: run, .. }) =
         (branch, &step)
     {
-        branch.ensure_stored_on(id, prepared.start_node(&state, id))?;
+        branch.ensure_stored_on(id, prepared.vm.replica_in(&state).map(|replica| replica.host))?;
         branch.use_for_instance(context, id, *run).await?;
     }
     if matches!(step, FailoverStep::Start { .. }) {
@@ -200,70 +163,25 @@ pub(crate) fn confirm_name(vm: &str, typed_name: Option<&str>, is_confirmed: boo
     }
 }
 
-fn empty_plan(context: &AgentContext, state: &State, vm: VmId, request: &FailoverRequest) -> PreparedAction {
-    let plan = FailoverPlan {
-        uuid: vm,
-        name: state.vm(vm).spec().map(|spec| spec.name.to_string()).unwrap_or_default(),
-        action: request.action,
-        point: None,
-        taken_at: None,
-        verified_at: None,
-        node: None,
-        loss_seconds: None,
-        loss_if_died: None,
-        loss_bytes: None,
-        command: Vec::new(),
-        steps: Vec::new(),
-        warnings: Vec::new(),
-        blockers: Vec::new(),
-    };
-    let choice = FailoverParams::new(FailoverId(context.node.outside.random.u128()), request.keep, request.force);
-    PreparedAction {
-        plan,
-        blockers: Vec::new(),
-        chosen_point: None,
-        choice,
-        verify_on: None,
-        former_replica: None,
-        is_recovery: request.force,
-    }
-}
-
 /// Builds the plan for `request` and checks all of its preconditions.
 async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> PreparedAction {
     let state = context.node.state();
-    let mut prepared = empty_plan(context, &state, vm, request);
+    let mut facts = Box::pin(facts::ask_hosts(context, &state, Request::Vm(vm, request))).await;
+    let is_confirmed = !request.dry_run && (request.yes || request.name.is_some());
+    Box::pin(facts::ask_other_sites(context, Request::Vm(vm, request), &mut facts, is_confirmed)).await;
+    let mut prepared = one_vm::prepare(vm, request, &facts);
     let accepts_point = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
-    if request.point.is_some() && !accepts_point {
+    if let Some(point) = request.point.filter(|_| !accepts_point) {
         let remedy = "use --point only for a test failover or an unplanned failover";
-        prepared.blockers.push(Refusal::invalid("point", &request.point.unwrap_or_default().to_string(), remedy));
+        prepared.blockers.insert(0, Refusal::invalid("point", &point.to_string(), remedy));
     }
     match request.action {
-        FailoverAction::Test | FailoverAction::Unplanned => {
-            prepare_replica(context, &state, vm, request, &mut prepared).await;
-            let queries_primary =
-                request.action == FailoverAction::Unplanned && !history::targets_older_point(&state, vm, request);
-            if let Some(replica) = state.vm(vm).replica().filter(|_| queries_primary) {
-                let captured = BTreeMap::from([(vm, prepared.chosen_point.as_ref().map(|point| point.taken_at))]);
-                let (mut third_site, ()) = tokio::join!(
-                    Box::pin(plan_checks::check_failovers(&context.node, &captured, request.force)),
-                    early_verification::check_primary_and_verify(context, &state, replica, request, &mut prepared),
-                );
-                let check = third_site.remove(&vm).unwrap_or_default();
-                prepared.plan.warnings.extend(check.warnings);
-                prepared.blockers.extend(check.blocker);
-            }
-        }
-        FailoverAction::Planned => {
-            let PreparedAction { plan, blockers, .. } = &mut prepared;
-            planned::prepare(&state, vm, plan, blockers);
-            planned::check_source_host(context, &state, vm, plan, blockers).await;
-        }
+        FailoverAction::Test | FailoverAction::Unplanned | FailoverAction::Planned => return prepared,
         FailoverAction::Reverse => {
             split_brain::prepare_reverse(context, &state, vm, &mut prepared.plan, &mut prepared.blockers).await;
         }
         FailoverAction::Resolve if verb::resolves_unknown_right(&state.vm(vm)) => {
-            rights::prepare(context, &state, vm, &mut prepared.choice, &mut prepared.plan).await;
+            rights::prepare(context, &state, vm, &mut prepared.vm.params, &mut prepared.plan).await;
         }
         FailoverAction::Resolve => {
             let result = split_brain::prepare_resolve(context, &state, vm, request, &mut prepared.plan).await;
@@ -286,154 +204,52 @@ async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) ->
     }
     // Check the step against the committed state last, so that the more specific blockers above take precedence.
     if prepared.blockers.is_empty() && request.action != FailoverAction::Discard {
-        let checked = history::build_step(&state, vm, request.action, &prepared).and_then(|(step, history_step)| {
-            match history_step {
-                Some(history_step) => state.check_history(vm, &history_step),
-                None => state.check(vm, &step),
-            }
-        });
-        prepared.blockers.extend(checked.err());
+        prepared.blockers.extend(prepared.vm.check(&state, request.action).err());
     }
     prepared
-}
-
-async fn prepare_replica(
-    context: &AgentContext,
-    state: &State,
-    vm: VmId,
-    request: &FailoverRequest,
-    prepared: &mut PreparedAction,
-) {
-    prepared
-        .blockers
-        .extend(Box::pin(super::rewind_points::materialize_requested(context, vm, request.point)).await.err());
-    if history::targets_older_point(state, vm, request) {
-        let result = history::prepare(context, state, vm, request, prepared).await;
-        return prepared.blockers.extend(result.err());
-    }
-    let Some(replica) = state.vm(vm).replica() else { return prepared.blockers.push(no_replica_error(vm)) };
-    prepared.plan.node = Some(member_name(state, replica.host));
-    prepared.plan.command = Starter::of(&replica.vm.launch.command).shown();
-    describe_start(replica, request.action, &mut prepared.plan);
-    let (steps, warnings) = network::steps_and_warnings(state, replica);
-    prepared.plan.steps.splice(1..1, steps);
-    prepared.plan.warnings.extend(warnings);
-    prepared.blockers.extend(state_blocker(state, replica, request.action));
-    if request.action == FailoverAction::Unplanned {
-        prepared.blockers.extend(state.vm(vm).refuse_unknown().err());
-    }
-    match readable_report(context, state, replica).await {
-        Ok(host) => {
-            let restored = preferred_point(state, vm, &host.points, None);
-            let chosen = match request.point {
-                Some(sequence) => host.points.iter().find(|point| point.sequence == sequence),
-                None => restored.or(newest_reachable(&host.points)),
-            };
-            match chosen.filter(|point| point.state != PointState::Unreachable) {
-                Some(point) => {
-                    select_point(context, replica, &host.points, point, prepared).await;
-                    prepared.is_recovery |= ![restored, newest_reachable(&host.points)].contains(&Some(point));
-                    prepared.plan.warnings.extend(start_note(state, vm, point_name(point)));
-                    if point.state == PointState::Damaged {
-                        intact_point::plan_repair(context, state, replica, &host, point, request, prepared).await;
-                    } else {
-                        plan_verification(replica, point, request, prepared);
-                    }
-                }
-                None => prepared.blockers.push(point_not_found_error(&host.points, request.point)),
-            }
-        }
-        Err(refusal) => prepared.blockers.push(refusal),
-    }
 }
 
 pub(crate) async fn blockers(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> Vec<Refusal> {
     Box::pin(prepare(context, vm, request)).await.blockers
 }
 
-/// Returns the step that starts a test or unplanned failover in a site run, which has already queried the primary site.
-/// If the VM itself is at this site, also returns the history step to commit instead.
+/// Plans the start of one VM of a run, which has already asked the other sites and commits the step itself.
+async fn plan_for_run(context: &AgentContext, vm: VmId, request: Request<'_>) -> Result<VmPlan, Refusal> {
+    let state = context.node.state();
+    let facts = Box::pin(facts::ask_hosts(context, &state, request)).await;
+    let plan = draft(request, &facts).vms.pop().ok_or_else(|| no_replica_error(vm))?;
+    match plan.blockers.first() {
+        Some((_, why)) => Err(why.clone()),
+        None => Ok(plan),
+    }
+}
+
+/// Returns the step that starts a test or unplanned failover in a site run. If the VM itself is at this site, also
+/// returns the history step to commit instead.
 pub(crate) async fn step_for_site_run(
     context: &AgentContext,
     vm: VmId,
     request: &FailoverRequest,
 ) -> Result<(FailoverStep, Option<HistoryStep>), Refusal> {
-    let state = context.node.state();
-    let mut prepared = empty_plan(context, &state, vm, request);
-    prepare_replica(context, &state, vm, request, &mut prepared).await;
-    if let Some(blocker) = prepared.blockers.first() {
-        return Err(blocker.clone());
-    }
-    if let (Some(point), Some(member)) = (&prepared.chosen_point, prepared.verify_on) {
-        intact_point::ensure_intact(context, vm, member, point, request).await?;
-    }
-    state.vm(vm).peer().into_iter().for_each(|site| primary::estimate_loss_if_dead(context, site, &mut prepared));
-    history::build_step(&context.node.state(), vm, request.action, &prepared)
+    let plan = plan_for_run(context, vm, Request::Vm(vm, request)).await?;
+    intact_point::ensure_intact(context, &plan, request).await?;
+    plan.step(&context.node.state(), request.action)
 }
 
-pub(super) fn point_not_found_error(points: &[Point], requested: Option<u64>) -> Refusal {
-    let listed = points.iter().filter(|point| point.state != PointState::Unreachable);
-    let listed: Vec<String> = listed.map(|point| point.sequence.to_string()).collect();
-    let requested = requested.map_or_else(|| "newest".to_owned(), |point| point.to_string());
-    Refusal::not_found("point", &requested).remedy(match listed.is_empty() {
-        true => "wait for the initial replication to finish; there is no recovery point yet".to_owned(),
-        false => format!("choose one of these recovery points: {}", listed.join(", ")),
-    })
-}
-
-fn describe_start(replica: &Replica, action: FailoverAction, plan: &mut FailoverPlan) {
-    let has_raw_image = replica.vm.launch.images.iter().any(|image| image.raw);
-    plan.steps.push(match has_raw_image {
-        true => "copy the recovery point's disks to raw images and verify their checksums".to_owned(),
-        false => "create an overlay on each disk of the recovery point".to_owned(),
-    });
-    if action == FailoverAction::Test {
-        plan.steps
-            .push(format!("start the VM as '{} - Test', with its network adapters disconnected", replica.vm.name));
-        plan.warnings.push("replication continues during the test".to_owned());
-    } else {
-        plan.steps.push(format!("stop accepting replication of the VM from {}", replica.primary));
-        plan.steps.push("start the VM on the host of its replica".to_owned());
+/// Builds the `Rewind` that restarts `vm` at this site from point `number`. With `verify`, first verifies the point.
+pub(crate) async fn prepare_rewind(
+    context: &AgentContext,
+    vm: VmId,
+    number: u64,
+    verify: bool,
+) -> Result<Rewind, Refusal> {
+    let request = FailoverRequest { point: Some(number), force: true, ..FailoverAction::Unplanned.into() };
+    let plan = plan_for_run(context, vm, Request::Restore(vm, &request)).await?;
+    if verify {
+        intact_point::ensure_intact(context, &plan, &request).await?;
     }
-    if replica.vm.launch.command.is_empty() {
-        let message = "the VM has no start command, so Landfall only creates its images; start the VM yourself";
-        plan.warnings.push(message.to_owned());
+    match plan.step(&context.node.state(), request.action)? {
+        (_, Some(HistoryStep::Rewind(rewind))) => Ok(*rewind),
+        _ => Err(no_replica_error(vm)),
     }
-    plan.warnings.extend(naming::note(&replica.vm.launch));
-}
-
-/// Returns why the committed state does not allow failing `replica` over, if so. Applying the step rechecks this.
-fn state_blocker(state: &State, replica: &Replica, action: FailoverAction) -> Option<Refusal> {
-    let (vm, name) = (replica.vm.id, &replica.vm.name);
-    let refuse =
-        |code, why: String, remedy: &str| Some(Refusal::new(Class::Refused, code, why).field("vm").remedy(remedy));
-    if state.vm(vm).awaits_start().is_some() {
-        let remedy = format!("run `landfall vm start {vm}` to continue that failover with the VM's newest data");
-        return refuse(codes::FAILED_OVER, format!("{name} was already failed over when it was imported"), &remedy);
-    }
-    if state.vm(vm).is_failed_over() {
-        return refuse(
-            codes::FAILED_OVER,
-            format!("{name} is already failed over"),
-            "check the failover with `landfall failover status VM`; to use another recovery point, run `landfall \
-             failover cancel VM` first",
-        );
-    }
-    if action == FailoverAction::Test && state.vm(vm).test().is_some() {
-        let remedy = "run `landfall failover test VM --stop` to stop that test first";
-        return refuse(codes::TEST_RUNNING, format!("a test failover of {name} is already running"), remedy);
-    }
-    if !replica.acknowledged {
-        let why = format!("the replica of {name} has no recovery point yet");
-        return refuse(
-            codes::NO_POINT,
-            why,
-            "wait for the initial replication to finish; run `landfall vm show VM` to see the progress",
-        );
-    }
-    if replica.seeding.is_some() || replica.handover.is_some() {
-        let why = format!("the replica of {name} is being moved or copied again");
-        return refuse(codes::MOVING, why, FILLED_BY);
-    }
-    None
 }
