@@ -16,10 +16,12 @@ pub fn run_status() -> RunStatus {
         step: RunStep::Done,
         since: at(),
         result: RunResult::Booted,
+        is_excepted: false,
         words: "ready after 48 s (port 5432)".to_owned(),
         node: Some(name("r1")),
         memory_bytes: Some(2 << 30),
         point: Some(41),
+        taken_at: Some(at()),
         root: Some(Root([0xab; 32]).into()),
         loss_seconds: Some(12),
         loss_if_died: None,
@@ -48,6 +50,9 @@ pub fn run_status() -> RunStatus {
         start_at: None,
         recovery_seconds: Some(50),
         summary: "1 of 1 VM booted, 0 unproven, 0 failed.".to_owned(),
+        title: "Drill 7".to_owned(),
+        tally: "1 VM booted".to_owned(),
+        outcome: RunOutcome::Passed,
         vms: vec![vm],
         unprotected: Vec::new(),
         memory: Vec::new(),
@@ -64,7 +69,7 @@ pub fn site_rule() -> SiteRule {
 
 pub fn site_status() -> SiteStatus {
     let sentence = "`landfall site drill` proves that its VMs boot here".to_owned();
-    let next = Some(SiteStep { need: Need::Optional, action: SiteAction::Drill, sentence });
+    let next = Some(SiteStep { need: Need::Optional, action: SiteAction::Drill, sentence, advice: None });
     let peer = SitePeer {
         cluster: name("Cluster-P"),
         cap: name("p-broker-cap.contoso.com"),

@@ -6,7 +6,7 @@ use landfall_api::shapes::failover::{
 use landfall_api::shapes::next::{Need, Phase};
 use landfall_api::shapes::values::Step;
 use landfall_proto::display::{format_duration, format_size};
-use landfall_proto::model::Side;
+use landfall_proto::model::{Action, Side};
 
 use crate::noun::vm::brief::with_next;
 use crate::style::Style;
@@ -100,7 +100,7 @@ fn brief_status(status: &FailoverStatus, style: &Style) -> String {
             None => format!("{point}, not verified on disk"),
         },
     });
-    let discard = |branch| format!("to delete it, run `landfall failover discard {} --branch {branch}`", status.uuid);
+    let discard = |branch| format!("to delete it, run {}", Action::Discard.of(status.uuid).branch(branch));
     let facts = Facts::default()
         .each("failover", start_text)
         .each("from point", point)
@@ -115,12 +115,13 @@ fn brief_status(status: &FailoverStatus, style: &Style) -> String {
 
 /// Lists where each branch (a saved, diverged version of the VM's disks) is stored and when it expires.
 pub(super) fn format_branches(branches: &[BranchStatus], style: &Style) -> String {
-    let format_branch = |BranchStatus { branch, node, point, files, expires_at, .. }: &BranchStatus| {
+    let format_branch = |BranchStatus { branch, node, point, files, expires_at, written_at, bytes }: &BranchStatus| {
+        let about = bytes.zip(*written_at).map(|(bytes, at)| format!(" ({}, last written {at})", format_size(bytes)));
         let base = point.map(|point| format!(", based on point {point}")).unwrap_or_default();
         let until = expires_at.map_or("you discard it".to_owned(), |at| at.to_string());
         let files: String = files.iter().map(|file| printable(&file.to_string_lossy()) + "\n").collect();
-        let heading = style.paragraph("", &format!("Branch {branch} is kept on {node} until {until}{base}:"));
-        format!("\n{heading}{files}")
+        let heading = format!("Branch {branch}{} is kept on {node} until {until}{base}:", about.unwrap_or_default());
+        format!("\n{}{files}", style.paragraph("", &heading))
     };
     branches.iter().map(format_branch).collect()
 }
