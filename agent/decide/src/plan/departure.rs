@@ -7,7 +7,7 @@ use landfall_store::State;
 use landfall_vm::naming;
 use landfall_vm::service::PACEMAKER_GROUP;
 
-use super::{Blocker, Effect, VmPlan};
+use super::{Blocker, Effect, PlannedVm};
 use crate::codes;
 use crate::failover::{paused_error, shutdown_blockers};
 
@@ -27,7 +27,7 @@ pub struct SourceHost {
 }
 
 /// Fills in `plan`. Returns the blocker that has ended the planning, if any.
-pub(super) fn plan(state: &State, host: &SourceHost, plan: &mut VmPlan) -> Result<(), Blocker> {
+pub(super) fn plan(state: &State, host: &SourceHost, plan: &mut PlannedVm) -> Result<(), Blocker> {
     let record = state.vm(plan.vm);
     let Some(primary) = record.primary() else {
         let message = format!("this site is not the primary site of VM {}", plan.vm);

@@ -146,7 +146,7 @@ pub type Blocker = (Effect, Refusal);
 
 /// What would happen to one VM.
 #[derive(Clone, Debug)]
-pub struct VmPlan {
+pub struct PlannedVm {
     /// The VM.
     pub vm: VmId,
     /// How it gets to run here.
@@ -169,7 +169,7 @@ pub struct VmPlan {
     pub blockers: Vec<Blocker>,
 }
 
-impl VmPlan {
+impl PlannedVm {
     /// Returns the step that the VM has at the start of a site's run, and the blocker that explains it.
     pub fn first_step(&self) -> (RunStep, Option<&Refusal>) {
         match self.blockers.iter().rev().max_by_key(|(effect, _)| *effect) {
@@ -228,7 +228,7 @@ impl VmPlan {
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     /// The VMs, in boot order.
-    pub vms: Vec<VmPlan>,
+    pub vms: Vec<PlannedVm>,
     /// What the operator should know about the whole command.
     pub warnings: Vec<String>,
     /// Why the whole command is refused.
@@ -239,7 +239,7 @@ pub struct Plan {
 pub fn plan(request: Request<'_>, facts: &Facts<'_>) -> Plan {
     let mut plan = draft(request, facts);
     // Each check copies tables, which is too slow for all VMs of a site. Their `state_blockers` say the same.
-    let needs_check = |vm: &&mut VmPlan| request.run().is_none() || vm.course == Course::GoesBack;
+    let needs_check = |vm: &&mut PlannedVm| request.run().is_none() || vm.course == Course::GoesBack;
     for vm in plan.vms.iter_mut().filter(needs_check).filter(|vm| vm.blockers.is_empty()) {
         let refusal = vm.check(facts.state, request.action()).err();
         vm.blockers.extend(refusal.map(|why| (Effect::Fails, why)));
@@ -254,7 +254,7 @@ pub fn plan(request: Request<'_>, facts: &Facts<'_>) -> Plan {
 
 /// Returns the part of the plan that follows from this site's hosts alone. It tells what to ask the other sites.
 pub fn draft(request: Request<'_>, facts: &Facts<'_>) -> Plan {
-    let mut vms: Vec<VmPlan> = facts.vms.iter().map(|(vm, known)| draft_vm(request, facts, *vm, known)).collect();
+    let mut vms: Vec<PlannedVm> = facts.vms.iter().map(|(vm, known)| draft_vm(request, facts, *vm, known)).collect();
     // In a disaster, a partial failover is better than an error.
     let limit = SiteRun::VMS_MAX;
     if vms.len() > limit {
@@ -272,9 +272,9 @@ pub fn draft(request: Request<'_>, facts: &Facts<'_>) -> Plan {
 }
 
 /// Returns the part of [`draft`] for `vm`. It is empty for an action that starts no failover.
-pub fn draft_vm(request: Request<'_>, facts: &Facts<'_>, vm: VmId, known: &VmFacts) -> VmPlan {
+pub fn draft_vm(request: Request<'_>, facts: &Facts<'_>, vm: VmId, known: &VmFacts) -> PlannedVm {
     let keep = if let Request::Vm(_, command) = request { command.keep } else { None };
-    let mut plan = VmPlan {
+    let mut plan = PlannedVm {
         vm,
         course: Course::of(request, facts.state, vm),
         source: known.source.clone(),

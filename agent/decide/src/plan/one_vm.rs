@@ -10,7 +10,7 @@ use landfall_vm::launching::Starter;
 use landfall_vm::naming;
 
 use super::start::{Course, START_FIRST_SECONDS, Verification, copies_raw_images};
-use super::{Facts, Plan, Request, VmFacts, VmPlan, draft_vm, plan};
+use super::{Facts, Plan, PlannedVm, Request, VmFacts, draft_vm, plan};
 use crate::cluster::member_name;
 use crate::codes;
 use crate::failover::network::steps_and_warnings;
@@ -23,7 +23,7 @@ pub struct PreparedAction {
     /// Why the command is refused, with the most important reason first.
     pub blockers: Vec<Refusal>,
     /// The decisions behind `plan`.
-    pub vm: VmPlan,
+    pub vm: PlannedVm,
 }
 
 /// Plans `command` for `vm`. For an action that starts no failover, the caller fills the plan in and checks it.

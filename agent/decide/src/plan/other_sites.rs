@@ -11,7 +11,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::start::Course;
-use super::{Effect, Plan, Request, VmPlan};
+use super::{Effect, Plan, PlannedVm, Request};
 use crate::codes;
 use crate::failover::peer_vm::{PeerVmState, describe_refusal, excerpt, refused_error};
 use crate::operations::unreachable_peer::loss_if_died;
@@ -47,7 +47,7 @@ pub struct OtherSites {
 }
 
 /// Returns true if the other sites must be asked about the VM of `plan`.
-pub fn is_asked_about(request: Request<'_>, state: &State, plan: &VmPlan) -> bool {
+pub fn is_asked_about(request: Request<'_>, state: &State, plan: &PlannedVm) -> bool {
     let would_start = match request.run() {
         Some(_) => plan.takes_part() && (plan.course == Course::Starts || state.vm(plan.vm).awaits_start().is_some()),
         None => plan.course == Course::Starts,

@@ -11,7 +11,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::start::{Course, cutoff};
-use super::{Facts, Plan, Request, VmFacts, VmPlan, plan};
+use super::{Facts, Plan, PlannedVm, Request, VmFacts, plan};
 use crate::cluster::member_name;
 use crate::codes;
 use crate::failover::last_images::images_newer_than;
@@ -97,7 +97,7 @@ pub fn run_plan(run: &SiteRun, selection: &Selection, facts: &Facts<'_>, site: &
         add_row(state, vm, &mut shown);
     }
     // A VM that has already moved here keeps its host. Only a drill needs additional memory for such a VM.
-    let needs_host = |vm: &&VmPlan| !is_failover || state.vm(vm.vm).replica().is_some();
+    let needs_host = |vm: &&PlannedVm| !is_failover || state.vm(vm.vm).replica().is_some();
     let sources: BTreeMap<VmId, &Replica> =
         vms.iter().filter(needs_host).filter_map(|vm| Some((vm.vm, vm.source.as_ref()?))).collect();
     assign_hosts(state, &site.capacities, &mut shown, site.overcommit, |vm| sources.get(&vm).copied());
@@ -119,7 +119,7 @@ pub fn run_plan(run: &SiteRun, selection: &Selection, facts: &Facts<'_>, site: &
     shown
 }
 
-fn add_row(state: &State, vm: &VmPlan, plan: &mut RunPlan) {
+fn add_row(state: &State, vm: &PlannedVm, plan: &mut RunPlan) {
     let Some(spec) = vm.source.as_ref().map(|replica| &replica.vm).or(state.vm(vm.vm).spec()) else { return };
     let (mut row, (step, why)) = (Selection::default().row(state, spec), vm.first_step());
     let (is_waiting, why) = (step == RunStep::Waiting, why.cloned());

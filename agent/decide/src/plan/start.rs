@@ -14,7 +14,7 @@ use landfall_store::state::FILLED_BY;
 
 use super::Effect::{Fails, LeavesOut, Waits};
 use super::points::{Cutoff, Points, no_point_error, point_not_found_error};
-use super::{Blocker, Facts, Request, VmFacts, VmPlan};
+use super::{Blocker, Facts, PlannedVm, Request, VmFacts};
 use crate::codes;
 use crate::failover::estimate_loss;
 use crate::failover::last_images::last_images_note;
@@ -102,7 +102,12 @@ fn refused(code: &str, message: impl Into<String>, remedy: impl Into<String>) ->
 }
 
 /// Fills in `plan`. Returns the blocker that has ended the planning, if any.
-pub(super) fn plan(request: Request<'_>, facts: &Facts<'_>, known: &VmFacts, plan: &mut VmPlan) -> Result<(), Blocker> {
+pub(super) fn plan(
+    request: Request<'_>,
+    facts: &Facts<'_>,
+    known: &VmFacts,
+    plan: &mut PlannedVm,
+) -> Result<(), Blocker> {
     let (state, vm, action) = (facts.state, plan.vm, request.action());
     if let Request::Site(_, selection) = request {
         selection.check(vm).map_err(|why| (LeavesOut, why))?;
@@ -244,7 +249,7 @@ fn choose_point(
 }
 
 /// Records `point` as the VM's start, along with the data loss that it implies.
-fn record_point(request: Request<'_>, facts: &Facts<'_>, known: &VmFacts, point: &Point, plan: &mut VmPlan) {
+fn record_point(request: Request<'_>, facts: &Facts<'_>, known: &VmFacts, point: &Point, plan: &mut PlannedVm) {
     let (state, vm, points) = (facts.state, plan.vm, &known.points);
     plan.params.loss = estimate_loss(&points.listed, point, facts.now.0);
     plan.params.loss.bytes = known.journal_bytes.unwrap_or(plan.params.loss.bytes);
@@ -267,7 +272,7 @@ fn plan_rollback(
     replica: &Replica,
     known: &VmFacts,
     point: &Point,
-    plan: &mut VmPlan,
+    plan: &mut PlannedVm,
 ) -> Result<(), Refusal> {
     let (vm, number) = (plan.vm, point.sequence);
     match request.run() {
@@ -302,7 +307,7 @@ fn plan_verification(
     replica: &Replica,
     known: &VmFacts,
     point: &Point,
-    plan: &mut VmPlan,
+    plan: &mut PlannedVm,
 ) -> Result<(), Refusal> {
     let images = &replica.vm.launch.images;
     let copies_all_disks =
@@ -355,7 +360,7 @@ fn damaged_everywhere_error(replica: &Replica, points: &Points, point: &Point, a
 }
 
 /// Returns a warning if the VM of `plan` would start although another VM with its name may have replaced it.
-pub(super) fn namesake_warning(request: Request<'_>, state: &State, plan: &VmPlan) -> Option<String> {
+pub(super) fn namesake_warning(request: Request<'_>, state: &State, plan: &PlannedVm) -> Option<String> {
     let starts = request.action() == Unplanned && plan.source.is_some();
     let warning = starts.then(|| namesake::failover_warning(state, plan.vm))??;
     match request.run() {

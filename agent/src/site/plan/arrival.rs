@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
-use landfall_proto::model::{Command, DiskSpec, Goal, RunChoices, RunVm, SiteRun};
+use landfall_proto::model::{Action, Command, DiskSpec, Goal, RunChoices, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
@@ -151,7 +151,7 @@ fn failed_over_error(state: &State, from: &Fqdn, incoming: &[VmRecord<'_>]) -> O
     let here = state.cap().unwrap_or(from);
     let refusal =
         Refusal::new(Class::Refused, codes::BRANCHED, format!("{} is already failed over to {here}", vm.name));
-    Some(refusal.remedy(format!("run `landfall site failback` at {here}")))
+    Some(refusal.remedy(format!("run {}", Action::SiteFailback.bare().at(here))))
 }
 
 /// Adds the target hosts' preflight results to `plan`. The checks are repeated before the first VM is stopped.

@@ -2,7 +2,7 @@
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::RunPlan;
-use landfall_proto::model::{Progress, RunStep, SiteRun};
+use landfall_proto::model::{Action, Progress, RunStep, SiteRun};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -96,12 +96,12 @@ impl FailbackScope {
                  failed-over VMs"
             );
             return Err(Refusal::new(Class::Refused, codes::ONLY_FROM_AWAY, message)
-                .remedy(format!("run `landfall site failback` at {here}")));
+                .remedy(format!("run {}", Action::SiteFailback.bare().at(here))));
         }
         if rows().all(|vm| state.vm(vm).rival().is_some_and(|rival| rival.from == *peer)) {
             let message = format!("the VMs are running at {peer} again, and {here} has only outdated copies of them");
             return Err(Refusal::new(Class::Refused, codes::BRANCHED, message)
-                .remedy(format!("run `landfall site failback` at {peer}")));
+                .remedy(format!("run {}", Action::SiteFailback.bare().at(peer))));
         }
         Ok(())
     }
@@ -113,10 +113,11 @@ fn not_paired_error(home: &Fqdn) -> Refusal {
         codes::UNKNOWN_PEER,
         format!("the VMs' home site {home} is not paired with this site"),
     )
-    .remedy(
-        "pair the sites again with `landfall peer invite --authorize`, choose a new home site with --to, or run \
-         `landfall site adopt` to keep the VMs here",
-    )
+    .remedy(format!(
+        "pair the sites again with `landfall peer invite --authorize`, choose a new home site with --to, or run {} to \
+         keep the VMs here",
+        Action::SiteAdopt.bare()
+    ))
 }
 
 /// Returns a warning that suggests `--with` for the VMs that would remain here without a replica.
@@ -127,9 +128,10 @@ pub(in crate::site) async fn left_behind_warning(context: &AgentContext, run: &S
     let here = context.node.state().cap()?.clone();
     (!names.is_empty()).then(|| {
         format!(
-            "These VMs will remain at {here} without a replica: {}. To include one in the failback, run \
-             `landfall site failback --with VM` at that site.",
-            summarize_names(&names)
+            "These VMs will remain at {here} without a replica: {}. To include one in the failback, run {} at that \
+             site.",
+            summarize_names(&names),
+            Action::SiteFailback.bare().with(if let [name] = &names[..] { name.as_str() } else { "VM" })
         )
     })
 }

@@ -14,7 +14,7 @@ use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{
-    FailoverId, Goal, Replica, RunChoices, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
+    Action, FailoverId, Goal, Replica, RunChoices, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
 };
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -170,7 +170,7 @@ async fn plan_row(context: &AgentContext, state: &State, replica: &Replica, sele
     match choose_host_and_point(context, state, replica).await {
         Ok((_, point)) if was_off(&point) && selection.only.is_empty() && !state.vm(vm).stays_off() => {
             let host = state.vm(vm).left_behind_on().cloned().unwrap_or_else(|| member_name(state, replica.host));
-            let start = format!("run `landfall failover unplanned {} --lost-host {host}` to start it", replica.vm.name);
+            let start = format!("run {} to start it", state.vm(vm).advise(Action::Unplanned).lost_host(host));
             // Repeat the remedy in the message, because the run's table shows only the message.
             leave_out(
                 &mut row,

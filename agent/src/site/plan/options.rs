@@ -2,7 +2,7 @@
 
 use landfall_api::shapes::run::{FailbackStart, RunRequest, RunSelector, RunStatus};
 use landfall_proto::id::Fqdn;
-use landfall_proto::model::{Goal, RunChoices};
+use landfall_proto::model::{Action, Goal, RunChoices};
 use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 
@@ -49,7 +49,7 @@ pub(in crate::site) fn ensure_no_new_options(state: &State, number: u64, choices
         codes::OTHER_OPTIONS,
         format!("cannot add {flag} to run {number}, which is already under way"),
     )
-    .remedy(format!("run `landfall site cancel {number}`, and repeat this command")))
+    .remedy(format!("run {}, and repeat this command", Action::SiteCancel.of(number))))
 }
 
 /// Starts a failback with the options in `start`.

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Goal, HistoryStep, Primary, RunChoices, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{Action, Goal, HistoryStep, Primary, RunChoices, RunStep, RunVm, SiteRun};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -346,7 +346,7 @@ pub(in crate::site) async fn handle_failback(
         vms_shared_with(&state, home).into_iter().map(|vm| vm.id).chain(scope.departing_vms(&state, home));
     affected_vms
         .filter(|vm| selection.considers(*vm))
-        .try_for_each(|vm| state.vm(vm).refuse_suspect(landfall_proto::model::Action::SiteFailback.bare()))?;
+        .try_for_each(|vm| state.vm(vm).refuse_suspect(Action::SiteFailback.bare()))?;
     let run = SiteRun { goal: Goal::Failback, ..local_half(home, remote) };
     let choices = RunChoices { in_place, discard_old_copy, ..RunChoices::default() };
     plan_departure(context, run, (&selection, &scope), choices, dry_run).await.map(truncate_to_frame)

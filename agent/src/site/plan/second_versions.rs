@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::message::site::RunPlan;
-use landfall_proto::model::{Goal, SiteRun};
+use landfall_proto::model::{Action, Goal, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::choice_remedy;
@@ -75,7 +75,7 @@ impl OldCopies {
         );
         if dry_run || !plan.blockers.is_empty() {
             plan.warnings
-                .push(format!("{report}. To keep it, run `landfall site resolve --keep {peer}` here instead."));
+                .push(format!("{report}. To keep it, run {} here instead.", Action::SiteResolve.bare().keep(&peer)));
             return Ok(());
         }
         if !keeps_own {

@@ -1,7 +1,7 @@
 //! A sample failover status and plan.
 
-use landfall_proto::model::Action;
 use super::*;
+use landfall_proto::model::Action;
 
 pub fn failover_status() -> FailoverStatus {
     FailoverStatus {

@@ -1,6 +1,7 @@
 //! Plans `failover cancel`, and checks whether the host that runs the VM is reachable.
 
 use landfall_proto::id::{MemberId, VmId};
+use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
@@ -66,8 +67,8 @@ pub(crate) async fn prepare(
         && state.vm(vm).replica().is_some_and(|replica| replica.in_sync.len() > 1)
     {
         plan.warnings.push(format!(
-            "to restart the VM on another host and keep what it wrote, run `landfall site failover \
-                 --lost-host {node}` instead"
+            "to restart the VM on another host and keep what it wrote, run {} instead",
+            Action::SiteFailover.bare().lost_host(&node)
         ));
     }
     plan.steps

@@ -18,7 +18,7 @@ use crate::decide::failover::bytes_after;
 use crate::decide::failover::peer_vm::PeerVmState;
 use crate::decide::plan::other_sites::{OtherSites, PrimarySite, is_asked_about};
 use crate::decide::plan::start::{self, Course, START_FIRST_SECONDS, Verification};
-use crate::decide::plan::{Facts, Request, VmFacts, VmPlan, draft, draft_vm};
+use crate::decide::plan::{Facts, PlannedVm, Request, VmFacts, draft, draft_vm};
 use crate::node::network::peer_contact::{ask_and_listen, while_unanswered};
 use crate::node::network::peers::{self, NoAnswer};
 use crate::vms::actions::rewind_points;
@@ -111,7 +111,7 @@ async fn ask_for_points(
 }
 
 /// Adds the facts that depend on the point that `plan` has chosen.
-async fn ask_about_point(context: &AgentContext, request: Request<'_>, plan: &VmPlan, known: &mut VmFacts) {
+async fn ask_about_point(context: &AgentContext, request: Request<'_>, plan: &PlannedVm, known: &mut VmFacts) {
     let Some((replica, point)) = plan.source.as_ref().zip(plan.point.as_ref()) else { return };
     // A site's plan does not show the bytes that are lost.
     if request.run().is_none() && known.points.listed.iter().any(|other| other.sequence > point.sequence) {
@@ -169,7 +169,7 @@ pub(crate) async fn ask_other_sites(
 
 /// Starts verifying the point of `plan`, and returns whether it is damaged if that is known well enough to start the VM.
 /// A site's run gets the result itself. Errors are ignored, because the failover meets them again.
-async fn verify_early(context: &AgentContext, request: Request<'_>, plan: &VmPlan) -> Option<bool> {
+async fn verify_early(context: &AgentContext, request: Request<'_>, plan: &PlannedVm) -> Option<bool> {
     let (host, point) = plan.to_verify()?;
     let wait = WaitSeconds::try_from(START_FIRST_SECONDS).ok().filter(|_| request.run().is_none());
     let progress = verify_on_member(context, plan.vm, host, point.sequence, wait).await.ok()?;

@@ -5,12 +5,12 @@
 
 use landfall_api::events::Happening;
 use landfall_proto::message::control::PointState;
-use landfall_proto::model::Command;
+use landfall_proto::model::{Action, Command};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::{FailoverAction, FailoverRequest};
 use crate::codes;
-use crate::decide::plan::VmPlan;
+use crate::decide::plan::PlannedVm;
 use crate::decide::plan::start::copies_raw_images;
 use crate::decide::replica_host::points::nodes_with_intact;
 use crate::vms::actions::verification;
@@ -21,7 +21,7 @@ use crate::vms::context::AgentContext;
 /// with an intact copy. Failing that, `force` accepts the damage unless a disk must be copied.
 pub(super) async fn ensure_intact(
     context: &AgentContext,
-    plan: &VmPlan,
+    plan: &PlannedVm,
     request: &FailoverRequest,
 ) -> Result<(), Refusal> {
     let (vm, Some((host, point))) = (plan.vm, plan.to_verify()) else { return Ok(()) };
@@ -53,7 +53,7 @@ pub(super) async fn ensure_intact(
         let message = format!("{}; the point cannot be repaired while a test failover is using it", refusal.message);
         return Err(Refusal::new(Class::Refused, codes::TEST_RUNNING, message)
             .field("point")
-            .remedy(format!("run `landfall failover test {vm} --stop` to stop the test, then repeat the command")));
+            .remedy(format!("run {} to stop the test, then repeat the command", Action::StopTest.of(vm))));
     }
     let reports = copy_reports(context, replica).await;
     for member in nodes_with_intact(point, reports.iter().map(|(member, figures)| (*member, figures.points.as_slice())))

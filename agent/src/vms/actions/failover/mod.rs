@@ -13,7 +13,7 @@ use self::points::pin_newest_point;
 use super::branches;
 use crate::codes;
 use crate::decide::plan::one_vm::{self, PreparedAction};
-use crate::decide::plan::{Request, VmPlan, draft};
+use crate::decide::plan::{PlannedVm, Request, draft};
 use crate::decide::vms::verb::{self, no_replica_error};
 use crate::vms::census::resolve;
 use crate::vms::context::AgentContext;
@@ -214,7 +214,7 @@ pub(crate) async fn blockers(context: &AgentContext, vm: VmId, request: &Failove
 }
 
 /// Plans the start of one VM of a run, which has already asked the other sites and commits the step itself.
-async fn plan_for_run(context: &AgentContext, vm: VmId, request: Request<'_>) -> Result<VmPlan, Refusal> {
+async fn plan_for_run(context: &AgentContext, vm: VmId, request: Request<'_>) -> Result<PlannedVm, Refusal> {
     let state = context.node.state();
     let facts = Box::pin(facts::ask_hosts(context, &state, request)).await;
     let plan = draft(request, &facts).vms.pop().ok_or_else(|| no_replica_error(vm))?;

@@ -3,7 +3,7 @@
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest};
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::SiteRequest;
-use landfall_proto::model::{FailoverId, FailoverState, FailoverStep, Peer, PointName, Side};
+use landfall_proto::model::{Action, FailoverId, FailoverState, FailoverStep, Peer, PointName, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::ONLY_FROM_AWAY;
@@ -96,7 +96,8 @@ pub(crate) async fn prepare_reverse(
             let message = format!("{} does not answer", replica.primary);
             blockers.push(Refusal { message, ..refusal }.remedy(format!(
                 "repeat the command once that site is back; the VM keeps running meanwhile. If the site is \
-                 permanently lost, run `landfall failover complete {vm}`, then `landfall vm disable {vm}`"
+                 permanently lost, run {}, then `landfall vm disable {vm}`",
+                Action::Complete.of(vm)
             )));
         }
         Err(refusal) => blockers.push(refusal),
@@ -167,7 +168,9 @@ pub(crate) async fn prepare_resolve(
 /// If the other site has chosen its own version, says how to follow that choice. A suspect site cannot enforce it.
 fn with_way_to_follow(state: &State, vm: VmId, why: Refusal) -> Refusal {
     match state.vm(vm).peer().filter(|_| why.code == codes::KEPT_HERE && state.vm(vm).is_recovered()) {
-        Some(peer) => why.remedy(format!("to follow that choice, run `landfall site resolve --keep {peer} {vm}` here")),
+        Some(peer) => {
+            why.remedy(format!("to follow that choice, run {} here", Action::SiteResolve.bare().keep(peer).only(vm)))
+        }
         None => why,
     }
 }
@@ -200,9 +203,10 @@ pub(crate) async fn detach_step(
         && reply.err().is_none_or(|why| why.code == codes::PRIMARY_UNKNOWN)
     {
         let message = format!("{} is reachable and is still the primary site of {}", replica.primary, replica.vm.name);
+        let (reverse, name) = (state.vm(vm).advise(Action::Reverse), state.vm(vm).argument());
         return Err(Refusal::new(Class::Refused, codes::OTHER_SITE_ANSWERS, message)
             .field("vm")
-            .remedy("run `landfall failover reverse VM` to reverse the replication, then `landfall vm disable VM`"));
+            .remedy(format!("run {reverse} to reverse the replication, then `landfall vm disable {name}`")));
     }
     ensure_instance_intact(context, state, vm).await?;
     Ok(Some(FailoverStep::Detach { id: failover.id }))

@@ -6,7 +6,7 @@ use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::values::{Step, WaitSeconds, timed_out};
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::model::{DepartureState, FailoverId, FailoverStep, Side};
+use landfall_proto::model::{Action, DepartureState, FailoverId, FailoverStep, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use tokio::time::{Instant, sleep};
@@ -91,7 +91,7 @@ pub(super) async fn wait_for_step(
         }
         let is_recall_too_late = matches!(step, FailoverStep::Recall { .. }) && current_step == Some(Step::Departed);
         if is_recall_too_late {
-            return Err(already_taken_over_error());
+            return Err(already_taken_over_error(vm));
         }
         let is_test = matches!(step, FailoverStep::Test { .. });
         // An unreachable node may return soon, but a node that refuses to start the VM needs an operator.
@@ -120,11 +120,11 @@ async fn is_test_vm_ready(context: &AgentContext, id: FailoverId, is_runnable: b
     collect_inventory(&context.node).await.vms.get(&test_vm_id(id)).is_some_and(|(_, test)| test.running == is_runnable)
 }
 
-fn already_taken_over_error() -> Refusal {
+fn already_taken_over_error(vm: VmId) -> Refusal {
     let message = "the other site has already taken the VM over";
     Refusal::new(Class::Refused, codes::DEPARTED, message)
         .field("vm")
-        .remedy("run `landfall failover cancel VM` at the other site, which saves the VM's changes as a branch")
+        .remedy(format!("run {} at the other site, which saves the VM's changes as a branch", Action::Cancel.of(vm)))
 }
 
 fn test_not_started_error(vm: VmId, error: &ErrorBody) -> Refusal {
