@@ -229,15 +229,9 @@ pub(super) async fn commit_plan(
     status(context, RunSelector(Some(number)))
 }
 
-pub(super) fn plan_status(
-    context: &AgentContext,
-    state: &State,
-    RunPlan { run, notes, mut warnings, blockers }: RunPlan,
-) -> RunStatus {
-    let mut status = run_view::run_status(state, None, &run, context.monitor.unreachable_since(&run.peer));
-    for vm in &mut status.vms {
-        vm.notes.extend(notes.iter().filter(|(note_vm, _)| *note_vm == vm.uuid).map(|(_, note)| note.clone()));
-    }
+pub(super) fn plan_status(context: &AgentContext, state: &State, plan: RunPlan) -> RunStatus {
+    let run = plan.run.clone();
+    let mut status = crate::decide::plan::site::status(state, plan, context.monitor.unreachable_since(&run.peer));
     if matches!(run.goal, Goal::Failover | Goal::Drill) {
         status.memory =
             overview::memory_needs(context, state, run.taking_part().filter_map(|row| state.vm(row.vm).replica())).0;
@@ -252,17 +246,17 @@ pub(super) fn plan_status(
         } else {
             " of the VMs that need a replica at the home site"
         };
-        warnings.extend((via_replica_count > 0).then(|| {
+        status.warnings.extend((via_replica_count > 0).then(|| {
             format!(
                 "The failovers{which} become final once the home site has a recovery point. This deletes the hourly \
                  recovery points from before the failover."
             )
         }));
-        if !warnings.iter().any(|warning| warning == DISCARD_WARNING) {
-            warnings.extend(run_view::overwrite_warnings(&run, &status));
+        if !status.warnings.iter().any(|warning| warning == DISCARD_WARNING) {
+            status.warnings.extend(run_view::overwrite_warnings(&run, &status));
         }
     }
-    RunStatus { warnings, blockers: blockers.into_iter().map(Into::into).collect(), ..status }
+    status
 }
 
 fn no_run_error() -> Refusal {

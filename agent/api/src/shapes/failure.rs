@@ -27,6 +27,13 @@ pub struct ErrorBody {
     pub remedy: Option<String>,
 }
 
+impl ErrorBody {
+    /// Returns the message, followed by the remedy if there is one.
+    pub fn with_remedy(&self) -> String {
+        self.remedy.iter().fold(self.message.clone(), |message, remedy| format!("{message}; {remedy}"))
+    }
+}
+
 impl From<Refusal> for ErrorBody {
     fn from(refusal: Refusal) -> Self {
         let Refusal { class, code, message, field, remedy } = refusal;

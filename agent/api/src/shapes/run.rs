@@ -1,10 +1,12 @@
 //! Types for runs. A run is a site-wide operation on many VMs: a failover, move, failback or drill. Also has the types
 //! of `site connect`, which reaches a drill's test VMs, and of `site resolve` and `site adopt`, which end a failover.
 
+use std::collections::BTreeMap;
 use std::mem::take;
 use std::str::FromStr;
 
 use landfall_proto::Refusal;
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -165,6 +167,13 @@ pub struct RunStatus {
     pub vms: Vec<RunVmStatus>,
     /// The names of the other site's VMs that have no replica.
     pub unprotected: Vec<String>,
+    /// For a failover: a sentence about the VMs that it does not cover, with their command, for each site that they
+    /// belong to. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_covered: Vec<String>,
+    /// For a dry run: what to say about the VMs, in order. Omitted otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outline: Option<RunOutline>,
     /// For a dry run: the memory that the VMs would need on each host.
     pub memory: Vec<NodeMemory>,
     /// For a dry run: warnings to consider before proceeding.
@@ -181,6 +190,60 @@ pub struct RunStatus {
     /// Whether the run can be cancelled by its number. Omitted if it cannot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cancellable: bool,
+}
+
+/// What to say about the VMs of a run. What several VMs share is one line that begins with their names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RunOutline {
+    /// The lines to show first: the VMs that would not start, and the worst data loss.
+    pub first: Vec<String>,
+    /// The other notes and obstacles.
+    pub notes: Vec<String>,
+}
+
+impl RunOutline {
+    /// Outlines `run`.
+    pub fn of(run: &RunStatus) -> Self {
+        let is_plan = run.state == RunState::Planned;
+        let mut first = run.not_covered.clone();
+        let unprotected = run.unprotected.join(", ");
+        first.extend((!unprotected.is_empty()).then(|| format!("{unprotected}: left out: the VM has no replica")));
+        let skipped = run.vms.iter().filter(|vm| is_plan && !vm.is_planned()).map(|vm| (vm.words.clone(), vm));
+        for (words, vms) in group(skipped) {
+            let remedy = vms[0].remedy().filter(|remedy| !words.contains(*remedy));
+            let is_shared = vms.iter().all(|vm| vm.remedy() == vms[0].remedy());
+            let example = if is_shared { String::new() } else { format!("for {}, ", vms[0].name) };
+            let remedy = remedy.map(|remedy| format!("; {example}{remedy}")).unwrap_or_default();
+            first.push(format!("{}: {words}{remedy}", names(&vms)));
+        }
+        first.extend(worst_loss(run).filter(|_| is_plan && !run.goal.has_two_halves()));
+        let notes = run.vms.iter().flat_map(|vm| vm.remarks(is_plan).into_iter().map(move |note| (note, vm)));
+        Self { first, notes: group(notes).iter().map(|(note, vms)| format!("{}: {note}", names(vms))).collect() }
+    }
+}
+
+/// Collects the VMs of each text, in the order in which the texts first appear.
+fn group<'a>(texts: impl Iterator<Item = (String, &'a RunVmStatus)>) -> Vec<(String, Vec<&'a RunVmStatus>)> {
+    let (mut positions, mut groups) = (BTreeMap::new(), Vec::<(String, Vec<_>)>::new());
+    for (text, vm) in texts {
+        let position = *positions.entry(text.clone()).or_insert(groups.len());
+        groups.extend((position == groups.len()).then_some((text, Vec::new())));
+        groups[position].1.push(vm);
+    }
+    groups
+}
+
+fn names(vms: &[&RunVmStatus]) -> String {
+    vms.iter().map(|vm| vm.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+/// Names the VM that loses most, if there are several. A loss that is unknown may be the worst.
+fn worst_loss(run: &RunStatus) -> Option<String> {
+    let vms: Vec<_> = run.vms.iter().filter(|vm| vm.is_planned() && vm.point.is_some()).collect();
+    let worst = vms.iter().rev().max_by_key(|vm| vm.expected_loss().unwrap_or(u64::MAX)).filter(|_| vms.len() > 1)?;
+    let label = if run.goal == Goal::Drill { "Oldest recovery point" } else { "Worst data loss" };
+    Some(format!("{label}: {} ({}).", worst.expected_loss().map_or("unknown".to_owned(), format_duration), worst.name))
 }
 
 /// A row of the list of runs.
@@ -325,6 +388,31 @@ pub struct RunVmStatus {
     pub obstacle: Option<ErrorBody>,
     /// Why the VM failed or was excluded.
     pub fault: Option<ErrorBody>,
+}
+
+impl RunVmStatus {
+    /// Returns true if a plan acts on the VM. For a VM that is already running, the plan only sets up protection.
+    pub fn is_planned(&self) -> bool {
+        matches!(self.result, RunResult::Pending | RunResult::Unproven)
+    }
+
+    /// Returns the seconds of writes that are lost, on the assumption that an unreachable site has failed.
+    pub fn expected_loss(&self) -> Option<u64> {
+        self.loss_if_died.map(|loss| loss.seconds).or(self.loss_seconds)
+    }
+
+    fn remedy(&self) -> Option<&str> {
+        self.fault.as_ref()?.remedy.as_deref()
+    }
+
+    /// Returns the VM's notes, branch and obstacle. A plan has given the remedy already.
+    fn remarks(&self, is_plan: bool) -> Vec<String> {
+        let notes = self.notes.iter().filter(|note| !is_plan || self.remedy() != Some(note.as_str()));
+        // A note already mentions a branch that is kept at the other site.
+        let branch = self.branch.iter().filter(|id| !self.notes.iter().any(|note| note.contains(*id)));
+        let branch = branch.map(|id| format!("changes made by the VM's old copy are saved as branch {id}"));
+        notes.cloned().chain(branch).chain(self.obstacle.iter().map(ErrorBody::with_remedy)).collect()
+    }
 }
 
 /// The memory that another site's VMs need on one host.

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use landfall_api::shapes::Utc;
-use landfall_proto::id::{Fqdn, VmId};
+use landfall_api::shapes::run::{RunOutline, RunStatus};
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{Action, FailoverState, Goal, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
 use landfall_proto::selftest::is_selftest;
@@ -18,6 +19,7 @@ use crate::failover::last_images::images_newer_than;
 use crate::failover::peer_vm::refused_error;
 use crate::site::capacity::{self, NodeCapacities};
 use crate::site::run::repeated_commands::{EXCEPTED, already_failed_over_error, cancel_command};
+use crate::site::run_view::run_status;
 
 /// The VMs that the operator included in or excluded from a run.
 #[derive(Clone, Debug, Default)]
@@ -213,18 +215,15 @@ fn nothing_starts_error(state: &State, run: &SiteRun) -> Option<Refusal> {
     if !run.taking_part().all(|row| row.progress.fault.as_ref().is_some_and(is_unreadable)) {
         return None;
     }
-    let first = run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?)));
-    Some(match first {
-        Some((name, why)) => Refusal { message: format!("no VM would start; {name}: {}", why.message), ..why },
-        None => Refusal::new(
-            Class::NotFound,
-            codes::NO_REPLICA,
-            format!("this site has no replicas of VMs from {}", run.peer),
-        )
-        .remedy(
-            not_covered(state, run).pop().unwrap_or("run the command at the site that keeps the replicas".to_owned()),
-        ),
-    })
+    if let Some((name, why)) = run.vms.iter().find_map(|row| Some((&row.name, row.progress.fault.clone()?))) {
+        return Some(Refusal { message: format!("no VM would start; {name}: {}", why.message), ..why });
+    }
+    let remedy = match forwarded_replicas(state, run).next() {
+        Some(Replica { primary, .. }) => format!("if {primary} is down too, run {}", Action::SiteFailover.of(primary)),
+        None => "run the command at the site that keeps the replicas".to_owned(),
+    };
+    let message = format!("this site has no replicas of VMs from {}", run.peer);
+    Some(Refusal::new(Class::NotFound, codes::NO_REPLICA, message).remedy(remedy))
 }
 
 /// Returns an error if `vm` is already failed over from a later recovery point than `--before` allows.
@@ -253,16 +252,21 @@ fn later_point_error(request: Request<'_>, state: &State, vm: VmId, known: &VmFa
     Some(Refusal::new(Class::Refused, codes::FAILED_OVER, message).field("before").remedy(remedy))
 }
 
-/// Returns a sentence for each group of VMs that the lost site of a failover `run` has forwarded here. They belong to
-/// another site, so they need that site's command.
-pub fn not_covered(state: &State, run: &SiteRun) -> Vec<String> {
-    let (peer, mut groups) = (&run.peer, BTreeMap::<_, Vec<&str>>::new());
-    for replica in state.vms.replicas.values().filter(|_| run.goal == Goal::Failover) {
+/// Returns the replicas that the lost site of a failover `run` has forwarded here, and that could start.
+fn forwarded_replicas<'a>(state: &'a State, run: &'a SiteRun) -> impl Iterator<Item = &'a Replica> {
+    state.vms.replicas.values().filter(move |replica| {
         let record = state.vm(replica.vm.id);
-        if record.forwarding_site() == Some(peer) && !record.is_failed_over() && record.ended_at().is_none() {
-            let ran_there = record.extension().is_some_and(|row| row.mark.is_some());
-            groups.entry((&replica.primary, ran_there)).or_default().push(replica.vm.name.as_str());
-        }
+        let is_forwarded = run.goal == Goal::Failover && record.forwarding_site() == Some(&run.peer);
+        is_forwarded && !record.is_failed_over() && record.ended_at().is_none()
+    })
+}
+
+/// Returns a sentence for each group of [`forwarded_replicas`]. They belong to another site, and need its command.
+pub(crate) fn not_covered(state: &State, run: &SiteRun) -> Vec<String> {
+    let (peer, mut groups) = (&run.peer, BTreeMap::<_, Vec<&str>>::new());
+    for replica in forwarded_replicas(state, run) {
+        let ran_there = state.vm(replica.vm.id).extension().is_some_and(|row| row.mark.is_some());
+        groups.entry((&replica.primary, ran_there)).or_default().push(replica.vm.name.as_str());
     }
     let sentence = |((home, ran_there), mut names): ((&Fqdn, bool), Vec<&str>)| {
         names.sort_unstable();
@@ -274,4 +278,15 @@ pub fn not_covered(state: &State, run: &SiteRun) -> Vec<String> {
         format!("{names}: not covered: the VM {fact}, but belongs to {home}; {condition}run {start} to start it here")
     };
     groups.into_iter().map(sentence).collect()
+}
+
+/// Returns the status that a dry run shows for `plan`, which may have any goal.
+pub fn status(state: &State, plan: RunPlan, silent_since: Option<UnixMillis>) -> RunStatus {
+    let RunPlan { run, notes, warnings, blockers } = plan;
+    let mut status = run_status(state, None, &run, silent_since);
+    for vm in &mut status.vms {
+        vm.notes.extend(notes.iter().filter(|(id, _)| *id == vm.uuid).map(|(_, note)| note.clone()));
+    }
+    let outline = Some(RunOutline::of(&status));
+    RunStatus { outline, warnings, blockers: blockers.into_iter().map(Into::into).collect(), ..status }
 }

@@ -82,6 +82,8 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         outcome: RunOutcome::Plain,
         vms: run.vms.iter().map(|row| vm_status(state, run, row, silent_since)).collect(),
         unprotected: unprotected.into_iter().flatten().map(ToString::to_string).collect(),
+        not_covered: crate::plan::site::not_covered(state, run),
+        outline: None,
         memory: Vec::new(),
         warnings: Vec::new(),
         blockers: Vec::new(),
@@ -418,7 +420,7 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: b
         run.vms.iter().filter(|row| is_left_unprotected(&row.progress)).map(|row| row.name.to_string()).collect();
     let sentence = match (status.state, run.goal, run.fault.as_ref().filter(|_| hook_error.is_none())) {
         (RunState::Planned, ..) if all_stay_here => format!("{vm_count} would be protected by {} again.", status.from),
-        (RunState::Planned, ..) => format!("{vm_count} would start at {to}."),
+        (RunState::Planned, ..) => format!("{} would start at {to}.", format_vm_count(succeeded)),
         (RunState::Running, ..) if run.cancelled => format!("The {operation} is being cancelled."),
         (RunState::Running, ..) => format!("The {operation} of {vm_count} is under way."),
         (RunState::Cancelled, ..) => format!("The {operation} was cancelled."),

@@ -55,6 +55,8 @@ pub fn run_status() -> RunStatus {
         outcome: RunOutcome::Passed,
         vms: vec![vm],
         unprotected: Vec::new(),
+        not_covered: Vec::new(),
+        outline: None,
         memory: Vec::new(),
         warnings: Vec::new(),
         blockers: Vec::new(),

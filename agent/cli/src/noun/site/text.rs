@@ -2,7 +2,9 @@
 
 use landfall_api::shapes::failure::{ErrorBody, Failure};
 use landfall_api::shapes::next::Need;
-use landfall_api::shapes::run::{Goal, NodeMemory, RunOutcome, RunReport, RunResult, RunState, RunStatus, RunVmStatus};
+use landfall_api::shapes::run::{
+    Goal, NodeMemory, RunOutcome, RunOutline, RunReport, RunResult, RunState, RunStatus, RunVmStatus,
+};
 use landfall_api::shapes::site::SiteProtected;
 use landfall_api::shapes::site::{GuestFiles, SiteAction, SitePeer, SiteRule, SiteStatus, UnprotectedVm, VmBoot};
 use landfall_api::shapes::third_site::VmExtended;
@@ -28,10 +30,6 @@ pub(super) fn vm_error(vm: &RunVmStatus) -> Option<Refusal> {
     })
 }
 
-fn format_with_remedy(error: &ErrorBody) -> String {
-    error.remedy.iter().fold(error.message.clone(), |message, remedy| format!("{message}; {remedy}"))
-}
-
 fn format_rule(SiteRule { to, frequency_seconds, recovery_points }: &SiteRule) -> String {
     let points = pluralize(usize::from(*recovery_points), "hourly point");
     format!("to {to}, every {} with {points}", format_duration(u32::from(*frequency_seconds).into()))
@@ -40,7 +38,7 @@ fn format_rule(SiteRule { to, frequency_seconds, recovery_points }: &SiteRule) -
 fn describe_unprotected(vm: &UnprotectedVm) -> String {
     match &vm.fault {
         _ if vm.is_exempt => format!("{} (exempt)", vm.name),
-        Some(fault) => format!("{}: {}", vm.name, format_with_remedy(fault)),
+        Some(fault) => format!("{}: {}", vm.name, fault.with_remedy()),
         None => vm.name.clone(),
     }
 }
@@ -110,11 +108,6 @@ fn format_memory(nodes: &[NodeMemory]) -> Option<String> {
     (!nodes.is_empty()).then(|| joined(&per_host.collect::<Vec<_>>()))
 }
 
-/// Returns true if the plan acts on `vm`. For a VM that is already running, the plan only sets up protection.
-fn is_planned_for(vm: &RunVmStatus) -> bool {
-    matches!(vm.result, RunResult::Pending | RunResult::Unproven)
-}
-
 fn plan_table(run: &RunStatus) -> Table {
     let is_drill = run.goal == Goal::Drill;
     let mut table = Table::new([
@@ -125,8 +118,8 @@ fn plan_table(run: &RunStatus) -> Table {
         "MEMORY",
         "PROVEN BOOTABLE",
     ]);
-    for vm in run.vms.iter().filter(|vm| is_planned_for(vm)) {
-        let loss_text = vm.loss_if_died.map(|loss| loss.seconds).or(vm.loss_seconds).map(format_duration);
+    for vm in run.vms.iter().filter(|vm| vm.is_planned()) {
+        let loss_text = vm.expected_loss().map(format_duration);
         let last_boot_check =
             vm.proven_at.map(|at| format!("{} ago", format_duration(run.begun_at.0.0.saturating_sub(at.0.0) / 1000)));
         table.row([
@@ -157,24 +150,7 @@ fn result_table(run: &RunStatus) -> Table {
 impl ToText for RunStatus {
     fn text(&self, style: &Style) -> String {
         let is_planned = self.state == RunState::Planned;
-        let mut notes = Vec::new();
-        for vm in &self.vms {
-            let skip_reason = (is_planned && !is_planned_for(vm)).then(|| vm.words.clone());
-            // Skip a branch that a note already mentions, as it does for branches kept at the other site.
-            let unmentioned_branch = vm.branch.as_ref().filter(|id| !vm.notes.iter().any(|note| note.contains(*id)));
-            let branch =
-                unmentioned_branch.map(|id| format!("changes made by the VM's old copy are saved as branch {id}"));
-            let obstacle_text = vm.obstacle.as_ref().map(format_with_remedy);
-            notes.extend(
-                skip_reason
-                    .iter()
-                    .chain(&vm.notes)
-                    .chain(&branch)
-                    .chain(&obstacle_text)
-                    .map(|note| format!("{}: {note}", vm.name)),
-            );
-        }
-        notes.extend(self.unprotected.iter().map(|name| format!("{name}: has no replica")));
+        let RunOutline { first, mut notes } = RunOutline::of(self);
         let max_loss_seconds =
             self.vms.iter().filter(|vm| is_planned && vm.loss_if_died.is_some()).filter_map(|vm| vm.loss_seconds).max();
         notes.extend(max_loss_seconds.map(|age| {
@@ -194,9 +170,11 @@ impl ToText for RunStatus {
         let summary = Summary::new("")
             .and(notes)
             .each("Warning: ", &self.warnings)
-            .each("Refused: ", self.blockers.iter().map(format_with_remedy));
+            .each("Refused: ", self.blockers.iter().map(ErrorBody::with_remedy));
         let table = if is_planned { plan_table(self) } else { result_table(self) };
-        table.text(style) + &summary.and(self.blockers.is_empty().then_some(&self.summary)).text(style)
+        let mut text: String = first.iter().map(|line| Summary::new(line).text(style)).collect();
+        text += if first.is_empty() { "" } else { "\n" };
+        text + &table.text(style) + &summary.and(self.blockers.is_empty().then_some(&self.summary)).text(style)
     }
 }
 
