@@ -417,4 +417,4 @@ fn blocked_step(site: Side, refusal: &Refusal) -> NextStep {
 
 #[cfg(test)]
 #[path = "next_step_tests.rs"]
-mod tests;
+pub(crate) mod tests;

@@ -36,7 +36,7 @@ impl Sites {
 }
 
 /// Returns all states that any sequence of commands, with at most one `cluster recover`, can reach.
-fn reachable() -> Vec<Sites> {
+pub(crate) fn reachable() -> Vec<Sites> {
     let (mut open, mut known, mut all) = (VecDeque::from([Sites::new()]), BTreeSet::new(), Vec::new());
     while let Some(sites) = open.pop_front() {
         if !known.insert(sites.key()) {
