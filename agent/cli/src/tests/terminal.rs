@@ -146,6 +146,20 @@ fn status_summary_counts_vms_by_replication_and_failover_state() {
 }
 
 #[test]
+fn plan_begins_with_what_is_left_out_and_prints_a_shared_note_once() {
+    use landfall_api::shapes::run::{RunResult, RunState, RunVmStatus};
+
+    let mut plan = RunStatus { goal: Goal::Failover, state: RunState::Planned, ..samples::run_status() };
+    let sample = RunVmStatus { result: RunResult::Pending, notes: vec!["it is off".to_owned()], ..plan.vms[0].clone() };
+    let vm = |name: &str, loss| RunVmStatus { name: name.to_owned(), loss_seconds: Some(loss), ..sample.clone() };
+    let (result, words) = (RunResult::LeftOut, "left out: on request".to_owned());
+    plan.vms = vec![vm("db", 5), vm("web", 300), RunVmStatus { result, words, notes: Vec::new(), ..vm("mail", 900) }];
+    let text = plan.text(&terminal());
+    assert!(text.starts_with("mail: left out: on request\nWorst data loss: 5m (web).\n\nORDER"), "{text}");
+    assert!(text.contains("\ndb, web: it is off\n") && text.matches("it is off").count() == 1, "{text}");
+}
+
+#[test]
 fn recovery_time_is_shown_only_for_test_or_real_failover_and_not_before_confirmation() {
     let shows_time = |run: &RunStatus| run.text(&terminal()).contains("Recovery time: 50s.");
     let run = |goal| RunStatus { goal, ..samples::run_status() };

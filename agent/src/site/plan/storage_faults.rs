@@ -33,10 +33,9 @@ pub(in crate::site) async fn adjust_failback(context: &AgentContext, plan: &mut 
         plan.run.taking_part().partition(|row| plan.run.plans_rounds(row));
     if choices.discard_old_copy {
         plan.warnings.extend(in_rounds.first().map(|_| DISCARD_WARNING.to_owned()));
-        plan.notes.extend(others.iter().map(|row| {
-            let discard = Action::Discard.of(row.vm);
-            (row.vm, format!("the home site keeps this VM's old copy; to delete it, run {discard} at the home site"))
-        }));
+        let discard = Action::Discard.bare();
+        let note = format!("the home site keeps this VM's old copy; to delete it, run {discard} at the home site");
+        plan.notes.extend(others.iter().map(|row| (row.vm, note.clone())));
     }
     let ask = async |vm: VmId| host_storage_error(context, vm, codes::DISK_FULL).await.map(|_| vm);
     for vm in join_bounded(in_rounds.iter().map(|row| ask(row.vm)).collect()).await.into_iter().flatten() {
