@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::site::{MemberAnswer, MemberRequest, RunPlan};
-use landfall_proto::model::{Command, DiskSpec, Goal, RunChoices, RunVm, SiteRun};
+use landfall_proto::model::{Action, Command, DiskSpec, Goal, RunChoices, RunVm, SiteRun};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
 use super::failover;
-use super::failover::Selection;
 use super::planned_move::{PLAN_TIMEOUT, vms_shared_with};
 use crate::codes;
 use crate::decide::failover::admission;
 use crate::decide::failover::hosts::old_images_host;
+use crate::decide::plan::site::{Selection, assign_hosts};
 use crate::failover::admission::Start;
 use crate::node::network::answers::count_fitting;
 use crate::node::{members::member_view, vm_service::vm_locations};
@@ -109,7 +109,7 @@ pub(in crate::site) async fn plan_arrival(
         blockers: Vec::new(),
     };
     // Allow overcommit here: the admission check later rejects a VM that fits on no host.
-    failover::assign_hosts(context, &state, &mut plan, true, |vm| state.vm(vm).replica());
+    assign_hosts(&state, &member_view::capacity_offers(&context.node), &mut plan, true, |vm| state.vm(vm).replica());
     for row in &mut plan.run.vms {
         // A VM that returns home starts on the host that has its original images.
         row.progress.node.take_if(|_| state.vm(row.vm).is_home());
@@ -151,7 +151,7 @@ fn failed_over_error(state: &State, from: &Fqdn, incoming: &[VmRecord<'_>]) -> O
     let here = state.cap().unwrap_or(from);
     let refusal =
         Refusal::new(Class::Refused, codes::BRANCHED, format!("{} is already failed over to {here}", vm.name));
-    Some(refusal.remedy(format!("run `landfall site failback` at {here}")))
+    Some(refusal.remedy(format!("run {}", Action::SiteFailback.bare().at(here))))
 }
 
 /// Adds the target hosts' preflight results to `plan`. The checks are repeated before the first VM is stopped.

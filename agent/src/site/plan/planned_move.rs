@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Goal, HistoryStep, Primary, RunChoices, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{Action, Goal, HistoryStep, Primary, RunChoices, RunStep, RunVm, SiteRun};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -17,11 +17,11 @@ use landfall_vm::service::PACEMAKER_GROUP;
 
 use super::arrival::{local_half, truncate_to_frame};
 use super::failback::FailbackScope;
-use super::failover::Selection;
 use super::second_versions::OldCopies;
-use super::{failback, failover, storage_faults};
+use super::{failback, storage_faults};
 use crate::codes;
 use crate::decide::failover::shutdown_blockers;
+use crate::decide::plan::site::{Selection, leave_out};
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::{network::rpc, vm_service::vm_locations};
 use crate::site::ask_peer;
@@ -86,7 +86,7 @@ async fn departing_rows(
             if scope.with.contains(&vm) { Selection::default().row(state, spec) } else { selection.row(state, spec) };
         if state.vm(vm).gone_since().is_some() && row.progress.step == RunStep::Waiting {
             let why = Refusal::new(Class::Refused, codes::VM_GONE, "the VM no longer exists on any host");
-            failover::leave_out(
+            leave_out(
                 &mut row,
                 why.remedy(format!("run `landfall vm show {vm}` to see how to recover or remove the VM")),
             );
@@ -346,7 +346,7 @@ pub(in crate::site) async fn handle_failback(
         vms_shared_with(&state, home).into_iter().map(|vm| vm.id).chain(scope.departing_vms(&state, home));
     affected_vms
         .filter(|vm| selection.considers(*vm))
-        .try_for_each(|vm| state.vm(vm).refuse_suspect(landfall_proto::model::Action::SiteFailback.bare()))?;
+        .try_for_each(|vm| state.vm(vm).refuse_suspect(Action::SiteFailback.bare()))?;
     let run = SiteRun { goal: Goal::Failback, ..local_half(home, remote) };
     let choices = RunChoices { in_place, discard_old_copy, ..RunChoices::default() };
     plan_departure(context, run, (&selection, &scope), choices, dry_run).await.map(truncate_to_frame)
