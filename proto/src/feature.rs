@@ -13,3 +13,5 @@ pub const RETENTION_TIME: Level = Level(10);
 pub const SAFE_DEFAULTS: Level = Level(10);
 /// Advice about a split brain names first the version that has run longer.
 pub const RUN_TIMES: Level = Level(10);
+/// Sites tell each other why a VM is idle: its failover was cancelled, or its replication is paused.
+pub const IDLE_VMS: Level = Level(10);

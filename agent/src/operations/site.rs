@@ -15,7 +15,8 @@ use landfall_api::shapes::point::{
     VmExports, VmRestore, VmUnbar, VmUnbarred,
 };
 use landfall_api::shapes::run::{
-    ConnectionRequest, ConnectionStatus, RunRequest, SiteAdopt, SiteAdopted, SiteResolve, SiteResolved,
+    ConnectionRequest, ConnectionStatus, RunRequest, SiteAdopt, SiteAdopted, SiteResolve, SiteResolved, SiteStart,
+    SiteStarted,
 };
 use landfall_api::shapes::run::{RunCancel, RunReport, RunSelector, RunStatus, RunSummary};
 use landfall_api::shapes::settings::{RetentionLoss, RetentionPreview, SettingDeclaration};
@@ -93,6 +94,10 @@ impl SiteOperations for Agent {
 
     async fn site_adopt(&self, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
         site::protection::adoption::adopt(&self.context()?, request).await
+    }
+
+    async fn site_start(&self, request: SiteStart) -> Result<SiteStarted, Refusal> {
+        Box::pin(site::left_off::start(&self.context()?, request)).await
     }
 
     async fn site_resolve(&self, request: SiteResolve) -> Result<SiteResolved, Refusal> {

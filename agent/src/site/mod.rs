@@ -4,6 +4,7 @@
 //!
 //! - `commands`: starts, shows and cancels runs.
 //! - `drill_schedule`: starts the scheduled drills.
+//! - `left_off`: `site start`, and the VMs that it starts.
 //! - `names`: resolves the names of sites.
 //! - `plan`: selects the VMs, recovery points and hosts of a run, and checks for blockers.
 //! - `run`: executes runs.
@@ -17,6 +18,7 @@
 pub mod commands;
 pub mod consent;
 mod drill_schedule;
+pub mod left_off;
 mod names;
 pub mod plan;
 pub mod points;

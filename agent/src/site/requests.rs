@@ -208,6 +208,7 @@ pub async fn handle_peer(
             return Box::pin(versions::handle_failed_over(context, from, vm, id, age)).await.map(Some);
         }
         SiteRequest::Activity(vm) => return Box::pin(versions::handle_activity(context, from, vm)).await.map(Some),
+        SiteRequest::LeftOff(_, vms) => return Box::pin(super::left_off::answer(context, from, vms)).await.map(Some),
         SiteRequest::Extension(request) => {
             return Ok(Some(SiteAnswer::Extension(Box::pin(answers::handle_request(context, from, request)).await?)));
         }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::admission::{Admission, Freshness, Verdict};
 use crate::id::{Fqdn, MemberId, StorageName, UnixMillis, VmId, VmName};
-use crate::level::Since;
+use crate::level::{Form, Since};
 use crate::message::point::Point;
 use crate::message::rewind::{RewindAnswer, RewindRequest};
 use crate::message::space::{SiteSpace, SpaceNeed, VmLoad, VmUsage};
@@ -105,6 +105,19 @@ pub enum SiteRequest {
     AdmitAfter(VmId, Vec<VmId>),
     /// A request about VMs that have a third site.
     Extension(crate::extension::ExtensionRequest),
+    /// Reports the cancelled failovers of the receiver's VMs, and asks for those of the caller's.
+    LeftOff(Form<10>, Vec<CancelledFailover>),
+}
+
+/// A VM's last failover, which was cancelled or given up. Its times are ages, because the sites' clocks may differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CancelledFailover {
+    /// The VM.
+    pub vm: VmId,
+    /// How long ago the failover began.
+    pub began_ms_ago: u64,
+    /// How long ago it ended.
+    pub ended_ms_ago: u64,
 }
 
 /// The plan of a run, with the warnings and blockers to show to the operator beforehand.
@@ -148,6 +161,9 @@ pub enum SiteAnswer {
     Activity(crate::model::VersionActivity, Option<crate::model::SecondVersion>),
     /// The response to `Extension`.
     Extension(crate::extension::ExtensionAnswer),
+    /// The response to `LeftOff`: the reported VMs that have not run since, and the failovers that the receiver has
+    /// cancelled.
+    LeftOff(Form<10>, Vec<VmId>, Vec<CancelledFailover>),
 }
 
 /// A request from a member of the same cluster, mostly on behalf of a run or the web page.

@@ -8,8 +8,8 @@ use landfall_proto::message::rewind::{
     Gap, JournalFigures, JournalListing, RestoreRequest, RewindAnswer, RewindRequest, RewindRow, Which, Window,
 };
 use landfall_proto::message::site::{
-    ConnectionNews, ConnectionVerb, ExportFigures, FilesRequest, FoundFiles, FreeSpace, GuestSigns, KeptBranch,
-    MemberAnswer, MemberRequest, RunPlan, Sample, SharedFile, Signs, SiteAnswer, SiteRequest,
+    CancelledFailover, ConnectionNews, ConnectionVerb, ExportFigures, FilesRequest, FoundFiles, FreeSpace, GuestSigns,
+    KeptBranch, MemberAnswer, MemberRequest, RunPlan, Sample, SharedFile, Signs, SiteAnswer, SiteRequest,
 };
 use landfall_proto::message::space::{DiskLoad, HostSpace, SiteSpace, SpaceNeed, VmLoad, VmUsage, Writes};
 use landfall_proto::model::{
@@ -497,8 +497,11 @@ fn site_wide_failover_commands_and_messages_match_golden_bytes() {
     };
     check_all("site_change", &changes());
     check_all("history_step", &history_steps());
-    check_all("site_request", &site_requests());
-    check_all("site_answer", &site_answers());
+    // The samples of level 10 are not among the control messages, whose files continue with those of jobs.
+    let cancelled = vec![CancelledFailover { vm: vm(), began_ms_ago: 9, ended_ms_ago: 5 }];
+    let later = vec![SiteRequest::LeftOff(Form, cancelled.clone())];
+    check_all("site_request", &[site_requests(), later].concat());
+    check_all("site_answer", &[site_answers(), vec![SiteAnswer::LeftOff(Form, vec![vm()], cancelled)]].concat());
     check_all("job_request", &job_requests());
     check_all("job_answer", &job_answers());
     check_all("moment", &[Moment::Begin, Moment::VmReady(vm()), Moment::End]);

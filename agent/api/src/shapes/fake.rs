@@ -173,6 +173,7 @@ answers! { fake, asked;
     RetentionLoss => Self::default();
     StorageImported => Self::default();
     SiteAdopted => Self { from: samples::run_status().from, vms: Vec::new() };
+    SiteStarted => samples::site_started(asked["dry_run"] == true);
     SiteResolved => Self::new(samples::run_status().from);
     StorageRebuilt => Self::default();
     VmExtended => Self::new(samples::vm(), "db".to_owned(), samples::site_rule().to);

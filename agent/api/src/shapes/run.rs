@@ -577,3 +577,40 @@ pub struct AdoptedVm {
     /// The site to which the VM replicates, or null if it has no replica.
     pub replicates_to: Option<Fqdn>,
 }
+
+/// The request of `site start`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct SiteStart {
+    /// The site at which the failover was cancelled. Defaults to every paired site.
+    pub peer: Option<Fqdn>,
+    /// VMs not to start, by name or UUID.
+    pub except: Vec<String>,
+    /// Lists the VMs without starting them.
+    pub dry_run: bool,
+}
+
+/// The response to `site start` or its dry run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SiteStarted {
+    /// The VMs that were left off, in boot order.
+    pub vms: Vec<StartedVm>,
+    /// Why other VMs may still be off.
+    pub warnings: Vec<String>,
+}
+
+/// A VM that `site start` starts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StartedVm {
+    /// The VM's UUID.
+    pub uuid: VmId,
+    /// The VM's name, for display only.
+    pub name: String,
+    /// The VM's boot order.
+    pub order: u8,
+    /// Why the VM did not start.
+    pub fault: Option<ErrorBody>,
+}

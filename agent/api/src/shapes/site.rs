@@ -24,7 +24,7 @@ use super::point::{
 };
 use super::run::{
     ConnectionRequest, ConnectionStatus, NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStatus,
-    RunSummary, SiteAdopt, SiteAdopted, SiteResolve, SiteResolved,
+    RunSummary, SiteAdopt, SiteAdopted, SiteResolve, SiteResolved, SiteStart, SiteStarted,
 };
 use super::settings::{RetentionLoss, RetentionPreview, SettingDeclaration};
 use super::storage::{
@@ -122,6 +122,9 @@ pub struct SitePeer {
     pub memory: Vec<NodeMemory>,
     /// The names of the peer's VMs for which there would not be enough memory.
     pub without_memory: Vec<String>,
+    /// The names of the VMs that run at neither site since their failover was cancelled, in boot order.
+    #[serde(default)]
+    pub left_off: Vec<String>,
     /// The latest run that involved the peer.
     pub run: Option<RunStatus>,
     /// The latest drill that has a result.
@@ -154,6 +157,8 @@ pub struct SiteStep {
 pub enum SiteAction {
     /// `site failover`.
     Failover,
+    /// `site start`.
+    Start,
     /// `site failback`.
     Failback,
     /// `site status`, because a run is in progress.

@@ -241,6 +241,9 @@ macro_rules! site_operations {
         /// Makes this site the permanent home of VMs that failed over from another site.
         POST "/v1/site/adopt" => "site adopt"
         call site_adopt(body request: SiteAdopt) -> Result<SiteAdopted, Refusal>;
+        /// Starts, in boot order, the VMs that a cancelled failover has left off at every site.
+        POST "/v1/site/start" => "site start"
+        call site_start(body request: SiteStart) -> Result<SiteStarted, Refusal>;
         /// Ends a split brain by keeping the versions of the VMs at one site.
         POST "/v1/site/resolve" => "site resolve"
         call site_resolve(body request: SiteResolve) -> Result<SiteResolved, Refusal>;

@@ -126,3 +126,14 @@ fn commands_print_text_instead_of_json_by_default() {
         assert!(!done.out.is_empty() && !done.out.contains('{'), "{line}: {}", done.out);
     }
 }
+
+#[test]
+fn site_start_names_the_vms_in_boot_order_and_fails_if_one_does_not_start() {
+    let agent = Agent::start();
+    let planned = agent.ask(&["site", "start", "--dry-run"]);
+    assert_eq!((planned.code, planned.out.as_str()), (0, "Would start in boot order: db, web.\n"));
+    let done = agent.ask(&["site", "start", "--except", "mail"]);
+    assert!(done.code == 1 && done.out == "Started in boot order: db.\n" && done.err.contains("web: "), "{done:?}");
+    let request = serde_json::json!({"peer": null, "except": ["mail"], "dry_run": false});
+    assert_eq!(agent.fake.take().pop(), Some(("site_start", request)));
+}

@@ -4,6 +4,7 @@ pub mod capacity;
 pub mod estimate;
 pub mod headlines;
 pub mod hook_scripts;
+pub mod left_off;
 pub mod next_step;
 pub mod readiness;
 pub mod replacement;
@@ -178,7 +179,7 @@ fn failed_drill_vms(drill: &RunStatus, is_included: impl Fn(VmId) -> bool) -> Ve
 }
 
 fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Problem> {
-    let (cap, mut findings) = (&peer.cap, Vec::new());
+    let (cap, mut findings) = (&peer.cap, Vec::from_iter(left_off::problem(state, peer)));
     if !peer.without_memory.is_empty() {
         let message =
             format!("this site does not have enough memory to start {}", summarize_names(&peer.without_memory));

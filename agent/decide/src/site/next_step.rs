@@ -53,7 +53,7 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> 
             let is_outdated = state.level_with(cap) < Level::OLDEST_LIVE;
             Some(step(Need::Due, SiteAction::Status, refusing_peer_remedy(cap, is_outdated)))
         }
-        None => failback_step(state, peer).or_else(|| {
+        None => super::left_off::next_step(state, peer).or_else(|| failback_step(state, peer)).or_else(|| {
             let (drill, goal) =
                 (for_peer(state, Action::SiteDrill, cap), "to test that the other site's VMs boot here");
             (peer.received > 0).then(|| advised(Need::Optional, SiteAction::Drill, "", drill, goal))

@@ -85,18 +85,21 @@ async fn gather_with(
         let monitor = context.monitor.lock();
         (monitor.unreachable.clone(), monitor.refusing.clone())
     };
-    let (peer_obstacles, unprotected, vms, low_space, notes) = tokio::join!(
+    let (peer_obstacles, unprotected, vms, low_space, notes, left_off) = tokio::join!(
         fact("replica sites", deadline, peer_obstacles),
         fact("unprotected VMs", deadline, Box::pin(rule::list_unprotected(&context.node))),
         fact("vm list", deadline, Box::pin(summaries::list(context))),
         fact("free space", deadline, Box::pin(free_space::findings(context))),
         fact("hosts' notes", deadline, notes::collect(&context.node, None)),
+        fact("stopped VMs", deadline, Box::pin(crate::site::left_off::names(context))),
     );
     let (state, mut unknown) = (context.node.state(), Vec::new());
+    let mut left_off = known(left_off, &mut unknown);
     // The unpaired home of imported replicas has a name too. It is listed, because it can be failed over.
     let peers = state.vm_records().known_sites().into_iter().filter_map(|cap| {
         let silent_since = context.monitor.unreachable_since(cap).or(unreachable.get(cap).copied());
-        Some(peer_status(context, &state, (cap, state.vm_records().peer_name(cap)?), silent_since))
+        let peer = peer_status(context, &state, (cap, state.vm_records().peer_name(cap)?), silent_since);
+        Some(SitePeer { left_off: left_off.remove(cap).unwrap_or_default(), ..peer })
     });
     let site = SiteStatus {
         protection: state.peers.protection.as_ref().map(rule::rule_status),
@@ -170,6 +173,7 @@ fn peer_status(
         unprotected: state.peers.unprotected.get(cap).into_iter().flatten().map(ToString::to_string).collect(),
         memory,
         without_memory,
+        left_off: Vec::new(),
         run: state
             .vm_records()
             .active_real_runs()

@@ -9,6 +9,7 @@ mod failback_rounds;
 mod half_written;
 mod home_images;
 mod hubs;
+mod idle_vms;
 mod migrations;
 mod moves_and_lost_hosts;
 mod old_copies;

@@ -1,5 +1,6 @@
 //! Sample values for a site and a completed drill.
 
+use landfall_proto::Refusal;
 use landfall_proto::id::Root;
 use landfall_proto::model::Frequency;
 
@@ -63,6 +64,13 @@ pub fn run_status() -> RunStatus {
     }
 }
 
+/// Two VMs, of which the second does not start unless this is a dry run.
+pub fn site_started(dry_run: bool) -> SiteStarted {
+    let vm = |name: &str, order, fault| StartedVm { uuid: named_vm().uuid, name: name.to_owned(), order, fault };
+    let fault = (!dry_run).then(|| Refusal::not_found("network", "br0").into());
+    SiteStarted { vms: vec![vm("db", 1, None), vm("web", 5, fault)], warnings: Vec::new() }
+}
+
 pub fn site_rule() -> SiteRule {
     SiteRule { to: name("p-broker-cap.contoso.com"), frequency_seconds: Frequency::FiveMinutes, recovery_points: 12 }
 }
@@ -80,6 +88,7 @@ pub fn site_status() -> SiteStatus {
         unprotected: vec!["scan".to_owned()],
         memory: vec![NodeMemory { node: name("r1"), needed_bytes: 2 << 30, offered_bytes: 58 << 30 }],
         without_memory: Vec::new(),
+        left_off: Vec::new(),
         run: None,
         drill: None,
         drill_overdue_since: None,

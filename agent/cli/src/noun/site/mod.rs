@@ -5,6 +5,7 @@ mod connect;
 mod estimate;
 mod resolve;
 pub(crate) mod run;
+mod start;
 pub(super) mod text;
 
 use clap::{Args, Subcommand};
@@ -130,6 +131,8 @@ pub(crate) enum Verb {
         #[command(flatten)]
         sure: Confirmation,
     },
+    /// Start the VMs that a cancelled failover has left off at every site, in boot order. Run at the VMs' own site.
+    Start(start::Start),
     /// Print the report of a run, such as a drill or failover, as a single HTML file. Example: landfall site report >
     /// drill.html
     Report {
@@ -258,6 +261,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             (request, PointOptions::default(), common, sure)
         }
         Verb::Resolve(args) => return resolve::run(args, session).await,
+        Verb::Start(args) => return start::run(args, session).await,
         Verb::Adopt(args) => return adopt::run(args, session).await,
         Verb::Drill { points, keep, common, .. } => {
             (RunRequest { keep, ..request_for(Goal::Drill) }, points, common, Confirmation { yes: true, name: None })

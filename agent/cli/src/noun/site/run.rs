@@ -9,10 +9,11 @@ use landfall_api::client::Answer;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::run::{
-    FailbackStart, RunCancel, RunRequest, RunResult, RunSelector, RunState, RunStatus, RunStep,
+    FailbackStart, Goal, RunCancel, RunRequest, RunResult, RunSelector, RunState, RunStatus, RunStep,
 };
 use landfall_api::shapes::values::timed_out;
 use landfall_api::shapes::vm::{VmRole, VmStatus};
+use landfall_proto::model::Action;
 use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 use tokio::time::Instant;
@@ -117,7 +118,11 @@ pub(super) async fn cancel(
     if dry_run {
         return session.print::<RunStatus>(&answer);
     }
-    let outcome = follow(answer.shape()?, session).await?;
+    let mut outcome = follow(answer.shape()?, session).await?;
+    if outcome.goal == Goal::Failover && outcome.vms.iter().any(|vm| vm.step == RunStep::Cancelled) {
+        let start = Action::SiteStart.bare().at(&outcome.from);
+        outcome.warnings.push(format!("A cancellation starts no VM. To start those that are now off, run {start}."));
+    }
     let errors = outcome.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(text::vm_error).collect();
     report_result(&outcome, errors, session)
 }

@@ -1,0 +1,97 @@
+//! VMs that are off at every site, because their failover was cancelled and nobody has started them at home.
+//!
+//! Neither site can tell alone. The primary site may have been down for the whole failover, and only its hosts know
+//! whether a VM has run since.
+
+use landfall_api::shapes::doctor::Problem;
+use landfall_api::shapes::next::Need;
+use landfall_api::shapes::site::{SiteAction, SitePeer, SiteStep};
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::message::site::CancelledFailover;
+use landfall_proto::model::{Action, Goal, RunStep, SiteRun};
+use landfall_proto::selftest::is_selftest;
+use landfall_store::State;
+use landfall_store::state::{Phase, VmRecord};
+
+use super::summarize_names;
+use crate::codes;
+
+/// Returns since when the VM's host has reported it as off, by that host's clock.
+pub fn off_since(vm: VmRecord<'_>) -> Option<UnixMillis> {
+    vm.plan()?.profile.off_since
+}
+
+/// At a replica site: returns the VMs of `home` whose last failover to this site was cancelled or given up.
+pub fn cancelled_failovers(state: &State, home: &Fqdn, now: UnixMillis) -> Vec<CancelledFailover> {
+    let runs: Vec<&SiteRun> = state.vm_records().real_runs_with(home).map(|(_, run)| run).collect();
+    let cancelled = |vm: VmRecord<'_>| {
+        let steps = |step: RunStep| {
+            let rows = runs.iter().filter_map(move |run| Some((run, &run.row(vm.id)?.progress)));
+            rows.filter(move |(_, progress)| progress.step == step)
+        };
+        let by_run = steps(RunStep::Cancelled).find(|(run, _)| run.goal == Goal::Failover);
+        let by_run = by_run.map(|(run, progress)| (run.begun_at, progress.since));
+        // A single VM's failover has no run, but its replica returns to the primary's points with a fork.
+        let by_fork = vm
+            .fork()
+            .filter(|fork| fork.run.is_none())
+            .and_then(|fork| Some((vm.stays().iter().find(|stay| stay.next == Some(fork.first))?.since, fork.at)));
+        let (began, ended) = by_run.max(by_fork)?;
+        // A VM that has come home since then was started there, or was meant to stay off.
+        let has_moved = vm.replica()?.created_at > began
+            || steps(RunStep::Done).any(|(run, progress)| run.goal.has_two_halves() && progress.since >= began);
+        let [began_ms_ago, ended_ms_ago] = [began, ended].map(|time| now.0.saturating_sub(time.0));
+        (!has_moved).then_some(CancelledFailover { vm: vm.id, began_ms_ago, ended_ms_ago })
+    };
+    let is_at_rest = |vm: &VmRecord<'_>| {
+        let is_in_use = vm.ended_at().is_none() && vm.gone_since().is_none() && !is_selftest(vm.id);
+        is_in_use && vm.phase() == Phase::Receiving && vm.peer() == Some(home) && !state.runs.awaits_start(vm.id)
+    };
+    state.vms.replicas.keys().map(|vm| state.vm(*vm)).filter(is_at_rest).filter_map(cancelled).collect()
+}
+
+/// At the primary site: returns true if `vm` is off, has a replica at `site`, and nothing keeps it from starting.
+pub fn may_be_left_off(state: &State, vm: VmId, site: &Fqdn) -> bool {
+    let vm = state.vm(vm);
+    let has_replica = vm.peer() == Some(site) || vm.live_cascade().is_some_and(|all| all.has_replica_site(site));
+    let is_free = vm.phase() == Phase::Sending && !vm.is_locked() && state.runs.run_of(vm.id).is_none();
+    has_replica && is_free && off_since(vm).is_some()
+}
+
+/// At the primary site: returns true unless the VM was off before `failover`. A planned failover shuts the VM down
+/// itself, so the last minute does not count.
+pub fn was_in_use(state: &State, failover: &CancelledFailover, now: UnixMillis, minute_ms: u64) -> bool {
+    let earliest = now.0.saturating_sub(failover.began_ms_ago.saturating_add(minute_ms));
+    off_since(state.vm(failover.vm)).is_some_and(|since| since.0 > earliest)
+}
+
+/// Returns the problem of the VMs that `peer` lists as left off, if there are any.
+pub fn problem(state: &State, peer: &SitePeer) -> Option<Problem> {
+    peer.left_off.first()?;
+    let cap = &peer.cap;
+    let is_listed = |vm: &VmId| {
+        let record = state.vm(*vm);
+        let is_shared = record.peer() == Some(cap) || may_be_left_off(state, *vm, cap);
+        is_shared && record.spec().is_some_and(|spec| peer.left_off.iter().any(|name| name == spec.name.as_str()))
+    };
+    let vms: Vec<VmId> =
+        state.vms.primaries.keys().chain(state.vms.replicas.keys()).copied().filter(is_listed).collect();
+    let is_home = vms.iter().any(|vm| state.vm(*vm).primary().is_some());
+    let start = if is_home { Action::SiteStart.bare() } else { Action::SiteStart.bare().at(cap) };
+    let (names, remedy) = (summarize_names(&peer.left_off), format!("run {start} to start the VMs in boot order"));
+    let (message, remedy) = match peer.silent_since {
+        Some(_) => (
+            format!("a failover was cancelled while {cap} was unreachable, so these VMs may run at no site: {names}"),
+            format!("once {cap} is back, {remedy}"),
+        ),
+        None => (format!("these VMs have run at no site since their failover was cancelled: {names}"), remedy),
+    };
+    let problem = Problem::critical(codes::LEFT_OFF, cap, message, remedy).with_peer(cap);
+    Some(Problem { vms, ..problem.fixed_by(peer.silent_since.is_none().then_some(start)) })
+}
+
+/// Returns the step that solves [`problem`], if it can be taken now.
+pub(super) fn next_step(state: &State, peer: &SitePeer) -> Option<SiteStep> {
+    let Problem { remedy, action, .. } = problem(state, peer)?;
+    Some(SiteStep { need: Need::Due, action: SiteAction::Start, sentence: remedy, advice: Some(action?) })
+}

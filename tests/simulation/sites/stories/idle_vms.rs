@@ -1,0 +1,88 @@
+//! VMs that do not run, or are not replicated, for a reason that only the other site knows.
+
+use serde_json::{Value, json};
+
+use super::{A_WHILE, DB, ONE_HOST, run_scenario};
+use crate::sites::world::cap;
+use crate::sites::{History, run_history};
+
+const WEB: usize = 1;
+
+impl History {
+    /// Returns the VMs that `site` reports as left off, and checks that its `doctor` agrees.
+    async fn left_off_at(&self, site: usize) -> Value {
+        let names = self.world.read(site, "site status").await["peers"][0]["left_off"].clone();
+        let findings = self.world.read(site, "doctor").await["findings"].clone();
+        let is_reported = findings.as_array().unwrap().iter().any(|finding| finding["code"] == "left_off");
+        assert_eq!(is_reported, names != json!([]), "{names} and {findings}");
+        names
+    }
+
+    async fn return_home_without_autostart(&mut self) {
+        self.hypervisors().hosts[0].domains.values_mut().for_each(|vm| vm.definition.autostart = false);
+        self.repair_host(0).await;
+        self.pass(2 * A_WHILE).await;
+    }
+}
+
+#[test]
+fn vms_left_off_by_a_failover_that_home_never_saw_are_reported_at_both_sites_until_they_have_run() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(0, "vm set web --order 1", 0).await;
+            history.lose_home().await;
+            let said = history.expect(1, "site cancel --yes", 0).await;
+            assert!(said.contains("landfall site start"), "{said}");
+            history.pass(A_WHILE).await;
+            assert_eq!(history.left_off_at(1).await, json!(["web", "db"]));
+
+            history.return_home_without_autostart().await;
+            for site in [0, 1] {
+                assert_eq!(history.left_off_at(site).await, json!(["web", "db"]));
+            }
+            let said = history.expect(1, "site start --yes", 3).await;
+            assert!(said.contains(&format!("`landfall site start` at {}", cap(0))), "{said}");
+            history.expect(0, "site start --dry-run", 0).await;
+            history.expect(0, "site start --except db --yes", 0).await;
+            assert_eq!((history.runs_at(WEB, 0), history.runs_at(DB, 0)), (1, 0));
+            history.pass(A_WHILE).await;
+            history.expect(0, "vm stop web", 0).await;
+            history.pass(A_WHILE).await;
+            for site in [0, 1] {
+                assert_eq!(history.left_off_at(site).await, json!(["db"]));
+            }
+            history.expect(0, "site start --yes", 0).await;
+            assert_eq!((history.runs_at(WEB, 0), history.runs_at(DB, 0)), (0, 1));
+            history.pass(A_WHILE).await;
+            for site in [0, 1] {
+                assert_eq!(history.left_off_at(site).await, json!([]));
+            }
+        })
+        .await
+    });
+}
+
+#[test]
+fn site_start_skips_a_vm_that_was_off_before_the_disaster_and_starts_nothing_while_the_other_site_is_silent() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(0, "vm stop web", 0).await;
+            history.pass(A_WHILE).await;
+            history.lose_home().await;
+            history.pass(A_WHILE).await;
+            history.return_home_without_autostart().await;
+            assert_eq!(history.left_off_at(0).await, json!([]));
+            for vm in ["db", "web"] {
+                history.expect(1, &format!("failover cancel {vm} --yes --wait"), 0).await;
+            }
+            history.pass(2 * A_WHILE).await;
+            assert_eq!(history.left_off_at(0).await, json!(["db"]));
+
+            history.cut_link(0, 1);
+            history.pass(A_WHILE).await;
+            let answer = history.world.call(0, "site start --yes").await;
+            assert!(answer.code != Some(0) && history.runs_at(DB, 0) == 0, "{answer:?}");
+        })
+        .await
+    });
+}
