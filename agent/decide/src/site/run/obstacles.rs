@@ -1,10 +1,10 @@
 //! Records the reason why a VM in a run is blocked, shares it between both sites, and flags long stalls.
 
-use landfall_proto::model::{Action, Goal, Progress, RunVm, SiteRun};
+use landfall_proto::model::{Action, Goal, Progress, RunStep, RunVm, SiteRun};
 use landfall_proto::{Code, Refusal};
 use landfall_store::State;
 
-use super::{NO_TIMEOUT, RunAction, RunContext, advance};
+use super::{NO_TIMEOUT, RunAction, RunContext, STEP_TIMEOUT_MINUTES, advance};
 use crate::codes;
 
 /// How long an obstacle must last to raise an alert.
@@ -87,12 +87,28 @@ pub fn stalled_obstacle(state: &State, run: &SiteRun, row: &RunVm) -> Option<Ref
     Some(obstacle)
 }
 
+/// Returns true if the next attempt usually succeeds. A guest that shuts down ends the view of its disks, for example.
+fn is_passing(error: &Refusal) -> bool {
+    codes::is_transient(&error.code) || [codes::NOT_ONE_INSTANT, codes::DISK_VIEW].contains(&error.code.as_str())
+}
+
 impl RunContext<'_> {
     /// Records an obstacle that blocks a VM, and fails the VM once the obstacle has lasted for `minutes`.
     pub(super) fn block_on(&self, row: &RunVm, obstacle: &Refusal, minutes: u64) -> Option<RunAction> {
+        // One VM's failure cancels the move of all, so its host gets the time to repeat the last transfer.
+        let is_last_transfer = matches!(row.progress.step, RunStep::Stopping | RunStep::Stopped);
+        let (mut fault, mut minutes) = (obstacle.clone(), minutes);
+        if self.run.goal.has_two_halves() && is_last_transfer && is_passing(obstacle) {
+            minutes = minutes.max(STEP_TIMEOUT_MINUTES);
+            let vm = self.state.vm(row.vm).argument();
+            fault = fault.remedy(format!(
+                "the error did not pass, so no VM was moved; run `landfall vm show {vm}` to find the cause, then repeat \
+                 the command"
+            ));
+        }
         match &row.progress.obstacle {
             Some((recorded, since)) if is_same(recorded, obstacle) => self
-                .fail(row, obstacle.clone())
+                .fail(row, fault)
                 .filter(|_| self.has_passed(*since, minutes))
                 .or_else(|| self.flag_stall(row, minutes)),
             _ => advance(row, Progress { obstacle: Some((obstacle.clone(), self.now)), ..row.progress.clone() }, None),

@@ -379,3 +379,24 @@ fn preview_of_cancelling_a_failover_drill_or_failback_describes_the_effect_of_ca
     assert_eq!(summary(Goal::Drill), "The drill would be cancelled, and its test copies deleted.");
     assert_eq!(summary(Goal::Failback), "The failback would be cancelled.");
 }
+
+#[test]
+fn passing_error_in_the_last_round_fails_a_failback_only_if_it_lasts_and_then_promises_no_retry() {
+    let fault_after = |code: &str, minutes: u64| {
+        let error = Refusal::new(Class::Failed, code, "why").remedy("Landfall retries automatically");
+        let mut run = run(Goal::Failback, vec![row(1, 5, RunStep::Stopping)]);
+        run.vms[0].progress.obstacle = Some((error.clone(), UnixMillis(0)));
+        let (state, signs, live) = (&State::default(), &BTreeMap::new(), &BTreeSet::new());
+        let (peer_run, now) = (&PeerRun::Missing, UnixMillis(minutes * MINUTE));
+        let context = RunContext { state, run: &run, signs, peer_run, live, now, minute_ms: MINUTE };
+        match context.update_obstacle(&run.vms[0], Some(&error), ERROR_TIMEOUT_MINUTES)? {
+            RunAction::Advance(_, progress, _) => progress.fault,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert!(fault_after(codes::DISK_FULL, 1).is_some());
+    for code in [codes::NOT_ONE_INSTANT, codes::FREEZE_EXPIRED] {
+        assert_eq!(fault_after(code, 4), None);
+        assert!(fault_after(code, 5).unwrap().remedy.unwrap().ends_with("then repeat the command"));
+    }
+}
