@@ -297,3 +297,17 @@ fn forwarding_resumes_after_a_reversal_has_brought_the_vm_home() {
         })
     });
 }
+
+#[test]
+fn near_forwards_again_after_an_import_during_an_outage() {
+    run_scenario(1, |seed| {
+        extended(seed, async |history| {
+            history.lose_and_fail_over(HOME, NEAR).await;
+            history.expect_current_at(FAR).await;
+            history.bring_back(HOME).await;
+            Box::pin(history.import_after_reinstalling(NEAR)).await;
+            history.expect_current_at(FAR).await;
+            assert_eq!((history.runs_at(DB, NEAR), history.row_at(NEAR).cascade.state), (1, CascadeState::Active));
+        })
+    });
+}

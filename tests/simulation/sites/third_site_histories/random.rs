@@ -154,7 +154,7 @@ impl History {
         self.note_removals();
     }
 
-    async fn import_after_reinstalling(&mut self, site: usize) {
+    pub(in crate::sites) async fn import_after_reinstalling(&mut self, site: usize) {
         self.prepare_to_wipe(site).await;
         self.reinstall_site(site, false).await;
         self.expect(site, "storage import", 0).await;

@@ -327,6 +327,19 @@ fn import_restores_a_marked_row_as_active_and_any_other_live_row_as_inactive() {
 }
 
 #[test]
+fn failed_over_near_resumes_forwarding_after_an_import_but_accepts_no_other_chain() {
+    for (at, resumes) in [(NEAR, true), (FAR, false)] {
+        let mut site = imported(&replica_site(at), at);
+        site.state.cluster.level = landfall_proto::feature::IMPORTED_FORWARDING;
+        site.fail_over(1);
+        assert_eq!(site.reject(follow(Off)), "failed_over");
+        assert_eq!(site.reject(Follow(Cascade { near: cap(FAR), far: cap(NEAR), ..cascade(Active) })), "failed_over");
+        assert_eq!(site.attempt(follow(Active)).is_ok(), resumes);
+        assert_eq!(site.state.vm(vm_id()).forwarding_target().is_some(), resumes);
+    }
+}
+
+#[test]
 fn far_trusts_a_forwarded_definition_only_if_it_trusts_both_other_sites() {
     let trust = |site: char| {
         let amendment = Amendment { trusted: Some(true), ..Amendment::default() };

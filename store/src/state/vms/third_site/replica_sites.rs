@@ -140,7 +140,14 @@ impl VmEditor<'_> {
         let is_far = here.ok_or_else(|| self.vm(vm).not_extended_error())? == far;
         self.site.permit(home)?;
         self.vm(vm).refuse_other_primary(home)?;
-        self.vm(vm).refuse_failed_over()?;
+        // An import deactivates the cascade, and Home must be able to undo that during the outage too.
+        let inactive = Cascade { state: CascadeState::Inactive, ..cascade.clone() };
+        let was_imported =
+            self.vm(vm).imported().and(self.vm(vm).extension()).is_some_and(|row| row.cascade == inactive);
+        let resumes = was_imported && !is_far && *state == CascadeState::Active;
+        if !resumes || self.site.level < feature::IMPORTED_FORWARDING {
+            self.vm(vm).refuse_failed_over()?;
+        }
         self.vm(vm).refuse_marked()?;
         if self.vms.primaries.contains(&vm) || self.vm(vm).is_detached() {
             let message = format!("VM {vm} now belongs to {}", self.site.name());
