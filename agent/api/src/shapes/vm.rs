@@ -642,7 +642,7 @@ pub enum VmProtection {
     Moving,
     /// The other site runs the VM and knows its protection. This site has only the old copy.
     Elsewhere,
-    /// The VM is temporary: the copy of a test failover, or the VM of a self-test.
+    /// The copy of a test failover, the VM of a self-test, or a replica whose replication has been disabled.
     NotApplicable,
     /// The host or site that knows does not answer. Values from newer versions also map to this.
     #[serde(other)]
@@ -854,7 +854,7 @@ pub struct VmDisabled {
     pub uuid: VmId,
     /// The VM's name, for display only.
     pub name: String,
-    /// Why the other site still has the replica, if it could not be notified or refused the request.
+    /// Why the other site still has the replica, if it could not be notified, refused, or retains points.
     pub replica_left: Option<String>,
     /// Whether the other site is notified automatically when it reconnects. If not, run `vm disable` there too.
     pub ends_by_itself: bool,

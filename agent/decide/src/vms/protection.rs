@@ -4,7 +4,9 @@ use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::{ReplicationState, VmProtection, VmStatus};
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
+use landfall_store::state::VmRecord;
 
+use super::reason::{Reasons, Verdict};
 use crate::codes;
 
 /// Health codes which mean that no new recovery points arrive, whatever the replication state says.
@@ -26,6 +28,7 @@ pub fn protection(state: &State, vm: &VmStatus) -> VmProtection {
         Some(Phase::Unprotected) => VmProtection::Unprotected,
         // A sender that is down or has just started does not know which points the replica has.
         Some(Phase::Sending) => replicated(vm, VmProtection::Unknown),
+        Some(Phase::Receiving) if vm.state == ReplicationState::Disabled => VmProtection::NotApplicable,
         Some(Phase::Receiving) => replicated(vm, VmProtection::Unprotected),
         Some(Phase::FailedOver | Phase::Reversing) => {
             let has_second_copy = state.vm(vm.uuid).makes_own_points() && vm.in_sync.len() > 1;
@@ -41,6 +44,18 @@ pub fn protection(state: &State, vm: &VmStatus) -> VmProtection {
         Some(Phase::Returning) => VmProtection::Pending,
         Some(Phase::RightUnknown | Phase::Other) | None => VmProtection::Unknown,
     }
+}
+
+/// Adjusts the `verdict` on a VM's replication for what an operator has done at the other site.
+pub fn with_peer_decisions(vm: VmRecord<'_>, mut verdict: Verdict) -> Verdict {
+    let mut reasons = Reasons::new(vm.id);
+    if vm.ended_at().is_some() && !vm.is_pinned() {
+        // No new point is expected, so a late one does not mean that the VM is down.
+        verdict.details.retain(|detail| detail.code != codes::POINT_LATE);
+        verdict.state = ReplicationState::Disabled;
+    }
+    reasons.extend(verdict.details);
+    reasons.into_verdict(verdict.state)
 }
 
 fn lacks_new_points(vm: &VmStatus) -> bool {

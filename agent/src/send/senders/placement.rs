@@ -88,8 +88,11 @@ impl Senders {
         self.broker_client(&self.node().state(), to)?.locate_newest(vm, BROKER_DEADLINE).await
     }
 
-    /// Tells the destination site of `primary` that replication has ended.
-    pub async fn remove_replica(&self, primary: &Primary) -> Result<(), Refusal> {
-        self.broker_client(&self.node().state(), &primary.to)?.remove(primary.vm.id, BROKER_DEADLINE).await.map(drop)
+    /// Tells the destination site of `primary` that replication has ended. Returns true if that site's retention keeps
+    /// the replica nevertheless.
+    pub async fn remove_replica(&self, primary: &Primary) -> Result<bool, Refusal> {
+        let broker = self.broker_client(&self.node().state(), &primary.to)?;
+        let removed_at = broker.remove(primary.vm.id, BROKER_DEADLINE).await?;
+        Ok(broker.locate(primary.vm.id, removed_at, BROKER_DEADLINE).await.is_ok())
     }
 }

@@ -276,6 +276,7 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
     if let Some(primary) = state.vm(id).primary() {
         let (_, position) = node.proposer.commit(Command::Disable(id)).await?;
         let answer = context.senders.remove_replica(primary).await;
+        let (is_retained, answer) = (answer == Ok(true), answer.map(drop));
         let notice = disable_notices::record_answer(node, id, &primary.to, position, &answer).await;
         if let (PeerNotice::Again | PeerNotice::Kept, Err(refusal)) = (notice, answer) {
             let is_queued = node.state().vms.disable_notices.contains(&(id, primary.to.clone()));
@@ -287,6 +288,8 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
             );
             node.events.record(Happening::warning(codes::REPLICA_LEFT, message).vm(id));
             replica_left = Some(refusal.message);
+        } else if is_retained {
+            replica_left = Some("it retains recovery points (`keep_days`, `rewind`, a label or a hold)".to_owned());
         }
     } else if let Some(detach) = super::failover::split_brain::detach_step(context, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;

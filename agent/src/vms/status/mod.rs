@@ -30,7 +30,7 @@ use crate::decide::vms::health::{self, ReplicaReports};
 use crate::decide::vms::health_rules::known_age_ms;
 use crate::decide::vms::next_step::{Observed, next_step};
 use crate::decide::vms::view::{View, build_view};
-use crate::decide::vms::{doubts, failed_over};
+use crate::decide::vms::{doubts, failed_over, protection};
 use crate::failover::test_vm_id;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::claims::recent_views;
@@ -211,7 +211,7 @@ async fn replica_status(
         None => verdict,
     };
     let points = figures.as_ref().map_or(&[][..], |figures| &figures.points);
-    let verdict = doubts::with_behind_report(state, replica, points, verdict);
+    let verdict = protection::with_peer_decisions(vm, doubts::with_behind_report(state, replica, points, verdict));
     let (rpo, has_usable_point) = (recoverable_rpo(points, now), newest_recoverable(points).is_some());
     let loss_if_died = newest_recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
     let loss_if_died =

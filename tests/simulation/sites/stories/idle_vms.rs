@@ -1,5 +1,7 @@
 //! VMs that do not run, or are not replicated, for a reason that only the other site knows.
 
+use landfall_api::shapes::site::SiteOperations;
+use landfall_api::shapes::vm::VmProtection;
 use serde_json::{Value, json};
 
 use super::{A_WHILE, DB, ONE_HOST, run_scenario};
@@ -16,6 +18,11 @@ impl History {
         let is_reported = findings.as_array().unwrap().iter().any(|finding| finding["code"] == "left_off");
         assert_eq!(is_reported, names != json!([]), "{names} and {findings}");
         names
+    }
+
+    async fn protection_of_db(&self, site: usize) -> VmProtection {
+        let vms = self.world.nodes[site].life.as_ref().unwrap().agent.vm_summaries().await.unwrap();
+        vms.iter().find(|vm| vm.status.name == "db").unwrap().protection
     }
 
     async fn return_home_without_autostart(&mut self) {
@@ -82,6 +89,25 @@ fn site_start_skips_a_vm_that_was_off_before_the_disaster_and_starts_nothing_whi
             history.pass(A_WHILE).await;
             let answer = history.world.call(0, "site start --yes").await;
             assert!(answer.code != Some(0) && history.runs_at(DB, 0) == 0, "{answer:?}");
+        })
+        .await
+    });
+}
+
+#[test]
+fn replica_that_outlasts_its_replication_is_named_at_home_and_is_neither_protected_nor_late() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(1, "settings set rewind=8h", 0).await;
+            let said = history.expect(0, "vm disable db", 0).await;
+            assert!(said.contains("still has the replica") && !said.contains("storage remove"), "{said}");
+            assert!(said.contains(&format!("at that site: landfall vm disable {}", history.id(DB))), "{said}");
+            // The replica site expects a point every five minutes.
+            history.pass(40 * A_WHILE).await;
+            let shown = history.world.read(1, "vm show db").await;
+            assert!(shown["state"] == "disabled" && shown["next"]["action"] != "unplanned", "{shown}");
+            assert_eq!(history.protection_of_db(1).await, VmProtection::NotApplicable);
+            history.expect(1, "vm disable db", 0).await;
         })
         .await
     });

@@ -397,7 +397,8 @@ fn disable_summary(selector: &VmSelector, result: VmDisabled, one_sided: Option<
     Summary::new(format!("Replication of {name} has ended. No files were deleted."))
         .each("Warning: ", replica_warning.as_deref().or(one_sided))
         .next(format!(
-            "to free the disk space, run `landfall storage remove {vm}` on each host that stored the replica"
+            "{}to free the disk space, run `landfall storage remove {vm}` on each host that stored the replica",
+            if replica_warning.is_some() { "after that, " } else { "" }
         ))
 }
 

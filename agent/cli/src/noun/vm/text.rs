@@ -19,12 +19,12 @@ fn age_text(vm: &VmStatus, age: Option<String>) -> String {
 impl ToText for VmDisabled {
     fn text(&self, _: &Style) -> String {
         let uuid = self.uuid;
-        let summary = format!(
-            "Replication of {} ({uuid}) has ended.\nThe replica's files were not deleted. Run `landfall storage \
-             list` to find them, and `landfall storage remove {uuid}` on each replica host to delete them.\n",
-            printable(&self.name)
+        let summary = format!("Replication of {} ({uuid}) has ended.\n", printable(&self.name));
+        let removal = format!(
+            "The replica's files were not deleted. Run `landfall storage list` to find them, and `landfall storage \
+             remove {uuid}` on each replica host to delete them.\n"
         );
-        let Some(why) = &self.replica_left else { return summary };
+        let Some(why) = &self.replica_left else { return summary + &removal };
         let advice = match self.ends_by_itself {
             true => "That site ends replication automatically when it reconnects. To do so now, run at that site",
             false => "To end replication there too, run at that site",
