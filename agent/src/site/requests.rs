@@ -1,8 +1,10 @@
 //! Dispatches site-level requests: `MemberRequest` from hosts of this site, and `SiteRequest` from paired sites.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::site::{FilesRequest, FoundFiles, MemberAnswer, MemberRequest, SiteAnswer, SiteRequest};
 use landfall_proto::model::{FailoverId, SiteChange};
 use landfall_proto::replica_record::ImportRequest;
@@ -225,6 +227,7 @@ pub async fn handle_peer(
         SiteRequest::Cancel(token) => half(token).map(|(number, _)| SiteChange::Cancel(number, None)),
         SiteRequest::Boot(vm, boot) if state.vm(vm).peer() == Some(from) => Some(SiteChange::Boot(vm, boot)),
         SiteRequest::Boot(vm, _) => return Err(not_replicated_error(vm, from)),
+        SiteRequest::Paused(_, vms) => record_paused(context, from, &vms).await.map(|()| None)?,
         SiteRequest::Stuck(vms) => record_stuck(context, from, &vms).await.map(|()| None)?,
         SiteRequest::Obeys(vm) | SiteRequest::CheckStorage(vm) if state.vm(vm).peer() != Some(from) => None,
         SiteRequest::CheckStorage(vm) => {
@@ -287,6 +290,17 @@ async fn record_stuck(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Resu
     let state = context.node.state();
     for vm in vms_received_from(&state, from).filter(|vm| state.vms.stuck.contains(vm) != vms.contains(vm)) {
         context.node.proposer.commit_change(SiteChange::Stuck(vm, vms.contains(&vm))).await?;
+    }
+    Ok(())
+}
+
+/// Records that the site `from` has paused the replication of `vms`, and of no other VM that it shares with this one.
+async fn record_paused(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Result<(), Refusal> {
+    let state = context.node.state();
+    let has_changed =
+        |vm: &VmId| state.vm(*vm).peer() == Some(from) && state.vm(*vm).is_paused_at_peer() != vms.contains(vm);
+    for vm in BTreeSet::from_iter(vms.iter().chain(state.vms.paused_at_peer.keys()).copied().filter(has_changed)) {
+        context.node.proposer.commit_change(SiteChange::PausedAtPeer(Form, vm, vms.contains(&vm))).await?;
     }
     Ok(())
 }

@@ -107,6 +107,8 @@ pub enum SiteRequest {
     Extension(crate::extension::ExtensionRequest),
     /// Reports the cancelled failovers of the receiver's VMs, and asks for those of the caller's.
     LeftOff(Form<10>, Vec<CancelledFailover>),
+    /// Lists all VMs of the two sites whose replication is paused at the caller.
+    Paused(Form<10>, Vec<VmId>),
 }
 
 /// A VM's last failover, which was cancelled or given up. Its times are ages, because the sites' clocks may differ.

@@ -537,6 +537,8 @@ pub enum SiteChange {
     ExtendAll(Option<Fqdn>),
     /// Removes a replica whose default retention has expired, unless its replication has been enabled again.
     RetentionExpired(Form<10>, VmId),
+    /// Records whether the other site has paused a VM's replication.
+    PausedAtPeer(Form<10>, VmId, bool),
 }
 
 /// A failback action that requires the consent of an operator at the VM's home site.

@@ -79,7 +79,9 @@ fn disks() -> Vec<DiskSpec> {
 
 fn changes() -> Vec<SiteChange> {
     let imports = golden_import::steps().map(|step| SiteChange::Import(vm(), step));
-    let later = golden_extension::changes().into_iter().chain([SiteChange::RetentionExpired(Form, vm())]);
+    let later = golden_extension::changes()
+        .into_iter()
+        .chain([SiteChange::RetentionExpired(Form, vm()), SiteChange::PausedAtPeer(Form, vm(), true)]);
     other_changes().into_iter().chain(imports).chain(unusual_changes()).chain(later).collect()
 }
 
@@ -499,7 +501,7 @@ fn site_wide_failover_commands_and_messages_match_golden_bytes() {
     check_all("history_step", &history_steps());
     // The samples of level 10 are not among the control messages, whose files continue with those of jobs.
     let cancelled = vec![CancelledFailover { vm: vm(), began_ms_ago: 9, ended_ms_ago: 5 }];
-    let later = vec![SiteRequest::LeftOff(Form, cancelled.clone())];
+    let later = vec![SiteRequest::LeftOff(Form, cancelled.clone()), SiteRequest::Paused(Form, vec![vm()])];
     check_all("site_request", &[site_requests(), later].concat());
     check_all("site_answer", &[site_answers(), vec![SiteAnswer::LeftOff(Form, vec![vm()], cancelled)]].concat());
     check_all("job_request", &job_requests());

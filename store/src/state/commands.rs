@@ -220,6 +220,10 @@ impl State {
                 return self.edit(entry).remove_replica(*vm, None);
             }
             SiteChange::RetentionExpired(..) => {}
+            SiteChange::PausedAtPeer(_, vm, true) if self.vm(*vm).spec().is_some() => {
+                self.vms.paused_at_peer.put(*vm, ())
+            }
+            SiteChange::PausedAtPeer(_, vm, _) => _ = self.vms.paused_at_peer.take(vm),
             SiteChange::Allow(vm, consent) => self.edit(entry).grant_consent(*vm, *consent)?,
             SiteChange::InPlace(run) => self.runs.allow_in_place(*run)?,
             SiteChange::PauseFor(vm, millis) => return self.edit(entry).pause_for(*vm, *millis),

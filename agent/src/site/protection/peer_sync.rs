@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, Position, VmId, VmName};
+use landfall_proto::level::Form;
 use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::Primary;
 use landfall_proto::model::{SiteChange, SiteRun, VmPlan};
@@ -102,6 +104,13 @@ fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<S
     let receives = state.vms.replicas.values().any(|replica| replica.primary == *peer);
     if receives {
         updates.push(SiteRequest::HasRules(!state.peers.rules_for(peer).is_empty()));
+    }
+    let all = state.vms.primaries.keys().chain(state.vms.replicas.keys()).map(|vm| state.vm(*vm));
+    let shared: Vec<_> = all.filter(|vm| vm.peer() == Some(peer)).collect();
+    if !shared.is_empty() && state.level_with(peer) >= feature::IDLE_VMS {
+        let mut paused: Vec<VmId> = shared.iter().filter(|vm| vm.paused_since().is_some()).map(|vm| vm.id).collect();
+        paused.truncate(count_fitting(&paused));
+        updates.push(SiteRequest::Paused(Form, paused));
     }
     updates.extend(split_requests(plans, SiteRequest::Plans).chain(split_requests(proofs, SiteRequest::Proofs)));
     updates

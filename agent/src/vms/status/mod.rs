@@ -144,7 +144,7 @@ pub(crate) async fn primary_status(
     let receiver = sender.as_ref().and_then(|sender| describe_receiver(state, &primary.to, sender));
     let names = |member| member_name(state, member);
     let verdict = health::primary_health(primary, sender.as_ref(), receiver.as_deref(), names, now);
-    let verdict = doubts::with_reused_names(state, vm.id, verdict);
+    let verdict = protection::with_peer_decisions(vm, doubts::with_reused_names(state, vm.id, verdict));
     let is_copying = |sender: &SenderFigures| sender.acknowledged.is_none() && primary.paused.is_none();
     reports.seen.is_copying = sender.as_ref().is_some_and(is_copying);
     reports.seen.may_be_down = is_down;

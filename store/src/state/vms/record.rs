@@ -47,6 +47,8 @@ facts! {
         Replication: guest_networks: Table<VmId, GuestNetwork> = 121 => guest_network: Option<&'a GuestNetwork>;
         /// VMs that no longer exist at their primary site, and since when.
         Replication: gone: Table<VmId, UnixMillis> = 115 => missing_since: Option<&'a UnixMillis>;
+        /// VMs whose replication is paused at the other site.
+        Replication: paused_at_peer: Table<VmId, ()> = 167 level 10 => is_paused_at_peer: bool;
         /// The three sites of each VM that has a third one, and this site's part in protecting its versions.
         OtherSite: extensions: Table<VmId, Extension> = 160 => extension: Option<&'a Extension>;
     }

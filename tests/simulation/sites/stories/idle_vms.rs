@@ -112,3 +112,22 @@ fn replica_that_outlasts_its_replication_is_named_at_home_and_is_neither_protect
         .await
     });
 }
+
+#[test]
+fn pause_at_one_site_is_known_at_the_other_where_resume_names_that_site() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            for (site, other) in [(0, 1), (1, 0)] {
+                history.expect(site, "vm pause db", 0).await;
+                history.pass(A_WHILE / 10).await;
+                assert_eq!(history.protection_of_db(other).await, VmProtection::Stale);
+                let said = history.expect(other, "vm resume db", 3).await;
+                assert!(said.contains(&format!("`landfall vm resume db` at {}", cap(site))), "{said}");
+                history.expect(site, "vm resume db", 0).await;
+                history.pass(A_WHILE).await;
+                assert_eq!(history.protection_of_db(other).await, VmProtection::Protected);
+            }
+        })
+        .await
+    });
+}

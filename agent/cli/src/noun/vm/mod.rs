@@ -405,7 +405,12 @@ fn disable_summary(selector: &VmSelector, result: VmDisabled, one_sided: Option<
 /// Sends a request without a body, and prints `message` on success.
 async fn request_change(session: &mut Session<'_>, method: Method, path: &str, message: &str) -> Result<(), EarlyExit> {
     let answer = session.request(method, path, None::<&()>, None, "waiting for the agent").await?;
-    session.report(&answer, |vm: VmDetail| Summary::new(format!("{}: {message}.", vm.status.name)))
+    session.report(&answer, |VmDetail { status, .. }: VmDetail| {
+        // A pause that remains after `vm resume` is the other site's.
+        let pauses = status.health_details.iter().filter(|problem| problem.code == "paused");
+        let pauses = pauses.take(1).map(|pause| format!("{}; {}", pause.message, pause.remedy));
+        Summary::new(format!("{}: {message}.", status.name)).each("Warning: ", pauses)
+    })
 }
 
 async fn change_power(session: &mut Session<'_>, path: &str, force: bool, label: &str) -> Result<(), EarlyExit> {
