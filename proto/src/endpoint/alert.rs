@@ -21,6 +21,10 @@ const REJOIN_REMEDY: &str = "run `landfall cluster leave --force` here, then `la
 impl Alert {
     /// The TLS alert `no_application_protocol`.
     pub(crate) const NO_PROTOCOL: Self = Self(120);
+    /// The TLS alert `certificate_expired`, which also stands for a certificate that is not valid yet.
+    pub(crate) const EXPIRED: Self = Self(45);
+    /// The TLS alert `unknown_ca`.
+    pub(crate) const UNKNOWN_CA: Self = Self(48);
 
     /// Returns the alert if the peer closed the connection with a TLS alert.
     pub fn of(error: &ConnectionError) -> Option<Self> {

@@ -199,9 +199,9 @@ fn check_links(links: &[LinkFact], level_for: impl Fn(&str) -> Level, findings: 
                 let message = format!("{from} cannot reach the {port} port of {to} at {address}: {why}");
                 // Other hosts report the outcome of their probes as text.
                 let is_outdated = address.parse().is_ok_and(|address| *why == DialError::Outdated(address).to_string());
-                let remedy = match is_outdated {
-                    true => Refusal::INSTALL.to_owned(),
-                    false => format!(
+                let remedy = match DialError::certificate_remedy(why).or(is_outdated.then_some(Refusal::INSTALL)) {
+                    Some(remedy) => remedy.to_owned(),
+                    None => format!(
                         "allow UDP to {address} through firewalls and NAT in both directions; if the address is \
                          wrong, set `advertise` (or `outside`, for other sites) in the configuration file of {to}"
                     ),
@@ -268,6 +268,23 @@ mod tests {
 
     fn findings(facts: &HostFacts) -> Vec<Problem> {
         super::findings(&State::default(), facts)
+    }
+
+    #[test]
+    fn rejected_certificate_is_blamed_on_the_clock_or_the_pairing_and_only_silence_on_the_firewall() {
+        use landfall_proto::trust::Distrust;
+        let address = "10.0.0.1:7443".parse().unwrap();
+        for (error, advice) in [
+            (DialError::Untrusted { address, distrust: Distrust::NotValidYet }, "fix the clock"),
+            (DialError::Untrusted { address, distrust: Distrust::UnknownIssuer }, "pair the sites again"),
+            (DialError::Silent(address), "allow UDP"),
+        ] {
+            let (from, to, outcome) = ("p1".to_owned(), "r1".to_owned(), Err(error.to_string()));
+            let link = LinkFact { from, to, port: "control", address: address.to_string(), outcome };
+            let mut found = Findings(Vec::new());
+            check_links(&[link], |_| Level::Critical, &mut found);
+            assert!(found.0[0].remedy.contains(advice), "{error}");
+        }
     }
 
     fn node(name: &str) -> NodeFact {

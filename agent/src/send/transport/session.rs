@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::{Calls, Session as Streams};
-use landfall_proto::endpoint::{Link, Target};
+use landfall_proto::endpoint::{DialError, Link, Target};
 use landfall_proto::id::DiskTarget;
 use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
@@ -93,6 +93,9 @@ impl SessionError {
                     .remedy("Landfall looks up the replica host again automatically")
             }
             Self::Refused(refusal) | Self::Spoilt(refusal) | Self::Here(refusal) => refusal.clone(),
+            Self::NoNode(why) | Self::Lost(why) if let Some(remedy) = DialError::certificate_remedy(why) => {
+                Refusal::new(Class::Unreachable, codes::UNREACHABLE, why.clone()).remedy(remedy)
+            }
             Self::NoNode(why) | Self::Lost(why) => {
                 Refusal::new(Class::Unreachable, codes::CONNECTION_LOST, why.clone()).remedy(
                     "this is retried automatically; if the problem persists, check the link and run `landfall \

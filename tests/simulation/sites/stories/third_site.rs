@@ -299,6 +299,21 @@ fn forwarding_resumes_after_a_reversal_has_brought_the_vm_home() {
 }
 
 #[test]
+fn near_advises_pairing_again_once_far_has_been_reinstalled() {
+    run_scenario(1, |seed| {
+        extended(seed, async |history| {
+            history.reinstall_site(FAR, false).await;
+            history.world.cut_links.clear();
+            history.world.rewire();
+            history.pass(4 * A_WHILE).await;
+            let findings = history.world.read(history.world.agents_of(NEAR)[0], "doctor").await["findings"].to_string();
+            assert!(findings.contains("pair the sites again"), "{findings}");
+            assert!(!findings.contains("allow UDP") && !findings.contains("retried automatically"), "{findings}");
+        })
+    });
+}
+
+#[test]
 fn near_forwards_again_after_an_import_during_an_outage() {
     run_scenario(1, |seed| {
         extended(seed, async |history| {
