@@ -51,6 +51,8 @@ pub fn authorize(node: &Node, caller: &Caller, verb: Verb, vm: Option<VmId>) -> 
             state.vm(vm).old_copy_at(cap).is_some()
                 || state.vm_records().old_copies().any(|(other, old)| other == vm && old.site == *cap)
         }
+        // The site with the old copy keeps asking about the branch, even if the VM now replicates to a third site.
+        Verb::Abandon => state.vm(vm).has_vm_itself() && state.vm(vm).old_copy_at(cap).is_some(),
         Verb::Moved | Verb::Resumed if state.vm(vm).forwarding_target() == Some(cap) => true,
         // After a second failover, the VM runs at a third site, to which this site has never replicated it.
         Verb::Branch => state.vm(vm).may_have_branch(cap) || state.vm(vm).may_claim_branch(cap),

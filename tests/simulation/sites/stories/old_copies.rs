@@ -88,3 +88,20 @@ fn failed_over_vm_redefined_in_libvirt_is_not_treated_as_stale_and_can_start() {
         .await
     });
 }
+
+#[test]
+fn returned_home_may_ask_about_a_vm_that_now_replicates_to_a_third_site_and_stays_barred() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 3], vec![[0, 1], [1, 2]]), async |history| {
+            history.lose_home().await;
+            history.expect(1, &format!("site protect --to {} --yes", cap(2)), 0).await;
+            history.pass(2 * A_WHILE).await;
+            history.repair(1, true).await;
+            history.pass(2 * A_WHILE).await;
+            let events = history.expect(1, "event tail --no-follow", 0).await;
+            assert!(!events.contains("may not have a branch abandoned"), "{events}");
+            assert_eq!(history.hypervisors().start(0, history.id(DB)), Err("it is barred".to_owned()));
+        })
+        .await
+    });
+}
