@@ -2,13 +2,18 @@
 
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::{ReplicationState, VmProtection, VmStatus};
+use landfall_proto::model::Action;
 use landfall_proto::selftest::is_selftest;
+use landfall_proto::{Class, Refusal};
 use landfall_store::State;
+use landfall_store::state::VmRecord;
 
+use super::reason::{Reasons, Verdict};
 use crate::codes;
 
 /// Health codes which mean that no new recovery points arrive, whatever the replication state says.
-const NO_NEW_POINTS: [&str; 7] = [
+const NO_NEW_POINTS: [&str; 8] = [
+    codes::PAUSED,
     codes::POINT_LATE,
     codes::POINTS_STOPPED,
     codes::PRIMARY_SILENT,
@@ -26,6 +31,7 @@ pub fn protection(state: &State, vm: &VmStatus) -> VmProtection {
         Some(Phase::Unprotected) => VmProtection::Unprotected,
         // A sender that is down or has just started does not know which points the replica has.
         Some(Phase::Sending) => replicated(vm, VmProtection::Unknown),
+        Some(Phase::Receiving) if vm.state == ReplicationState::Disabled => VmProtection::NotApplicable,
         Some(Phase::Receiving) => replicated(vm, VmProtection::Unprotected),
         Some(Phase::FailedOver | Phase::Reversing) => {
             let has_second_copy = state.vm(vm.uuid).makes_own_points() && vm.in_sync.len() > 1;
@@ -41,6 +47,28 @@ pub fn protection(state: &State, vm: &VmStatus) -> VmProtection {
         Some(Phase::Returning) => VmProtection::Pending,
         Some(Phase::RightUnknown | Phase::Other) | None => VmProtection::Unknown,
     }
+}
+
+/// Returns why a `vm resume` at this site would not make the VM replicate, if the other site has paused it.
+pub fn peer_pause_error(vm: VmRecord<'_>) -> Option<Refusal> {
+    let site = vm.peer().filter(|_| vm.is_paused_at_peer() && !vm.is_pinned() && vm.ended_at().is_none())?;
+    let paused = Refusal::new(Class::Refused, codes::PAUSED, format!("replication is paused at {site}"));
+    Some(paused.field("vm").remedy(format!("to continue, run {}", vm.advise(Action::Resume).at(site))))
+}
+
+/// Adjusts the `verdict` on a VM's replication for what an operator has done at the other site.
+pub fn with_peer_decisions(vm: VmRecord<'_>, mut verdict: Verdict) -> Verdict {
+    let mut reasons = Reasons::new(vm.id);
+    if vm.ended_at().is_some() && !vm.is_pinned() {
+        // No new point is expected, so a late one does not mean that the VM is down.
+        verdict.details.retain(|detail| detail.code != codes::POINT_LATE);
+        verdict.state = ReplicationState::Disabled;
+    } else if let Some(paused) = peer_pause_error(vm) {
+        reasons.note(codes::PAUSED, paused.message, reasons.vm_command("show"));
+        reasons.set_remedy(paused.remedy);
+    }
+    reasons.extend(verdict.details);
+    reasons.into_verdict(verdict.state)
 }
 
 fn lacks_new_points(vm: &VmStatus) -> bool {

@@ -397,14 +397,20 @@ fn disable_summary(selector: &VmSelector, result: VmDisabled, one_sided: Option<
     Summary::new(format!("Replication of {name} has ended. No files were deleted."))
         .each("Warning: ", replica_warning.as_deref().or(one_sided))
         .next(format!(
-            "to free the disk space, run `landfall storage remove {vm}` on each host that stored the replica"
+            "{}to free the disk space, run `landfall storage remove {vm}` on each host that stored the replica",
+            if replica_warning.is_some() { "after that, " } else { "" }
         ))
 }
 
 /// Sends a request without a body, and prints `message` on success.
 async fn request_change(session: &mut Session<'_>, method: Method, path: &str, message: &str) -> Result<(), EarlyExit> {
     let answer = session.request(method, path, None::<&()>, None, "waiting for the agent").await?;
-    session.report(&answer, |vm: VmDetail| Summary::new(format!("{}: {message}.", vm.status.name)))
+    session.report(&answer, |VmDetail { status, .. }: VmDetail| {
+        // A pause that remains after `vm resume` is the other site's.
+        let pauses = status.health_details.iter().filter(|problem| problem.code == "paused");
+        let pauses = pauses.take(1).map(|pause| format!("{}; {}", pause.message, pause.remedy));
+        Summary::new(format!("{}: {message}.", status.name)).each("Warning: ", pauses)
+    })
 }
 
 async fn change_power(session: &mut Session<'_>, path: &str, force: bool, label: &str) -> Result<(), EarlyExit> {
