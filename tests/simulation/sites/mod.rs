@@ -31,6 +31,7 @@ mod stories;
 mod terminal;
 mod third_site_histories;
 mod untracked_changes;
+mod views;
 mod world;
 
 use std::collections::BTreeSet;

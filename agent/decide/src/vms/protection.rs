@@ -31,7 +31,7 @@ pub fn protection(state: &State, vm: &VmStatus) -> VmProtection {
         Some(Phase::Unprotected) => VmProtection::Unprotected,
         // A sender that is down or has just started does not know which points the replica has.
         Some(Phase::Sending) => replicated(vm, VmProtection::Unknown),
-        Some(Phase::Receiving) if vm.state == ReplicationState::Disabled => VmProtection::NotApplicable,
+        Some(Phase::Receiving) if vm.state == ReplicationState::Disabled => VmProtection::Unprotected,
         Some(Phase::Receiving) => replicated(vm, VmProtection::Unprotected),
         Some(Phase::FailedOver | Phase::Reversing) => {
             let has_second_copy = state.vm(vm.uuid).makes_own_points() && vm.in_sync.len() > 1;

@@ -106,7 +106,7 @@ fn replica_that_outlasts_its_replication_is_named_at_home_and_is_neither_protect
             history.pass(40 * A_WHILE).await;
             let shown = history.world.read(1, "vm show db").await;
             assert!(shown["state"] == "disabled" && shown["next"]["action"] != "unplanned", "{shown}");
-            assert_eq!(history.protection_of_db(1).await, VmProtection::NotApplicable);
+            assert_eq!(history.protection_of_db(1).await, VmProtection::Unprotected);
             history.expect(1, "vm disable db", 0).await;
         })
         .await
