@@ -71,7 +71,7 @@ impl<'a> Request<'a> {
         if let Self::Site(run, _) = self { Some(run) } else { None }
     }
 
-    /// Returns the VMs to plan, in boot order. With `--before`, a site's VMs include those that have already moved here.
+    /// Returns the VMs to plan, in boot order. With `--before`, a site's VMs include those that have moved here.
     pub fn vms(self, state: &State) -> Vec<VmId> {
         let (run, selection) = match self {
             Self::Vm(vm, _) | Self::Restore(vm, _) => return vec![vm],
@@ -189,7 +189,7 @@ impl PlannedVm {
         self.source.as_ref().map(|replica| replica.host).zip(self.point.as_ref()).filter(|_| is_needed)
     }
 
-    /// Returns the replica from which the VM would start in `state`, where it may have changed hosts since the planning.
+    /// Returns the replica from which the VM starts in `state`, where it may have changed hosts since the planning.
     pub fn replica_in<'a>(&'a self, state: &'a State) -> Option<&'a Replica> {
         if self.course == Course::GoesBack { self.source.as_ref() } else { state.vm(self.vm).replica() }
     }

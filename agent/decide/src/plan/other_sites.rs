@@ -135,14 +135,18 @@ impl OtherSites {
             }
             (PeerVmState::Off, Some(damage)) => damage.message,
             (PeerVmState::Off, None) => claims::marked_note(state, vm, site).unwrap_or_else(|| {
-                format!("the VM is shut off, but {site} is reachable, so a planned failover from that site would lose nothing")
+                format!(
+                    "the VM is shut off, but {site} is reachable, so a planned failover from that site would lose \
+                     nothing"
+                )
             }),
             (PeerVmState::Refused(why), _) if force => describe_refusal(site, &why),
             (PeerVmState::Refused(why), _) => return Err(refused_error(site, &why)),
             (PeerVmState::Undetermined(why), _) if !force => return unknown(&excerpt(&why)),
             (PeerVmState::Unreachable, _) if !force => return unknown("the site is up, but does not answer about it"),
             (PeerVmState::Unknown | PeerVmState::Undetermined(_) | PeerVmState::Unreachable, _) => format!(
-                "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at that site"
+                "{site} is reachable, but cannot tell whether the VM is running; make sure that the VM is off at \
+                 that site"
             ),
         }))
     }

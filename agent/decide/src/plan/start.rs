@@ -79,7 +79,7 @@ pub enum Verification {
     RepairFrom(MemberId),
 }
 
-/// Returns the newest point that `request` admits. A site failover never goes back to a point that the VM has made here.
+/// Returns the newest point that `request` admits. A site failover never goes back to a point that was made here.
 pub fn cutoff(request: Request<'_>, state: &State, vm: VmId) -> Cutoff {
     let is_limited = request.run().is_some_and(|run| may_rewind(state, run, vm));
     let failover = state.vm(vm).failover().filter(|_| is_limited && state.vm(vm).first_own_point().is_some());

@@ -3,10 +3,10 @@
 use landfall_api::shapes::failure::ErrorBody;
 use landfall_proto::Class;
 use landfall_proto::display::format_duration;
-use landfall_proto::extension::ExtensionStep;
+use landfall_proto::extension::{Cascade, CascadeState, ExtensionStep, OutageMark};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{Consistency, PointState};
-use landfall_proto::model::{Action, Cascade, CascadeState, Command, OutageMark};
+use landfall_proto::model::{Action, Command};
 
 use super::other_sites::PrimarySite;
 use super::site::SiteFacts;

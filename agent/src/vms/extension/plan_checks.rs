@@ -15,8 +15,8 @@ use crate::node::Node;
 /// How long Near may take to find out whether Home answers it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Asks the other replica site of each of `vms` that has one, before an unplanned failover. Also returns whether that site
-/// reaches Home although this site does not. Home is asked separately, as with two sites.
+/// Asks the other replica site of each of `vms` that has one, before an unplanned failover. Also returns whether
+/// that site reaches Home although this site does not. Home is asked separately, as with two sites.
 pub(crate) async fn ask_replica_sites(node: &Node, vms: &[VmId]) -> (BTreeMap<VmId, (Fqdn, SiteView)>, bool) {
     let state = node.state();
     let home_of = |vm: VmId| state.vm(vm).extension().map(|row| &row.cascade.home);

@@ -167,7 +167,7 @@ pub(crate) async fn ask_other_sites(
     facts.other_sites = Some(OtherSites { site: site.clone(), primary, replica_sites, is_home_heard });
 }
 
-/// Starts verifying the point of `plan`, and returns whether it is damaged if that is known well enough to start the VM.
+/// Starts verifying the point of `plan`, and returns whether it is damaged, if enough of it has been read.
 /// A site's run gets the result itself. Errors are ignored, because the failover meets them again.
 async fn verify_early(context: &AgentContext, request: Request<'_>, plan: &PlannedVm) -> Option<bool> {
     let (host, point) = plan.to_verify()?;

@@ -2,7 +2,7 @@
 //! [`crate::failover`] does the actual work on the responsible node; a command at most waits for the result.
 
 use landfall_api::events::Happening;
-use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverPlan, FailoverRequest};
+use landfall_api::shapes::failover::{FailoverAction, FailoverAnswer, FailoverRequest};
 use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Command, FailoverStep, HistoryStep, Rewind};
