@@ -6,7 +6,7 @@ import { make } from "./dom.js";
 import { field } from "./form.js";
 import { count, names, time } from "./format.js";
 import { siteName } from "./known.js";
-import { cancelLabel, goalNoun, planTable, takingPart } from "./run-table.js";
+import { cancelLabel, goalNoun, lines, planTable, takingPart } from "./run-table.js";
 import { alert, button, refused, sentence } from "./widgets.js";
 
 /** @import {RunReport, RunRequest, RunStatus, SitePeer} from "Api" */
@@ -52,6 +52,7 @@ function start(offer, hasChanged = false) {
         [
           hasChanged && alert("warning", "Nothing was started", make("p", "", "The plan now has other VMs. Check it, and confirm again.")),
           ...plan.blockers.map(refused),
+          ...lines(plan.outline?.first),
           danger && warnings(plan.warnings, "critical", danger),
           make("p", "", says),
           !isBlocked && make("p", "", sentence(plan.summary)),

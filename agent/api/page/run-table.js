@@ -118,28 +118,26 @@ export function progressTable(run, place) {
     pager,
     hasLoss && point.basis,
     exceptions(run),
+    ...lines(run.not_covered),
   ];
 }
+
+/** One paragraph for each of the agent's sentences. @param {string[]} [sentences] */
+export const lines = (sentences = []) => sentences.map(text => make("p", "", advice(text)));
 
 /** The plan that `--dry-run` prints. @param {RunStatus} run @returns {Child[]} */
 export function planTable(run) {
   const isLossless = run.goal === "move" || run.goal === "failback";
   const point = pointColumns(run);
-  const row = (/** @type {RunVmStatus} */ vm) => {
-    const isPlanned = vm.result === "pending" || vm.result === "unproven";
-    const remarks = [!isPlanned && make("small", "", advice(vm.words)), ...notes(vm)];
-    return [
-      `${vm.order}`,
-      named(vm.name),
-      ...(isLossless ? [vm.loss_seconds === null ? "Nothing" : "Old copy's changes"] : point.cells(vm)).map(text =>
-        isPlanned ? text : "–",
-      ),
-      vm.node ?? "–",
-      vm.memory_bytes === null ? "–" : size(vm.memory_bytes),
-      vm.proven_at ? clock(vm.proven_at) : faint("Not yet"),
-      remarks.some(Boolean) && make("div", "lines", ...remarks),
-    ];
-  };
+  const row = (/** @type {RunVmStatus} */ vm) => [
+    `${vm.order}`,
+    named(vm.name),
+    ...(isLossless ? [vm.loss_seconds === null ? "Nothing" : "Old copy's changes"] : point.cells(vm)),
+    vm.node ?? "–",
+    vm.memory_bytes === null ? "–" : size(vm.memory_bytes),
+    vm.proven_at ? clock(vm.proven_at) : faint("Not yet"),
+  ];
+  const starting = run.vms.filter(({ result }) => result === "pending" || result === "unproven");
   /** @type {Column[]} */
   const columns = [
     ["Order", "narrow"],
@@ -151,10 +149,9 @@ export function planTable(run) {
   ];
   const memory = run.memory.map(host => `${host.node} ${size(host.needed_bytes)} of ${size(host.offered_bytes)}`);
   return [
-    run.unprotected.length > 0 && alert("warning", `Without a replica, and not started: ${names(run.unprotected)}`),
     point.basis,
-    run.vms.length > 0 && table(columns, run.vms.filter(vm => !vm.is_excepted).map(row)),
-    exceptions(run),
+    starting.length > 0 && table(columns, starting.map(row)),
+    ...lines(run.outline?.notes),
     memory.length > 0 && make("p", "faint", `Memory: ${memory.join(", ")}.`),
     run.start_at && make("p", "", `The VMs will restart at ${time(run.start_at)}.`),
   ];

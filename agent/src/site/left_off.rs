@@ -37,18 +37,19 @@ fn cancelled_here(context: &AgentContext, home: &Fqdn) -> Vec<CancelledFailover>
     cancelled
 }
 
-/// Returns the VM of a `failover` that `site` has cancelled, if the VM's host confirms that it has not run since.
+/// Returns the VM of a `failover` that `site` has cancelled, if every host confirms that it has not run since.
 async fn confirm_off(context: &AgentContext, site: &Fqdn, failover: CancelledFailover) -> Option<VmId> {
     let (node, state, vm) = (&context.node, context.node.state(), failover.vm);
     let now = node.outside.clock.wall();
     if !may_be_left_off(&state, vm, site) || !was_in_use(&state, &failover, now, node.config.testing.minute_ms()) {
         return None;
     }
-    let (host, ended) = (state.vm(vm).primary()?.sender?, UnixMillis(now.0.saturating_sub(failover.ended_ms_ago)));
-    match ask_node(context, host, MemberRequest::Activity(vm, FailoverTime::At(ended)), HOST_TIMEOUT).await {
-        Ok(MemberAnswer::Activity(activity)) if !activity.is_running && activity.ran_millis == 0 => Some(vm),
-        _ => None,
-    }
+    let ended = FailoverTime::At(UnixMillis(now.0.saturating_sub(failover.ended_ms_ago)));
+    // The VM may have run on any host, and been moved since.
+    let hosts = state.cluster.members.values().filter(|member| !member.witness);
+    let answers = hosts.map(|host| ask_node(context, host.id, MemberRequest::Activity(vm, ended), HOST_TIMEOUT));
+    let is_idle = |answer: &Result<MemberAnswer, Refusal>| matches!(answer, Ok(MemberAnswer::Activity(log)) if !log.is_running && log.ran_millis == 0);
+    join_all(answers.collect::<Vec<_>>()).await.iter().all(is_idle).then_some(vm)
 }
 
 async fn confirm_all(context: &AgentContext, site: &Fqdn, cancelled: Vec<CancelledFailover>) -> Vec<VmId> {
@@ -110,7 +111,7 @@ fn in_boot_order(state: &State, vms: impl IntoIterator<Item = VmId>) -> Vec<Star
     vms
 }
 
-async fn names_for(context: &AgentContext, peer: &Fqdn) -> (Fqdn, Vec<String>) {
+async fn names_for(context: &AgentContext, peer: &Fqdn) -> (Fqdn, Option<Vec<String>>) {
     let (state, now) = (context.node.state(), context.node.outside.clock.wall());
     let vms = match context.monitor.unreachable_since(peer) {
         // A site that has been silent since before the cancellation cannot report that its VMs are off.
@@ -120,13 +121,18 @@ async fn names_for(context: &AgentContext, peer: &Fqdn) -> (Fqdn, Vec<String>) {
             };
             cancelled_here(context, peer).into_iter().filter(is_unheard).map(|failover| failover.vm).collect()
         }
-        None => find(context, peer).await.unwrap_or_default(),
+        None => match find(context, peer).await {
+            Ok(vms) => vms,
+            // That site cannot tell at all, or its refusal is a problem of its own.
+            Err(why) if why.code == codes::OLDER_VERSION || context.monitor.is_cut_off(peer) => Vec::new(),
+            Err(_) => return (peer.clone(), None),
+        },
     };
-    (peer.clone(), in_boot_order(&state, vms).into_iter().map(|vm| vm.name).collect())
+    (peer.clone(), Some(in_boot_order(&state, vms).into_iter().map(|vm| vm.name).collect()))
 }
 
-/// Returns the names of the VMs that are left off, for each peer and in boot order.
-pub(super) async fn names(context: &AgentContext) -> BTreeMap<Fqdn, Vec<String>> {
+/// Returns the names of the VMs that are left off, for each peer and in boot order. `None` means unknown.
+pub(super) async fn names(context: &AgentContext) -> BTreeMap<Fqdn, Option<Vec<String>>> {
     let state = context.node.state();
     let queries: Vec<_> = state.peers.keys().map(|peer| Box::pin(names_for(context, peer))).collect();
     join_all(queries).await.into_iter().collect()

@@ -296,7 +296,7 @@ async fn record_stuck(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Resu
 
 /// Records that the site `from` has paused the replication of `vms`, and of no other VM that it shares with this one.
 async fn record_paused(context: &AgentContext, from: &Fqdn, vms: &[VmId]) -> Result<(), Refusal> {
-    let state = context.node.state();
+    let (state, vms) = (context.node.state(), BTreeSet::from_iter(vms.iter().copied()));
     let has_changed =
         |vm: &VmId| state.vm(*vm).peer() == Some(from) && state.vm(*vm).is_paused_at_peer() != vms.contains(vm);
     for vm in BTreeSet::from_iter(vms.iter().chain(state.vms.paused_at_peer.keys()).copied().filter(has_changed)) {

@@ -75,7 +75,8 @@ impl History {
     async fn views_of(&self, site: usize) -> Option<Views> {
         let host = self.host_to_ask(site)?;
         let agent = &self.world.nodes[host].life.as_ref()?.agent;
-        let (site, vms, doctor) = tokio::try_join!(agent.site_overview(), agent.vm_summaries(), agent.doctor(None)).ok()?;
+        let (site, vms, doctor) =
+            tokio::try_join!(agent.site_overview(), agent.vm_summaries(), agent.doctor(None)).ok()?;
         Some(Views { site, vms, doctor })
     }
 
@@ -85,7 +86,8 @@ impl History {
         let has_drilled = self.hypervisors().steps.iter().any(|step| step.contains("site drill"));
         for vm in self.vms() {
             let Some(shown) = views.vms.iter().find(|shown| shown.status.uuid == self.id(vm)) else { continue };
-            let runs_here = self.hypervisors().running(self.id(vm)).iter().any(|host| self.world.nodes[*host].site == site);
+            let runs_here =
+                self.hypervisors().running(self.id(vm)).iter().any(|host| self.world.nodes[*host].site == site);
             let is_sent = shown.status.phase == Some(Phase::Sending) && shown.protection == VmProtection::Protected;
             // The ledger's notion needs the committed state of both sites.
             let can_tell = self.world.sites().all(|site| self.world.state(site).is_some());
@@ -97,7 +99,11 @@ impl History {
             ];
             let untrue = statements.into_iter().filter(|(_, is_said, is_true)| *is_said && !is_true);
             wrong.extend(untrue.map(|(what, ..)| format!("it is not true that {} {what}", self.name(vm))));
-            let is_left_off = views.site.peers.iter().any(|peer| peer.silent_since.is_none() && peer.left_off.contains(&self.name(vm)));
+            let is_left_off = views
+                .site
+                .peers
+                .iter()
+                .any(|peer| peer.silent_since.is_none() && peer.left_off.contains(&self.name(vm)));
             if is_left_off && !self.hypervisors().running(self.id(vm)).is_empty() {
                 wrong.push(format!("{} is not left off", self.name(vm)));
             }

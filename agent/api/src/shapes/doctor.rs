@@ -177,3 +177,10 @@ pub struct RouteInUse {
     /// The route in use: `outside`, `heard` or `tcp`.
     pub route: Route,
 }
+
+impl DoctorReport {
+    /// Returns the problems to display. After a package upgrade, the agent that still runs sends no summary.
+    pub fn shown(&self) -> &[Problem] {
+        if self.summary.is_empty() { &self.causes } else { &self.summary }
+    }
+}

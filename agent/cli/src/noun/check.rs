@@ -39,7 +39,7 @@ pub(crate) async fn run(args: &Check, session: &mut Session<'_>) -> Result<(), E
             Err(refusal) => return report_unknown(session.console(), &refusal),
         };
     let findings: Vec<&Problem> =
-        overview.doctor.summary.iter().filter(|finding| !args.accept.contains(&finding.code)).collect();
+        overview.doctor.shown().iter().filter(|finding| !args.accept.contains(&finding.code)).collect();
     let level = findings.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok);
     let summary =
         findings.first().map_or_else(|| overview.describe_rpo(), |first| format!("{}: {}", first.about, first.message));

@@ -53,12 +53,12 @@ fn format_findings(report: &DoctorReport, style: &Style) -> String {
         return format!("ok: no {noun} found from {}, after {} checks\n", report.node, report.checks);
     }
     if style.is_brief() {
-        let paragraphs = report.summary.iter().map(|finding| {
+        let paragraphs = report.shown().iter().map(|finding| {
             let message = format!("{}: {} ({})", finding.about, finding.message, finding.code);
             style.paragraph(&format!("{:10}", json_name(&finding.level)), &printable(&message))
                 + &style.paragraph("  remedy  ", &printable(&finding.remedy))
         });
-        let omitted = report.findings.iter().filter(|finding| finding.cause.is_some()).count();
+        let omitted = report.findings.len() - report.shown().len();
         let omitted = (omitted > 0)
             .then(|| format!("{omitted} more findings are caused by the problems above. Add --wide to show them.\n"));
         return paragraphs.chain(omitted).collect::<Vec<_>>().join("\n");

@@ -135,7 +135,7 @@ impl ToText for Overview {
             .each("takeover", self.takeover_verdicts());
         let facts = with_hops(facts, hops);
         let next = site.iter().flat_map(|site| &site.next).find(|next| next.action != SiteAction::Drill);
-        let Some((top_finding, other_findings)) = doctor.summary.split_first() else {
+        let Some((top_finding, other_findings)) = doctor.shown().split_first() else {
             let unready =
                 site.iter().flat_map(|site| &site.readiness).find(|readiness| readiness.verdict != Verdict::Ready);
             let remedy = unready.and_then(|readiness| readiness.reasons.first()).map(|reason| &reason.remedy);

@@ -92,13 +92,19 @@ pub fn explain(state: &State, problems: &mut [Problem]) -> Vec<Problem> {
 
 /// Joins the `causes` that differ only in their VM, so that each is one line however many VMs it affects.
 pub fn summarize(site: &SiteStatus, causes: &[Problem]) -> Vec<Problem> {
-    let mut groups: Vec<Vec<&Problem>> = Vec::new();
+    let (mut groups, mut positions) = (Vec::<Vec<&Problem>>::new(), BTreeMap::new());
     for problem in causes {
-        let key = |one: &Problem| (one.level, one.peer.clone(), one.action.as_ref().map(|advice| advice.action));
-        let is_alike = |first: &Problem| {
-            first.code == problem.code && first.vms.len() == 1 && problem.vms.len() == 1 && key(first) == key(problem)
+        // One code can have several causes, which their remedies tell apart.
+        let key = match problem.vms[..] {
+            [vm] => {
+                let is_name = |word: &&str| *word == problem.about || *word == vm.to_string();
+                let words: Vec<&str> = problem.remedy.split([' ', '`']).filter(|word| !is_name(word)).collect();
+                Ok((problem.level, &problem.code, &problem.peer, words))
+            }
+            _ => Err(groups.len()),
         };
-        match groups.iter_mut().find(|group| is_alike(group[0])) {
+        let position = *positions.entry(key).or_insert(groups.len());
+        match groups.get_mut(position) {
             Some(group) => group.push(problem),
             None => groups.push(vec![problem]),
         }

@@ -238,14 +238,14 @@ pub struct Plan {
 /// Plans `request`.
 pub fn plan(request: Request<'_>, facts: &Facts<'_>) -> Plan {
     let mut plan = draft(request, facts);
+    if let Some(answers) = &facts.other_sites {
+        answers.judge(request, facts.state, &mut plan);
+    }
     // Each check copies tables, which is too slow for all VMs of a site. Their `state_blockers` say the same.
     let needs_check = |vm: &&mut PlannedVm| request.run().is_none() || vm.course == Course::GoesBack;
     for vm in plan.vms.iter_mut().filter(needs_check).filter(|vm| vm.blockers.is_empty()) {
         let refusal = vm.check(facts.state, request.action()).err();
         vm.blockers.extend(refusal.map(|why| (Effect::Fails, why)));
-    }
-    if let Some(answers) = &facts.other_sites {
-        answers.judge(request, facts.state, &mut plan);
     }
     plan.warnings.extend(plan.vms.iter().filter_map(|vm| start::namesake_warning(request, facts.state, vm)));
     plan.warnings.extend_from_slice(&facts.warnings);

@@ -131,7 +131,8 @@ fn add_row(state: &State, vm: &PlannedVm, plan: &mut RunPlan) {
         taken_at: vm.taken_at,
         stays_off: why.as_ref().is_some_and(|why| why.code == codes::STAYS_OFF),
         fault: why.clone().filter(|_| !is_waiting),
-        obstacle: why.filter(|_| is_waiting).map(|why| (why, plan.run.begun_at)),
+        // A move has its time limit from when the VM is due, so it is no obstacle yet.
+        obstacle: why.filter(|why| is_waiting && why.code != codes::MOVING).map(|why| (why, plan.run.begun_at)),
         ..Progress::default()
     };
     plan.run.vms.push(row);

@@ -145,7 +145,12 @@ pub(super) fn plan(
     if known.points.is_from_copy || plan.course == Course::Continues {
         return Ok(());
     }
-    plan_verification(request, replica, known, &point, plan).map_err(|why| (Fails, why))
+    // A copy that is silent now may repair the point when the VM is due.
+    let is_silent = |member| *member != replica.host && !known.copies.contains_key(member);
+    let may_be_repaired =
+        request.run().is_some() && plan.course == Course::Starts && replica.in_sync.iter().any(is_silent);
+    plan_verification(request, replica, known, &point, plan)
+        .map_err(|why| (if may_be_repaired { Waits } else { Fails }, why))
 }
 
 /// Returns the error for a VM without a replica. In a site's run that VM has moved here, and must fail: otherwise the

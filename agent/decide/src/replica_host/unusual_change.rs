@@ -251,7 +251,9 @@ pub fn warning_status(state: &State, vm: VmId, now: UnixMillis) -> Option<Unusua
 
 /// Returns the warning about `vm`, unless it was acknowledged or has expired.
 pub fn finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Problem> {
-    loss_finding(state, vm, now).or_else(|| volume_finding(state, vm, now))
+    loss_finding(state, vm, now)
+        .or_else(|| volume_finding(state, vm, now))
+        .map(|problem| Problem { vms: vec![vm], ..problem })
 }
 
 fn volume_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Problem> {

@@ -1,6 +1,7 @@
 //! Decides the headlines of a site: its state with each peer in one sentence, the next step, and the other actions.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use landfall_api::shapes::display::{Badge, Headline, Presence, Tone};
 use landfall_api::shapes::doctor::{Level, Problem};
@@ -254,12 +255,11 @@ impl<'a> Pair<'a> {
     }
 
     fn left_off(&self) -> Option<Headline> {
-        let start_of = |vm: &VmSummary| {
-            let problems = self.problems.iter().filter(|problem| problem.vms.contains(&vm.status.uuid));
-            problems.filter_map(|problem| problem.action.clone()).find(|advice| advice.action == Action::SiteStart)
-        };
-        let off = self.those(|vm| start_of(vm).is_some());
-        let next = start_of(off.first()?);
+        let is_about_peer =
+            |problem: &&Problem| problem.code == codes::LEFT_OFF && problem.peer.as_ref() == Some(&self.peer.cap);
+        let problem = self.problems.iter().find(is_about_peer)?;
+        let (next, ids) = (Some(problem.action.clone()?), BTreeSet::from_iter(&problem.vms));
+        let off: Vec<&VmSummary> = self.all.iter().copied().filter(|vm| ids.contains(&vm.status.uuid)).collect();
         let title = format!("{} left off at both sites", format_vm_count(off.len()));
         let text = format!("Landfall has left {} off, and starts nothing by itself.", names(&off));
         Some(Headline { next, ..says(Tone::Critical, title, text) })

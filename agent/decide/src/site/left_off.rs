@@ -3,12 +3,14 @@
 //! Neither site can tell alone. The primary site may have been down for the whole failover, and only its hosts know
 //! whether a VM has run since.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::{SiteAction, SitePeer, SiteStep};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::site::CancelledFailover;
-use landfall_proto::model::{Action, Goal, RunStep, SiteRun};
+use landfall_proto::model::{Action, Goal, Progress, RunStep, SiteRun};
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
@@ -21,14 +23,20 @@ pub fn off_since(vm: VmRecord<'_>) -> Option<UnixMillis> {
     vm.plan()?.profile.off_since
 }
 
+/// Returns true if the VM has been off for a day. Drills and site failovers do not start it then.
+pub fn is_long_off(vm: VmRecord<'_>, now: UnixMillis, day_ms: u64) -> bool {
+    off_since(vm).is_some_and(|since| now.0.saturating_sub(since.0) >= day_ms)
+}
+
 /// At a replica site: returns the VMs of `home` whose last failover to this site was cancelled or given up.
 pub fn cancelled_failovers(state: &State, home: &Fqdn, now: UnixMillis) -> Vec<CancelledFailover> {
-    let runs: Vec<&SiteRun> = state.vm_records().real_runs_with(home).map(|(_, run)| run).collect();
+    let mut rows = BTreeMap::<VmId, Vec<(&SiteRun, &Progress)>>::new();
+    for (_, run) in state.vm_records().real_runs_with(home) {
+        run.vms.iter().for_each(|row| rows.entry(row.vm).or_default().push((run, &row.progress)));
+    }
     let cancelled = |vm: VmRecord<'_>| {
-        let steps = |step: RunStep| {
-            let rows = runs.iter().filter_map(move |run| Some((run, &run.row(vm.id)?.progress)));
-            rows.filter(move |(_, progress)| progress.step == step)
-        };
+        let steps =
+            |step: RunStep| rows.get(&vm.id).into_iter().flatten().filter(move |(_, progress)| progress.step == step);
         let by_run = steps(RunStep::Cancelled).find(|(run, _)| run.goal == Goal::Failover);
         let by_run = by_run.map(|(run, progress)| (run.begun_at, progress.since));
         // A single VM's failover has no run, but its replica returns to the primary's points with a fork.
@@ -68,11 +76,11 @@ pub fn was_in_use(state: &State, failover: &CancelledFailover, now: UnixMillis, 
 /// Returns the problem of the VMs that `peer` lists as left off, if there are any.
 pub fn problem(state: &State, peer: &SitePeer) -> Option<Problem> {
     peer.left_off.first()?;
-    let cap = &peer.cap;
+    let (cap, listed) = (&peer.cap, BTreeSet::from_iter(peer.left_off.iter().map(String::as_str)));
     let is_listed = |vm: &VmId| {
         let record = state.vm(*vm);
         let is_shared = record.peer() == Some(cap) || may_be_left_off(state, *vm, cap);
-        is_shared && record.spec().is_some_and(|spec| peer.left_off.iter().any(|name| name == spec.name.as_str()))
+        is_shared && record.spec().is_some_and(|spec| listed.contains(spec.name.as_str()))
     };
     let vms: Vec<VmId> =
         state.vms.primaries.keys().chain(state.vms.replicas.keys()).copied().filter(is_listed).collect();

@@ -15,6 +15,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::launching::Starter;
 
+use super::left_off::is_long_off;
 use super::next_step::for_peer;
 use super::run_view::format_vm_count;
 use super::summarize_names;
@@ -424,11 +425,7 @@ impl ReadinessInputs<'_> {
                 "run `landfall site report` for the cause",
             )
             .caused_by(codes::DRILL_FAILED);
-        // Drills do not boot VMs that have been off for a day.
-        let is_in_use = |vm: &VmStatus| {
-            let off_since = self.state.vm(vm.uuid).plan().and_then(|plan| plan.profile.off_since);
-            off_since.is_none_or(|since| self.facts.now.0.saturating_sub(since.0) < self.facts.day_ms)
-        };
+        let is_in_use = |vm: &VmStatus| !is_long_off(self.state.vm(vm.uuid), self.facts.now, self.facts.day_ms);
         let is_proven = |vm: &VmStatus| {
             vm.proven_at.is_some_and(|at| self.facts.now.0.saturating_sub(at.0.0) <= PROOF_DAYS * DAY_MS)
         };

@@ -234,7 +234,7 @@ impl VmFacts<'_> {
     fn alert(&self, detail: &Problem) -> VmAlert {
         let remedy = detail.known_remedy().map_or_else(|| format!("run `{}`", detail.command), str::to_owned);
         let next = self.vm.status.next.as_ref().filter(|next| next.site == Side::Here && next.action.is_some());
-        let resume = self.record.advise(Action::Resume);
+        let resume = Action::Resume.of(self.record.id);
         let actions = match self.record.peer() {
             _ if is_pause(detail) && self.is_paused_here() => vec![resume],
             Some(peer) if is_pause(detail) => vec![resume.at(peer)],

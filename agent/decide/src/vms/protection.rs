@@ -4,7 +4,6 @@ use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::{ReplicationState, VmProtection, VmStatus};
 use landfall_proto::model::Action;
 use landfall_proto::selftest::is_selftest;
-use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
@@ -49,13 +48,6 @@ pub fn protection(state: &State, vm: &VmStatus) -> VmProtection {
     }
 }
 
-/// Returns why a `vm resume` at this site would not make the VM replicate, if the other site has paused it.
-pub fn peer_pause_error(vm: VmRecord<'_>) -> Option<Refusal> {
-    let site = vm.peer().filter(|_| vm.is_paused_at_peer() && !vm.is_pinned() && vm.ended_at().is_none())?;
-    let paused = Refusal::new(Class::Refused, codes::PAUSED, format!("replication is paused at {site}"));
-    Some(paused.field("vm").remedy(format!("to continue, run {}", vm.advise(Action::Resume).at(site))))
-}
-
 /// Adjusts the `verdict` on a VM's replication for what an operator has done at the other site.
 pub fn with_peer_decisions(vm: VmRecord<'_>, mut verdict: Verdict) -> Verdict {
     let mut reasons = Reasons::new(vm.id);
@@ -63,9 +55,9 @@ pub fn with_peer_decisions(vm: VmRecord<'_>, mut verdict: Verdict) -> Verdict {
         // No new point is expected, so a late one does not mean that the VM is down.
         verdict.details.retain(|detail| detail.code != codes::POINT_LATE);
         verdict.state = ReplicationState::Disabled;
-    } else if let Some(paused) = peer_pause_error(vm) {
-        reasons.note(codes::PAUSED, paused.message, reasons.vm_command("show"));
-        reasons.set_remedy(paused.remedy);
+    } else if let Some(site) = vm.peer().filter(|_| vm.is_paused_at_peer() && !vm.is_pinned()) {
+        reasons.note(codes::PAUSED, format!("replication is paused at {site}"), reasons.vm_command("show"));
+        reasons.advise(format!("to continue, run {}", Action::Resume.of(vm.id).at(site)));
     }
     reasons.extend(verdict.details);
     reasons.into_verdict(verdict.state)

@@ -163,7 +163,7 @@ impl Reasons {
     pub(crate) fn into_verdict(mut self, state: ReplicationState) -> Verdict {
         // The sort is stable, so reasons of equal severity keep their order.
         self.details.sort_by_key(|detail| std::cmp::Reverse(detail.level));
-        let health = self.details.first().map_or(Health::Normal, |worst| worst.level.into());
+        let health = self.details.first().map_or(Health::Normal, |worst| Health::Normal.max(worst.level.into()));
         Verdict { state, health, details: self.details }
     }
 }

@@ -15,9 +15,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::free_space;
 use crate::decide::assessment::SiteFacts;
 use crate::decide::site;
+use crate::decide::site::left_off::is_long_off;
 use crate::decide::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::decide::site::{capacity, readiness, run_view};
 use crate::node::{members::member_view, network::rpc};
+use crate::site::left_off;
 use crate::site::protection::rule;
 use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
@@ -28,12 +30,23 @@ const PEER_DEADLINE: Duration = Duration::from_secs(6);
 
 /// Gathers the facts that every view of the site shares. Those that have not arrived by `deadline` are unknown.
 pub async fn gather(context: &AgentContext, deadline: Option<Instant>) -> SiteFacts {
-    Box::pin(gather_with(context, deadline, ask_replica_sites(context))).await
+    let (obstacles, left_off, mut facts) = tokio::join!(
+        fact("replica sites", deadline, Box::pin(ask_replica_sites(context))),
+        fact("stopped VMs", deadline, Box::pin(left_off::names(context))),
+        Box::pin(gather_here(context, deadline))
+    );
+    facts.peer_obstacles = known(obstacles, &mut facts.unknown);
+    let mut left_off = known(left_off, &mut facts.unknown);
+    for peer in &mut facts.site.peers {
+        let names = left_off.remove(&peer.cap).unwrap_or(Some(Vec::new()));
+        peer.left_off = known(names.ok_or("stopped VMs"), &mut facts.unknown);
+    }
+    facts
 }
 
 /// Tells the site `primary` why this site could not take over from it.
 pub(in crate::site) async fn takeover_obstacles(context: &AgentContext, primary: &Fqdn) -> SiteAnswer {
-    let facts = Box::pin(gather_with(context, None, async { PeerObstacles::new() })).await;
+    let facts = Box::pin(gather_here(context, None)).await;
     let verdicts = ReadinessInputs { state: &context.node.state(), facts: &facts, problems: &[] }.verdicts();
     let verdict = verdicts.into_iter().find(|verdict| verdict.from == *primary);
     SiteAnswer::Readiness(verdict.map(readiness::shared_obstacles).unwrap_or_default())
@@ -75,31 +88,24 @@ pub fn known<T: Default>(fact: Result<T, &'static str>, unknown: &mut Vec<&'stat
     fact.map_err(|name| unknown.push(name)).unwrap_or_default()
 }
 
-async fn gather_with(
-    context: &AgentContext,
-    deadline: Option<Instant>,
-    peer_obstacles: impl Future<Output = PeerObstacles>,
-) -> SiteFacts {
+/// Gathers the facts that this site's own hosts know.
+async fn gather_here(context: &AgentContext, deadline: Option<Instant>) -> SiteFacts {
     // Read who is unreachable first, so that an outage that ends meanwhile still explains the VMs' health.
     let (unreachable, refusing) = {
         let monitor = context.monitor.lock();
         (monitor.unreachable.clone(), monitor.refusing.clone())
     };
-    let (peer_obstacles, unprotected, vms, low_space, notes, left_off) = tokio::join!(
-        fact("replica sites", deadline, peer_obstacles),
+    let (unprotected, vms, low_space, notes) = tokio::join!(
         fact("unprotected VMs", deadline, Box::pin(rule::list_unprotected(&context.node))),
         fact("vm list", deadline, Box::pin(summaries::list(context))),
         fact("free space", deadline, Box::pin(free_space::findings(context))),
         fact("hosts' notes", deadline, notes::collect(&context.node, None)),
-        fact("stopped VMs", deadline, Box::pin(crate::site::left_off::names(context))),
     );
     let (state, mut unknown) = (context.node.state(), Vec::new());
-    let mut left_off = known(left_off, &mut unknown);
     // The unpaired home of imported replicas has a name too. It is listed, because it can be failed over.
     let peers = state.vm_records().known_sites().into_iter().filter_map(|cap| {
         let silent_since = context.monitor.unreachable_since(cap).or(unreachable.get(cap).copied());
-        let peer = peer_status(context, &state, (cap, state.vm_records().peer_name(cap)?), silent_since);
-        Some(SitePeer { left_off: left_off.remove(cap).unwrap_or_default(), ..peer })
+        Some(peer_status(context, &state, (cap, state.vm_records().peer_name(cap)?), silent_since))
     });
     let site = SiteStatus {
         protection: state.peers.protection.as_ref().map(rule::rule_status),
@@ -116,7 +122,7 @@ async fn gather_with(
         selftests,
         notes: known(notes, &mut unknown),
         low_space: known(low_space, &mut unknown),
-        peer_obstacles: known(peer_obstacles, &mut unknown),
+        peer_obstacles: PeerObstacles::new(),
         refusing,
         unknown,
         now: context.node.outside.clock.wall(),
@@ -156,10 +162,7 @@ fn peer_status(
     let mut replicas = capacity::replicas_in_boot_order(state, cap);
     let failed_over = replicas.iter().filter(|replica| state.vm(replica.vm.id).is_failed_over()).count() as u32;
     let received = replicas.len() as u32 - failed_over;
-    let off_since = |replica: &Replica| state.vm(replica.vm.id).plan()?.profile.off_since;
-    replicas.retain(|replica| {
-        off_since(replica).is_none_or(|since| now.0.saturating_sub(since.0) < context.node.config.testing.day_ms())
-    });
+    replicas.retain(|replica| !is_long_off(state.vm(replica.vm.id), now, context.node.config.testing.day_ms()));
     let (memory, without_memory) = memory_needs(context, state, replicas);
     let run_status = |(number, run)| run_view::run_status(state, Some(number), run, silent_since);
     SitePeer {

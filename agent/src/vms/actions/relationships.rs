@@ -289,7 +289,9 @@ pub async fn disable(context: &AgentContext, vm: &VmSelector) -> Result<VmDisabl
             node.events.record(Happening::warning(codes::REPLICA_LEFT, message).vm(id));
             replica_left = Some(refusal.message);
         } else if is_retained {
-            replica_left = Some("it retains recovery points (`keep_days`, `rewind`, a label or a hold)".to_owned());
+            replica_left = Some(
+                "it retains recovery points until they expire (`keep_days`, `rewind`, a label or a hold)".to_owned(),
+            );
         }
     } else if let Some(detach) = super::failover::split_brain::detach_step(context, &state, id).await? {
         node.proposer.commit(Command::Failover { vm: id, step: Box::new(detach) }).await?;

@@ -18,7 +18,6 @@ use landfall_vm::launching::is_disk_of_guest;
 use super::rewind_points::send_to_member;
 use crate::codes;
 use crate::decide::replica_host::unusual_change::finding;
-use crate::decide::vms::protection::peer_pause_error;
 use crate::node::network::targets::control_target;
 use crate::node::network::{peers, rpc};
 use crate::node::workers::blocking::blocking;
@@ -30,14 +29,10 @@ use crate::vms::status::show;
 const SENDER_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Resumes a VM's replication. A remote primary is notified so that it can skip its retry delay; a lost notice costs
-/// only that delay. Fails if only the other site has paused it.
+/// only that delay.
 pub async fn resume(context: &AgentContext, vm: &VmSelector) -> Result<VmDetail, Refusal> {
     let id = resolve_replicated(context, vm).await?;
-    let (node, state) = (&context.node, context.node.state());
-    let is_scheduled = state.vm(id).sending().is_some_and(|sending| sending.starts_at.is_some());
-    if state.vm(id).paused_since().is_none() && !is_scheduled {
-        peer_pause_error(state.vm(id)).map_or(Ok(()), Err)?;
-    }
+    let node = &context.node;
     node.proposer.commit(Command::Resume(id)).await?;
     record_event(context, id, "replication_resumed", "had its replication resumed at this site");
     peers::announce_resumed(node, id);

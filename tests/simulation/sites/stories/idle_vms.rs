@@ -121,8 +121,8 @@ fn pause_at_one_site_is_known_at_the_other_where_resume_names_that_site() {
                 history.expect(site, "vm pause db", 0).await;
                 history.pass(A_WHILE / 10).await;
                 assert_eq!(history.protection_of_db(other).await, VmProtection::Stale);
-                let said = history.expect(other, "vm resume db", 3).await;
-                assert!(said.contains(&format!("`landfall vm resume db` at {}", cap(site))), "{said}");
+                let said = history.expect(other, "vm resume db", 0).await;
+                assert!(said.contains(&format!("`landfall vm resume {}` at {}", history.id(DB), cap(site))), "{said}");
                 history.expect(site, "vm resume db", 0).await;
                 history.pass(A_WHILE).await;
                 assert_eq!(history.protection_of_db(other).await, VmProtection::Protected);

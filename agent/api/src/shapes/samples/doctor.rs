@@ -14,10 +14,11 @@ pub fn doctor_report() -> DoctorReport {
         causes: Vec::new(),
         summary: Vec::new(),
         headlines: Vec::new(),
-        findings: vec![Problem::critical(
+        findings: vec![Problem::of_line(
+            Level::Critical,
             "unreachable_data",
-            "p1.contoso.com -> r1",
-            "p1.contoso.com cannot reach the data port of r1 at 10.0.0.11:7444: no answer",
+            Line::new("p1.contoso.com", "r1"),
+            "p1.contoso.com cannot reach the data port of r1 at 10.0.0.11:7444: no answer".to_owned(),
             "allow UDP to 10.0.0.11:7444 through firewalls and NAT in both directions",
         )],
     }

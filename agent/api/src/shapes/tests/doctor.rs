@@ -10,6 +10,7 @@ fn doctor_report_json_is_stable() {
         &samples::doctor_report(),
         &json!({
             "node": "r1", "at": "2025-11-22T18:42:41.250Z", "level": "critical", "checks": 31, "causes": [],
+            "summary": [], "headlines": [],
             "findings": [{
                 "level": "critical", "code": "unreachable_data", "about": "p1.contoso.com -> r1",
                 "line": { "from": "p1.contoso.com", "to": "r1" },

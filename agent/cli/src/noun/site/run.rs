@@ -14,7 +14,6 @@ use landfall_api::shapes::run::{
 use landfall_api::shapes::values::timed_out;
 use landfall_api::shapes::vm::{VmRole, VmStatus};
 use landfall_proto::model::Action;
-use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 use tokio::time::Instant;
 use unicode_width::UnicodeWidthStr;

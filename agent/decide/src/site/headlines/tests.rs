@@ -96,8 +96,10 @@ fn critical_problem_outranks_a_good_verdict() {
     site.problems.push(Problem::critical(codes::NODE_DOWN, "n2", "", ""));
     assert_eq!(site.first().title, "Host n2 is down");
     let start = Action::SiteStart.bare();
-    site.problems =
-        vec![Problem { vms: vec![VM], ..Problem::critical("left_off", "web", "", "").fixed_by(start.clone()) }];
+    site.problems = vec![Problem {
+        vms: vec![VM],
+        ..Problem::critical("left_off", "web", "", "").with_peer(&site.status.peers[0].cap).fixed_by(start.clone())
+    }];
     let Headline { tone, title, next, .. } = site.first();
     assert_eq!((tone, title.as_str(), next), (Tone::Critical, "1 VM left off at both sites", Some(start)));
 }
