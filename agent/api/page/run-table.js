@@ -2,7 +2,7 @@
 
 import { make } from "./dom.js";
 import { clock, exactClock, lossBasis, names, size, span, time } from "./format.js";
-import { advice, alert, bar, faint, named, paged, sentence, status, table, vmLink } from "./widgets.js";
+import { advice, bar, faint, named, paged, sentence, status, table, vmLink } from "./widgets.js";
 
 /** @import {RunStatus, RunSummary, RunVmStatus} from "Api" */
 /** @import {Child} from "./dom.js" */
