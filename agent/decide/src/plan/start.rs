@@ -146,7 +146,7 @@ pub(super) fn plan(
         return Ok(());
     }
     // A copy that is silent now may repair the point when the VM is due.
-    let is_silent = |member| *member != replica.host && !known.copies.contains_key(member);
+    let is_silent = |member: &MemberId| *member != replica.host && !known.copies.contains_key(member);
     let may_be_repaired =
         request.run().is_some() && plan.course == Course::Starts && replica.in_sync.iter().any(is_silent);
     plan_verification(request, replica, known, &point, plan)
