@@ -16,6 +16,9 @@
 //!
 //! This is `examples/embed_agent.rs`:
 //!
+// Proving that a future is `Send` descends through every call that it awaits, from a request down into Raft.
+#![recursion_limit = "256"]
+
 #![doc = concat!("````no_run\n", include_str!("../../examples/embed_agent.rs"), "````")]
 //!
 //! # Going further
