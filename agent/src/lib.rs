@@ -16,9 +16,6 @@
 //!
 //! This is `examples/embed_agent.rs`:
 //!
-// Proving that a future is `Send` descends through every call that it awaits, from a request down into Raft.
-#![recursion_limit = "256"]
-
 #![doc = concat!("````no_run\n", include_str!("../../examples/embed_agent.rs"), "````")]
 //!
 //! # Going further
@@ -33,6 +30,8 @@
 //!
 //! The four examples compile unchanged with the next release, and so does the way in which they use each item. Every other
 //! item may change, and Landfall's other crates are internal.
+// Proving that a future is `Send` descends through every call that it awaits, from a request down into Raft.
+#![recursion_limit = "256"]
 
 pub mod agent;
 mod in_process;

@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 use landfall_decide::operations::notice::AlertUpdate;
 use landfall_decide::operations::notice_text::{Origin, alert_notice};
 use landfall_kit::process::{Node, eventually};
