@@ -36,44 +36,30 @@ const HEADROOM_PERCENT: u128 = 10;
 /// Packet size below which throughput suffers. Plain Ethernet carries 1452 bytes of QUIC, and common tunnels 1350.
 const MTU_MIN: u16 = 1300;
 
-/// A collector for findings.
-#[derive(Default)]
-struct Findings(Vec<Problem>);
-
-impl Findings {
-    fn add(&mut self, level: Level, code: &str, about: &str, message: String, remedy: impl Into<String>) {
-        self.0.push(Problem::new(level, code, about, message, remedy));
-    }
-}
-
 /// Returns the problems that `facts` show.
 pub fn findings(state: &State, facts: &HostFacts) -> Vec<Problem> {
-    let mut findings = Findings::default();
+    let mut findings = Vec::new();
     check_cluster(&facts.cluster, &mut findings);
     for node in &facts.nodes {
         check_node(node, &mut findings);
     }
-    findings.0.extend(facts.cap_address.iter().flat_map(cap_address_findings::findings));
-    findings.0.extend(facts.rotation.iter().flat_map(|fact| rotation_findings::findings(fact, facts.now)));
-    findings.0.extend(duplicate_keys::findings(&facts.duplicate_keys));
-    findings.0.extend(rollback::findings(&facts.rolled_back));
-    findings.0.extend(levels::findings(facts.versions.0, &facts.versions.1));
-    findings.0.extend(flapping::findings(&facts.quarantined));
-    findings.0.extend(disable_notice::findings(&facts.pending_notices));
-    findings.0.extend(storage_name::findings(&facts.unknown_storage));
-    findings.0.extend(leftover_findings::findings(&facts.leftovers));
-    findings.0.extend(facts.problems.iter().cloned());
+    findings.extend(facts.cap_address.iter().flat_map(cap_address_findings::findings));
+    findings.extend(facts.rotation.iter().flat_map(|fact| rotation_findings::findings(fact, facts.now)));
+    findings.extend(duplicate_keys::findings(&facts.duplicate_keys));
+    findings.extend(rollback::findings(&facts.rolled_back));
+    findings.extend(levels::findings(facts.versions.0, &facts.versions.1));
+    findings.extend(flapping::findings(&facts.quarantined));
+    findings.extend(disable_notice::findings(&facts.pending_notices));
+    findings.extend(storage_name::findings(&facts.unknown_storage));
+    findings.extend(leftover_findings::findings(&facts.leftovers));
+    findings.extend(facts.problems.iter().cloned());
     let optional_hosts = hops::optional_hosts(state);
     let level_for = |host: &str| if optional_hosts.contains(&host) { Level::Warning } else { Level::Critical };
     check_links(&facts.links, level_for, &mut findings);
-    for (host, until) in &facts.certificates {
-        check_certificate(host, *until, facts.now, &mut findings);
-    }
-    for (host, ahead) in &facts.clocks {
-        check_clock(host, *ahead, &mut findings);
-    }
+    findings.extend(facts.certificates.iter().filter_map(|(host, until)| check_certificate(host, *until, facts.now)));
+    findings.extend(facts.clocks.iter().filter_map(|(host, ahead)| check_clock(host, *ahead)));
     for (cap, confirmed) in &facts.peers {
-        check_peer_list(cap, *confirmed, facts.now, level_for(cap.as_str()), &mut findings);
+        findings.extend(check_peer_list(cap, *confirmed, facts.now, level_for(cap.as_str())));
     }
     for (vm, adapter, family) in &facts.unmapped_adapters {
         let message =
@@ -83,10 +69,10 @@ pub fn findings(state: &State, facts: &HostFacts) -> Vec<Problem> {
             "landfall network set {vm_word} --adapter {adapter_word} --{family} ADDRESS/BITS; or add a rule for \
              its subnet: landfall network map add FROM TO"
         );
-        findings.add(Level::Warning, codes::STATIC_ADAPTER, vm, message, remedy);
+        findings.push(Problem::warning(codes::STATIC_ADAPTER, vm, message, remedy));
     }
-    findings.0.extend(facts.timed_out.iter().map(|what| timeout_finding(what)));
-    findings.0
+    findings.extend(facts.timed_out.iter().map(|what| timeout_finding(what)));
+    findings
 }
 
 /// Returns the problem that the facts about `what` were not gathered in time.
@@ -95,17 +81,17 @@ pub fn timeout_finding(what: &str) -> Problem {
     Problem::warning(codes::NO_ANSWER, what, "the check timed out with no answer", remedy)
 }
 
-fn check_clock(host: &str, ahead_ms: i64, findings: &mut Findings) {
-    let Some(ahead) = excessive_skew(ahead_ms) else { return };
+fn check_clock(host: &str, ahead_ms: i64) -> Option<Problem> {
+    let ahead = excessive_skew(ahead_ms)?;
     let (skew, word) = (format_duration(ahead.unsigned_abs() / 1000), if ahead < 0 { "behind" } else { "ahead of" });
     let message = format!(
         "the clock is {skew} {word} this host's clock, so the times and ages of recovery points are inaccurate"
     );
     let remedy = "synchronize both clocks with NTP, and check them with `timedatectl status`";
-    findings.add(Level::Warning, codes::CLOCK_SKEW, host, message, remedy);
+    Some(Problem::warning(codes::CLOCK_SKEW, host, message, remedy))
 }
 
-fn check_cluster(cluster: &ClusterFact, findings: &mut Findings) {
+fn check_cluster(cluster: &ClusterFact, findings: &mut Vec<Problem>) {
     let ClusterFact { cap, has_leader, quorate, voters, live_voters } = cluster;
     if !quorate {
         let message = format!(
@@ -115,58 +101,53 @@ fn check_cluster(cluster: &ClusterFact, findings: &mut Findings) {
         let remedy = "start the agents that `landfall node list` shows as down; if all hosts have new addresses, run \
              `landfall cluster connect ADDRESS` with the address of another host; if hosts are lost permanently, \
              run `landfall cluster recover --dry-run`";
-        findings.add(Level::Critical, codes::NO_QUORUM, cap, message, remedy);
+        findings.push(Problem::critical(codes::NO_QUORUM, cap, message, remedy));
     } else if !has_leader {
-        let message = "the site has no leader, so primary sites get no answer from it".to_owned();
+        let message = "the site has no leader, so primary sites get no answer from it";
         let remedy =
             "wait a few seconds for the hosts to elect one, then check `landfall broker status` and the agents' logs";
-        findings.add(Level::Critical, codes::NO_OWNER, cap, message, remedy);
+        findings.push(Problem::critical(codes::NO_OWNER, cap, message, remedy));
     } else if *live_voters < *voters && (live_voters - 1) * 2 <= *voters {
         let message = format!(
             "only {live_voters} of {voters} voting hosts are reachable, so one more failure would cost the site \
              its quorum"
         );
         let remedy = "start the agents that `landfall node list` shows as down";
-        findings.add(Level::Warning, codes::QUORUM_AT_RISK, cap, message, remedy);
+        findings.push(Problem::warning(codes::QUORUM_AT_RISK, cap, message, remedy));
     }
     if *voters == 2 {
-        let message = "the site has only two voting hosts, and loses quorum if either one fails".to_owned();
+        let message = "the site has only two voting hosts, and loses quorum if either one fails";
         let remedy = "run `landfall token create --witness` to add a witness as a third vote";
-        findings.add(Level::Warning, codes::NO_LOSS_SURVIVABLE, cap, message, remedy);
+        findings.push(Problem::warning(codes::NO_LOSS_SURVIVABLE, cap, message, remedy));
     }
 }
 
-fn check_node(node: &NodeFact, findings: &mut Findings) {
+fn check_node(node: &NodeFact, findings: &mut Vec<Problem>) {
     let name = node.node.as_str();
     if !node.live {
-        let message = "the host is unreachable from the other hosts".to_owned();
+        let message = "the host is unreachable from the other hosts";
         let remedy = format!(
             "check the host's power, network and Landfall agent; if the host is permanently lost, run `landfall \
              node remove {name}`"
         );
-        return findings.add(Level::Critical, codes::NODE_DOWN, name, message, remedy);
+        return findings.push(Problem::critical(codes::NODE_DOWN, name, message, remedy));
     }
     if let Some((level, why)) = &node.vm_service {
         let remedy =
             "start `landfall vm-service --config FILE` on that host, or check the service's log and the host's disks";
-        findings.add(*level, codes::VM_SERVICE, name, format!("the host's VM service {why}"), remedy);
+        findings.push(Problem::new(*level, codes::VM_SERVICE, name, format!("the host's VM service {why}"), remedy));
     } else if node.settings_behind {
-        let message = "the host's VM service has not applied the latest settings".to_owned();
+        let message = "the host's VM service has not applied the latest settings";
         let remedy =
             "check the VM service's log on that host, and run `landfall node list` to see which revision is applied";
-        findings.add(Level::Warning, codes::SETTINGS_BEHIND, name, message, remedy);
+        findings.push(Problem::warning(codes::SETTINGS_BEHIND, name, message, remedy));
     }
     for StorageFact { name: storage, free, promised, replica_bytes, fault } in &node.locations {
         let about = format!("{name}:{storage}");
         if let Some(fault) = fault {
+            let message = format!("the storage location is unusable: {fault}");
             let remedy = "check that the disk works and is mounted";
-            findings.add(
-                Level::Critical,
-                codes::STORAGE_FAULT,
-                &about,
-                format!("the storage location is unusable: {fault}"),
-                remedy,
-            );
+            findings.push(Problem::critical(codes::STORAGE_FAULT, &about, message, remedy));
             continue;
         }
         let spare_bytes = free.saturating_sub(*promised);
@@ -178,7 +159,7 @@ fn check_node(node: &NodeFact, findings: &mut Findings) {
                 format_size(*promised)
             );
             let remedy = "free disk space, or move replicas with `landfall vm move VM --to HOST` or --storage NAME";
-            findings.add(Level::Critical, codes::STORAGE_FULL, &about, message, remedy);
+            findings.push(Problem::critical(codes::STORAGE_FULL, &about, message, remedy));
         } else if u128::from(spare_bytes) < headroom {
             let message = format!(
                 "disk space is low: {} remains for the recovery points of {} of replicas",
@@ -186,12 +167,12 @@ fn check_node(node: &NodeFact, findings: &mut Findings) {
                 format_size(*replica_bytes)
             );
             let remedy = "free disk space, keep fewer recovery points, or move replicas with `landfall vm move VM --to HOST` or --storage NAME";
-            findings.add(Level::Warning, codes::STORAGE_LOW, &about, message, remedy);
+            findings.push(Problem::warning(codes::STORAGE_LOW, &about, message, remedy));
         }
     }
 }
 
-fn check_links(links: &[LinkFact], level_for: impl Fn(&str) -> Level, findings: &mut Findings) {
+fn check_links(links: &[LinkFact], level_for: impl Fn(&str) -> Level, findings: &mut Vec<Problem>) {
     for LinkFact { from, to, port, address, outcome } in links {
         let about = Line::new(from, to);
         match outcome {
@@ -207,26 +188,26 @@ fn check_links(links: &[LinkFact], level_for: impl Fn(&str) -> Level, findings: 
                     ),
                 };
                 let level = level_for(from).min(level_for(to));
-                findings.0.push(Problem::of_line(level, &format!("unreachable_{port}"), about, message, remedy));
+                findings.push(Problem::of_line(level, &format!("unreachable_{port}"), about, message, remedy));
             }
             Ok(Some(mtu)) if *mtu < MTU_MIN => {
                 let message =
                     format!("packets to the {port} port of {to} are limited to {mtu} bytes, which slows transfers");
                 let remedy =
                     "raise the path's MTU to 1500 bytes, or allow ICMP \"packet too big\" through the firewalls";
-                findings.0.push(Problem::of_line(Level::Warning, codes::SMALL_MTU, about, message, remedy));
+                findings.push(Problem::of_line(Level::Warning, codes::SMALL_MTU, about, message, remedy));
             }
             Ok(_) => {}
         }
     }
 }
 
-fn check_certificate(host: &str, until: UnixMillis, now: UnixMillis, findings: &mut Findings) {
+fn check_certificate(host: &str, until: UnixMillis, now: UnixMillis) -> Option<Problem> {
     let remaining = Duration::from_millis(until.0.saturating_sub(now.0));
     let level = match remaining {
         remaining if remaining < CERTIFICATE_CRITICAL_TIME => Level::Critical,
         remaining if remaining < CERTIFICATE_WARNING_TIME => Level::Warning,
-        _ => return,
+        _ => return None,
     };
     let message = format!(
         "the host's certificate was not renewed and expires in {}, after which other hosts will reject the host",
@@ -235,15 +216,15 @@ fn check_certificate(host: &str, until: UnixMillis, now: UnixMillis, findings: &
     let remedy = "run `landfall event tail` on that host to see the reason; if the certificate has expired, run `landfall \
          token create` on another host (--witness for a witness), then `landfall cluster join TOKEN` on the \
          affected host";
-    findings.add(level, codes::CERTIFICATE_EXPIRES, host, message, remedy);
+    Some(Problem::new(level, codes::CERTIFICATE_EXPIRES, host, message, remedy))
 }
 
-fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, expired: Level, findings: &mut Findings) {
+fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, expired: Level) -> Option<Problem> {
     let age = Duration::from_millis(now.0.saturating_sub(confirmed.0));
     let level = match age {
         age if age > LIST_LIFETIME => expired,
         age if age > PEER_LIST_WARNING_AGE => Level::Warning,
-        _ => return,
+        _ => return None,
     };
     let message = format!(
         "that site's host list was last confirmed {} ago, and its hosts are refused after 24 h",
@@ -251,7 +232,7 @@ fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, expired: 
     );
     let remedy =
         "check that the agents of both sites can reach each other's control addresses (see `landfall peer list`)";
-    findings.add(level, codes::PEER_LIST_OLD, cap.as_str(), message, remedy);
+    Some(Problem::new(level, codes::PEER_LIST_OLD, cap.as_str(), message, remedy))
 }
 
 #[cfg(test)]
@@ -281,9 +262,9 @@ mod tests {
         ] {
             let (from, to, outcome) = ("p1".to_owned(), "r1".to_owned(), Err(error.to_string()));
             let link = LinkFact { from, to, port: "control", address: address.to_string(), outcome };
-            let mut found = Findings(Vec::new());
+            let mut found = Vec::new();
             check_links(&[link], |_| Level::Critical, &mut found);
-            assert!(found.0[0].remedy.contains(advice), "{error}");
+            assert!(found[0].remedy.contains(advice), "{error}");
         }
     }
 
