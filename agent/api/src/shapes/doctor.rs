@@ -87,6 +87,13 @@ impl Problem {
         Self { action: action.into(), ..self }
     }
 
+    /// Names the problem that explains this one. `doctor` and the alerts then report only that one.
+    #[must_use]
+    pub fn caused_by<'a>(self, code: impl Into<Option<&'a str>>) -> Self {
+        let code: Option<&str> = code.into();
+        Self { cause: code.map(str::to_owned), ..self }
+    }
+
     /// Sets the other site that the problem concerns.
     #[must_use]
     pub fn with_peer(self, peer: &Fqdn) -> Self {

@@ -54,6 +54,8 @@ const BOOT_RISKS: [(&str, &str, &[&str]); 3] = [
 ];
 /// The notes that keep a VM from starting as it is defined.
 const MISSING: &[&str] = &[codes::ADAPTER_UNCONNECTED, codes::UNTRUSTED_DEFINITION, codes::FILE_MISSING];
+/// The remedy of a reason whose details are problems of their own.
+const ASK_DOCTOR: &str = "run `landfall doctor` for the cause";
 /// How many characters of another site's message are shown.
 const PEER_MESSAGE_MAX: usize = 300;
 /// For how many days a drill proves that a VM boots. Guests and hosts change, so a quarterly drill is the minimum.
@@ -94,49 +96,11 @@ pub struct ReadinessInputs<'a> {
     pub problems: &'a [Problem],
 }
 
-/// Collects the reasons why a takeover with one peer is not ready.
-struct ReadinessProblems<'a> {
-    peer: &'a SitePeer,
-    reasons: Vec<Problem>,
-}
-
-impl ReadinessProblems<'_> {
-    fn add(&mut self, level: Level, code: &str, message: String, remedy: &str) -> Reason<'_> {
-        let cap = &self.peer.cap;
-        self.reasons.push(Problem::new(level, code, cap, message, remedy).with_peer(cap));
-        Reason(self.reasons.last_mut())
-    }
-
-    /// Adds a reason that consists of `prefix` and the VMs' names, unless there are no such VMs.
-    fn add_for_vms<'a>(
-        &mut self,
-        (level, code): (Level, &str),
-        prefix: &str,
-        vm_names: impl Iterator<Item = &'a String>,
-        remedy: &str,
-    ) -> Reason<'_> {
-        let names: Vec<String> = vm_names.cloned().collect();
-        match names.is_empty() {
-            true => Reason(None),
-            false => self.add(level, code, format!("{prefix} {}", summarize_names(&names)), remedy),
-        }
-    }
-}
-
-/// The reason that has just been added, if any.
-struct Reason<'a>(Option<&'a mut Problem>);
-
-impl Reason<'_> {
-    /// Names the problem that explains the reason. `doctor` and the alerts then report only that one.
-    fn caused_by<'c>(mut self, code: impl Into<Option<&'c str>>) -> Self {
-        let code = code.into();
-        self.0.iter_mut().for_each(|reason| reason.cause = code.map(str::to_owned));
-        self
-    }
-
-    fn fixed_by(self, action: Advice) {
-        self.0.into_iter().for_each(|reason| reason.action = Some(action.clone()));
-    }
+/// Completes the message of `reason` with the VMs' `names`. Returns `None` if there are no such VMs.
+fn for_vms<'a>(reason: Problem, names: impl Iterator<Item = &'a String>) -> Option<Problem> {
+    let names: Vec<String> = names.cloned().collect();
+    let message = format!("{} {}", reason.message, summarize_names(&names));
+    (!names.is_empty()).then_some(Problem { message, ..reason })
 }
 
 /// Returns the start of a sentence about VMs, such as "web has" or "db, web have".
@@ -199,14 +163,8 @@ impl ReadinessInputs<'_> {
                 |vm: &VmStatus| self.facts.notes.iter().any(|(_, note)| note.vm == vm.uuid && note.code == code);
             let is_affected = |vm: &&&VmStatus| is_noted(vm) || vm.has_problem(code);
             let names: Vec<String> = vms.iter().filter(is_affected).map(|vm| vm.name.clone()).collect();
-            (!names.is_empty()).then(|| {
-                Problem::critical(
-                    code,
-                    here.to_string(),
-                    format!("{} {problem}", format_names_with_verb(&names)),
-                    "run `landfall doctor` for the cause",
-                )
-            })
+            let message = format!("{} {problem}", format_names_with_verb(&names));
+            (!names.is_empty()).then(|| Problem::critical(code, here, message, ASK_DOCTOR))
         };
         let reasons = [
             reason(codes::HOLDER_SILENT, "an unreachable host"),
@@ -253,18 +211,18 @@ impl ReadinessInputs<'_> {
     fn verdict(&self, peer: &SitePeer, receives: bool) -> Option<Readiness> {
         let vms = self.vms_in_direction(peer, receives);
         vms.first()?;
-        let mut problems = ReadinessProblems { peer, reasons: Vec::new() };
+        let mut reasons = Vec::new();
         if receives {
-            self.check_trust(&mut problems, &vms);
+            reasons.extend(self.check_trust(peer, &vms));
         }
-        self.check_replication(&mut problems, &vms, receives);
+        self.check_replication(peer, &vms, receives, &mut reasons);
         if receives {
-            self.check_local_resources(&mut problems, &vms);
+            self.check_local_resources(peer, &vms, &mut reasons);
         } else {
-            self.add_peer_obstacles(&mut problems, &vms);
+            self.add_peer_obstacles(peer, &vms, &mut reasons);
         }
-        self.check_drills(&mut problems, &vms, receives);
-        let mut reasons = problems.reasons;
+        self.check_drills(peer, &vms, receives, &mut reasons);
+        let mut reasons: Vec<Problem> = reasons.into_iter().map(|reason| reason.with_peer(&peer.cap)).collect();
         reasons.sort_by_key(|reason| std::cmp::Reverse(reason.level));
         let (here, name) = (self.state.cap()?.clone(), &peer.cluster);
         let (verdict, sentence) = match (reasons.first().map(|worst| worst.level), receives) {
@@ -283,52 +241,44 @@ impl ReadinessInputs<'_> {
         Some(Readiness { from, to, verdict, sentence, reasons })
     }
 
-    fn check_replication(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus], receives: bool) {
-        let (peer, local_unprotected) = (problems.peer, self.facts.site.unprotected.iter().filter(|vm| !vm.is_exempt));
+    fn check_replication(&self, peer: &SitePeer, vms: &[&VmStatus], receives: bool, reasons: &mut Vec<Problem>) {
+        let (cap, local_unprotected) = (&peer.cap, self.facts.site.unprotected.iter().filter(|vm| !vm.is_exempt));
         // The count is missing until the peer has sent it.
         let peer_unprotected =
-            self.state.peers.unexempt.get(&peer.cap).map_or(peer.unprotected.len(), |count| *count as usize);
+            self.state.peers.unexempt.get(cap).map_or(peer.unprotected.len(), |count| *count as usize);
         let (count, site) =
             if receives { (peer_unprotected, peer.cluster.as_str()) } else { (local_unprotected.count(), "this site") };
         if count > 0 {
             let remedy =
                 format!("run `landfall site protect` at {site}, or `vm disable` for each VM that needs no replica");
             let message = format!("there is no replica of {} of {site}", format_vm_count(count));
-            let protect = Action::SiteProtect.bare();
-            problems
-                .add(Level::Critical, codes::VM_UNPROTECTED, message, &remedy)
-                .caused_by((!receives && self.facts.site.protection.is_some()).then_some(codes::VM_UNPROTECTED))
-                .fixed_by(if receives { protect.at(&peer.cap) } else { protect });
+            let protect = if receives { Action::SiteProtect.bare().at(cap) } else { Action::SiteProtect.bare() };
+            let cause = (!receives && self.facts.site.protection.is_some()).then_some(codes::VM_UNPROTECTED);
+            let reason = Problem::critical(codes::VM_UNPROTECTED, cap, message, remedy);
+            reasons.push(reason.caused_by(cause).fixed_by(protect));
         }
-        let doctor = "run `landfall doctor` for the cause";
         let without_point = vms.iter().filter(|vm| !vm.has_usable_point() || vm.phase == Some(Phase::Returning));
         let (explained, stuck): (Vec<&VmStatus>, Vec<_>) =
             without_point.partition(|vm| cause_of_missing_point(vm).is_some());
-        for (vms, remedy) in [(stuck, "run `landfall vm show VM` for the cause"), (explained, doctor)] {
-            problems
-                .add_for_vms(
-                    (Level::Critical, codes::NO_POINT),
-                    "there is no recovery point of",
-                    vms.iter().map(|vm| &vm.name),
-                    remedy,
-                )
-                .caused_by(vms.first().and_then(|vm| cause_of_missing_point(vm)));
+        for (vms, remedy) in [(stuck, "run `landfall vm show VM` for the cause"), (explained, ASK_DOCTOR)] {
+            let cause = vms.first().and_then(|vm| cause_of_missing_point(vm));
+            let reason = Problem::critical(codes::NO_POINT, cap, "there is no recovery point of", remedy);
+            reasons.extend(for_vms(reason.caused_by(cause), vms.iter().map(|vm| &vm.name)));
         }
         for (code, prefix) in [
             (codes::POINT_LATE, "replication is behind schedule for"),
             (codes::PRIMARY_REFUSES, "the primary site refuses this site's requests about"),
         ] {
             let names = vms.iter().filter(|vm| vm.has_problem(code)).map(|vm| &vm.name);
-            problems.add_for_vms((Level::Critical, code), prefix, names, doctor).caused_by(code);
+            reasons.extend(for_vms(Problem::critical(code, cap, prefix, ASK_DOCTOR).caused_by(code), names));
         }
         let broken = vms.iter().filter(|vm| critical_error(vm).is_some()).map(|vm| &vm.name);
-        problems
-            .add_for_vms((Level::Critical, codes::VM_CRITICAL), "a critical error affects", broken, doctor)
-            .caused_by(vms.iter().find_map(|vm| critical_error(vm)));
+        let reason = Problem::critical(codes::VM_CRITICAL, cap, "a critical error affects", ASK_DOCTOR);
+        reasons.extend(for_vms(reason.caused_by(vms.iter().find_map(|vm| critical_error(vm))), broken));
     }
 
-    /// Adds a reason if hosts refuse VMs whose start commands come from an untrusted site.
-    fn check_trust(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus]) {
+    /// Returns a reason if hosts refuse VMs whose start commands come from an untrusted site.
+    fn check_trust(&self, peer: &SitePeer, vms: &[&VmStatus]) -> Option<Problem> {
         let untrusted_site = |vm: &VmStatus| {
             let replica = self.state.vm(vm.uuid).replica()?;
             let is_refused = matches!(Starter::of(&replica.vm.launch.command), Starter::Program(_))
@@ -336,56 +286,46 @@ impl ReadinessInputs<'_> {
                 && !self.state.vm_records().is_definition_trusted(replica);
             self.state.vm_records().untrusted_sender(replica).filter(|_| is_refused)
         };
-        let Some(site) = vms.iter().find_map(|vm| untrusted_site(vm)) else { return };
-        problems
-            .add_for_vms(
-                (Level::Critical, codes::NOT_TRUSTED),
-                &format!("{site} is not trusted to run the start commands of"),
-                vms.iter().filter(|vm| untrusted_site(vm) == Some(site)).map(|vm| &vm.name),
-                &format!(
-                    "if its administrators may have root access here, run `landfall authorization add {site} --trusted`"
-                ),
-            )
-            .caused_by(codes::REPLICA_FAULT);
+        let site = vms.iter().find_map(|vm| untrusted_site(vm))?;
+        let prefix = format!("{site} is not trusted to run the start commands of");
+        let remedy = format!(
+            "if its administrators may have root access here, run `landfall authorization add {site} --trusted`"
+        );
+        let reason = Problem::critical(codes::NOT_TRUSTED, &peer.cap, prefix, remedy).caused_by(codes::REPLICA_FAULT);
+        for_vms(reason, vms.iter().filter(|vm| untrusted_site(vm) == Some(site)).map(|vm| &vm.name))
     }
 
-    fn add_peer_obstacles(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus]) {
-        let peer = problems.peer;
+    fn add_peer_obstacles(&self, peer: &SitePeer, vms: &[&VmStatus], reasons: &mut Vec<Problem>) {
         let Some(answer) = self.facts.peer_obstacles.get(&peer.cap) else { return };
         let remedy = format!("run `landfall doctor` at {} for the details", peer.cluster);
         let Some(obstacles) = answer else {
-            problems.add(Level::Warning, codes::NO_ANSWER, format!("{} did not answer", peer.cluster), &remedy);
+            let message = format!("{} did not answer", peer.cluster);
+            reasons.push(Problem::warning(codes::NO_ANSWER, &peer.cap, message, remedy));
             return;
         };
         for code in SHARED_CODES {
-            let is_new = problems.reasons.iter().all(|reason| reason.code != code);
+            let is_new = reasons.iter().all(|reason| reason.code != code);
             let Some(obstacle) = obstacles.iter().find(|obstacle| is_new && obstacle.code == code) else { continue };
             let is_risk = code == codes::DRILL_OVERDUE || BOOT_RISKS.iter().any(|(risk, ..)| *risk == code);
             let level = if is_risk { Level::Warning } else { Level::Critical };
             let message = obstacle.message.chars().filter(|letter| !letter.is_control()).take(PEER_MESSAGE_MAX);
             let is_late = || vms.iter().any(|vm| vm.has_problem(codes::POINT_LATE)).then_some(codes::POINT_LATE);
-            problems.add(level, code, message.collect(), &remedy).caused_by(match code {
+            let cause = match code {
                 codes::VM_CRITICAL => is_late(),
                 codes::ROOM_SHORT => self.known(&[codes::PAUSED_FOR_ROOM]),
                 _ => None,
-            });
+            };
+            reasons.push(Problem::new(level, code, &peer.cap, message.collect::<String>(), &remedy).caused_by(cause));
         }
     }
 
-    fn check_local_resources(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus]) {
-        let short = problems.peer.without_memory.iter();
-        problems
-            .add_for_vms(
-                (Level::Critical, codes::SITE_TOO_SMALL),
-                "there is not enough memory to start",
-                short,
-                "add memory or a host",
-            )
-            .caused_by(codes::SITE_TOO_SMALL);
+    fn check_local_resources(&self, peer: &SitePeer, vms: &[&VmStatus], reasons: &mut Vec<Problem>) {
+        let (cap, prefix) = (&peer.cap, "there is not enough memory to start");
+        let reason = Problem::critical(codes::SITE_TOO_SMALL, cap, prefix, "add memory or a host");
+        reasons.extend(for_vms(reason.caused_by(codes::SITE_TOO_SMALL), peer.without_memory.iter()));
         if let Some(short) = self.facts.low_space.first() {
-            problems
-                .add(Level::Critical, codes::ROOM_SHORT, short.message.clone(), &short.remedy)
-                .caused_by(self.known(&[codes::STORAGE_LOW, codes::STORAGE_FULL, codes::FAILOVER_ROOM_LOW]));
+            let cause = self.known(&[codes::STORAGE_LOW, codes::STORAGE_FULL, codes::FAILOVER_ROOM_LOW]);
+            reasons.push(Problem::critical(codes::ROOM_SHORT, cap, &short.message, &short.remedy).caused_by(cause));
         }
         let names_with = |codes: &'static [&str]| {
             let is_affected = move |vm: &&&VmStatus| {
@@ -393,38 +333,25 @@ impl ReadinessInputs<'_> {
             };
             vms.iter().filter(is_affected).map(|vm| &vm.name)
         };
-        problems.add_for_vms(
-            (Level::Critical, codes::MISSING_HERE),
-            "a network, device or file is missing for",
-            names_with(MISSING),
-            "add what is missing; `landfall doctor` names it for each VM",
-        );
+        let remedy = "add what is missing; `landfall doctor` names it for each VM";
+        let reason = Problem::critical(codes::MISSING_HERE, cap, "a network, device or file is missing for", remedy);
+        reasons.extend(for_vms(reason, names_with(MISSING)));
         for (code, prefix, causes) in BOOT_RISKS {
-            problems.add_for_vms(
-                (Level::Warning, code),
-                prefix,
-                names_with(causes),
-                "run `landfall doctor` for the cause",
-            );
+            reasons.extend(for_vms(Problem::warning(code, cap, prefix, ASK_DOCTOR), names_with(causes)));
         }
     }
 
-    fn check_drills(&self, problems: &mut ReadinessProblems<'_>, vms: &[&VmStatus], receives: bool) {
-        let peer = problems.peer;
+    fn check_drills(&self, peer: &SitePeer, vms: &[&VmStatus], receives: bool, reasons: &mut Vec<Problem>) {
+        let cap = &peer.cap;
         let remedy =
             format!("run `landfall site drill` at {}", if receives { "this site" } else { peer.cluster.as_str() });
         let drill = peer.drill.as_ref().filter(|drill| receives && drill.state == RunState::Failed);
         let failed =
             drill.iter().flat_map(|drill| super::failed_drill_vms(drill, |id| vms.iter().any(|vm| vm.uuid == id)));
         let failed: Vec<String> = failed.collect();
-        problems
-            .add_for_vms(
-                (Level::Critical, codes::DRILL_FAILED),
-                "the last drill failed for",
-                failed.iter(),
-                "run `landfall site report` for the cause",
-            )
-            .caused_by(codes::DRILL_FAILED);
+        let report = "run `landfall site report` for the cause";
+        let reason = Problem::critical(codes::DRILL_FAILED, cap, "the last drill failed for", report);
+        reasons.extend(for_vms(reason.caused_by(codes::DRILL_FAILED), failed.iter()));
         let is_in_use = |vm: &VmStatus| !is_long_off(self.state.vm(vm.uuid), self.facts.now, self.facts.day_ms);
         let is_proven = |vm: &VmStatus| {
             vm.proven_at.is_some_and(|at| self.facts.now.0.saturating_sub(at.0.0) <= PROOF_DAYS * DAY_MS)
@@ -435,16 +362,14 @@ impl ReadinessInputs<'_> {
             false => "no drill has booted".to_owned(),
         };
         let drill = match receives {
-            true => for_peer(self.state, Action::SiteDrill, &peer.cap),
-            false => self.state.cap().into_iter().fold(Action::SiteDrill.bare(), Advice::peer).at(&peer.cap),
+            true => for_peer(self.state, Action::SiteDrill, cap),
+            false => self.state.cap().into_iter().fold(Action::SiteDrill.bare(), Advice::peer).at(cap),
         };
-        problems
-            .add_for_vms((Level::Warning, codes::VM_UNPROVEN), &prefix, unproven().map(|vm| &vm.name), &remedy)
-            .fixed_by(drill.clone());
+        let reason = Problem::warning(codes::VM_UNPROVEN, cap, prefix, &remedy).fixed_by(drill.clone());
+        reasons.extend(for_vms(reason, unproven().map(|vm| &vm.name)));
         if peer.drill_overdue_since.is_some() && receives {
-            problems
-                .add(Level::Warning, codes::DRILL_OVERDUE, "a scheduled drill has not run".to_owned(), &remedy)
-                .fixed_by(drill);
+            let reason = Problem::warning(codes::DRILL_OVERDUE, cap, "a scheduled drill has not run", remedy);
+            reasons.push(reason.fixed_by(drill));
         }
     }
 }
