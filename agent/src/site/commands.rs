@@ -25,7 +25,7 @@ use crate::codes;
 use crate::decide::plan::site::Selection;
 use crate::decide::site;
 use crate::decide::site::run::repeated_commands::{self, RunSelection};
-use crate::decide::site::run_view::{self, goal_noun};
+use crate::decide::site::run_view;
 use crate::node::{Node, network::rpc};
 use crate::vms::census::resolve;
 use crate::vms::context::AgentContext;
@@ -72,7 +72,7 @@ fn run_options(node: &Node, goal: Goal, request: &RunRequest) -> Result<RunOptio
         ("keep", keep && goal != Goal::Drill),
     ];
     if let Some((option, _)) = misplaced.iter().find(|(_, is_misplaced)| *is_misplaced) {
-        let message = format!("--{option} cannot be used for a {}", goal_noun(goal));
+        let message = format!("--{option} cannot be used for a {}", goal.word());
         return Err(Refusal::new(Class::Usage, codes::INVALID_VALUE, message)
             .field(option)
             .remedy("repeat the command without that option"));
@@ -223,9 +223,8 @@ pub(super) async fn commit_plan(
             .await,
     );
     let number = node.state().runs.half(&peer, token).map(|(number, _)| number).ok_or_else(no_run_error)?;
-    node.events.record(
-        Happening::info("run_begun", format!("a {} with {peer} started", goal_noun(goal))).with("run", &number),
-    );
+    node.events
+        .record(Happening::info("run_begun", format!("a {} with {peer} started", goal.word())).with("run", &number));
     status(context, RunSelector(Some(number)))
 }
 

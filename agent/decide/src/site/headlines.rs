@@ -15,7 +15,7 @@ use landfall_proto::model::{Action, Advice, Goal, Side};
 use landfall_store::State;
 
 use super::run::repeated_commands::can_cancel;
-use super::run_view::format_vm_count;
+use super::run_view::{format_vm_count, kind};
 use super::summarize_names;
 use crate::codes;
 use crate::vms::condition::site_name;
@@ -217,13 +217,10 @@ impl<'a> Pair<'a> {
 
     fn running(&self) -> Option<Headline> {
         let run = self.peer.run.as_ref().filter(|run| run.state == RunState::Running)?;
-        let to = site_name(self.state, &run.to);
         let what = match run.goal {
-            Goal::Drill => format!("Drill of {}", self.peer.cluster),
-            Goal::Failover => format!("Failover to {to}"),
-            Goal::Move => format!("Planned failover to {to}"),
-            Goal::Failback => format!("Failback to {to}"),
-            _ => "Restore".to_owned(),
+            Goal::Drill => format!("{} of {}", kind(run.goal), self.peer.cluster),
+            goal if goal.is_restore() => kind(goal).to_owned(),
+            goal => format!("{} to {}", kind(goal), site_name(self.state, &run.to)),
         };
         let mut active = self.state.vm_records().active_real_runs();
         let is_cancelled = active.any(|(number, stored)| run.id == Some(number) && stored.cancelled);

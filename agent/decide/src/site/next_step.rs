@@ -9,7 +9,7 @@ use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::run_view::{format_vm_count, goal_noun};
+use super::run_view::format_vm_count;
 use super::vms_failed_over_home;
 use crate::operations::unreachable_peer::refusing_peer_remedy;
 use crate::vms::versions::choice_advice;
@@ -45,7 +45,7 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> 
             Some(advised(Need::Due, SiteAction::Failover, &condition, failover, "to start its VMs here"))
         }
         Some((_, run)) => {
-            let (goal, doing) = (goal_noun(run.goal), if run.cancelled { "being cancelled" } else { "under way" });
+            let (goal, doing) = (run.goal.word(), if run.cancelled { "being cancelled" } else { "under way" });
             let sentence = format!("a {goal} is {doing}; run `landfall site status` to see its progress");
             Some(step(Need::Waiting, SiteAction::Status, sentence))
         }

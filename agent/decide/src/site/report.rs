@@ -10,7 +10,7 @@ use landfall_proto::display::format_duration;
 use landfall_proto::id::VmId;
 use landfall_proto::model::{Goal, Moment, StepOutcome};
 
-use super::run_view::{goal_noun, has_downtime};
+use super::run_view::has_downtime;
 use crate::codes;
 
 const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;max-width:52em;margin:2em auto;padding:0 1em;color:#1a1a1a}\
@@ -65,8 +65,7 @@ impl Report<'_> {
     /// Renders the report as an HTML document.
     pub fn html(&self) -> String {
         let run = self.run;
-        let title =
-            escape_html(format!("Landfall {} {}: {}", goal_noun(run.goal), run.id.unwrap_or_default(), run.from));
+        let title = escape_html(format!("Landfall {} {}: {}", run.goal.word(), run.id.unwrap_or_default(), run.from));
         let (taking_part, left_out): (Vec<_>, Vec<_>) =
             run.vms.iter().partition(|vm| vm.step != landfall_proto::model::RunStep::LeftOut);
         let left_out = left_out.iter().map(|vm| format!("{}: {}", vm.name, vm.words));

@@ -25,11 +25,6 @@ pub fn format_vm_count(count: usize) -> String {
     if count == 1 { "1 VM".to_owned() } else { format!("{count} VMs") }
 }
 
-/// Returns the noun for a run's goal, such as "drill".
-pub fn goal_noun(goal: Goal) -> &'static str {
-    goal.word()
-}
-
 fn seconds_between(from: UnixMillis, to: UnixMillis) -> u64 {
     to.0.saturating_sub(from.0).div_ceil(1000)
 }
@@ -77,7 +72,7 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         start_at: run.options.start_at.map(Into::into),
         recovery_seconds: recovery_seconds(run),
         summary: String::new(),
-        title: title(run.goal, id),
+        title: id.map_or_else(|| kind(run.goal).to_owned(), |id| format!("{} {id}", kind(run.goal))),
         tally: String::new(),
         outcome: RunOutcome::Plain,
         vms: run.vms.iter().map(|row| vm_status(state, run, row, silent_since)).collect(),
@@ -119,15 +114,15 @@ fn initiator<'a>(run: &'a SiteRun, here: &Fqdn) -> &'a str {
     relayed.filter(|by| by.ends_with(&format!(" of {here}"))).unwrap_or(&run.by)
 }
 
-fn title(goal: Goal, id: Option<u64>) -> String {
-    let kind = match goal {
+/// Returns the name of a run with this `goal`, to begin a title.
+pub(super) fn kind(goal: Goal) -> &'static str {
+    match goal {
         Goal::Failover => "Failover",
         Goal::Move => "Planned failover",
         Goal::Failback => "Failback",
         Goal::Drill => "Drill",
         _ => "Restore",
-    };
-    id.map_or_else(|| kind.to_owned(), |id| format!("{kind} {id}"))
+    }
 }
 
 fn count_of(status: &RunStatus, result: RunResult) -> usize {
@@ -191,7 +186,7 @@ pub fn cancel_summary(run: &SiteRun) -> String {
     match run.goal {
         Goal::Failover => format!("After the cancellation, start the VMs at {} if they are off there.", run.peer),
         Goal::Drill => "The drill would be cancelled, and its test copies deleted.".to_owned(),
-        goal => format!("The {} would be cancelled.", goal_noun(goal)),
+        goal => format!("The {} would be cancelled.", goal.word()),
     }
 }
 
@@ -406,7 +401,7 @@ fn restore_summary(
 }
 
 fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: bool) -> String {
-    let (vm_count, operation, to) = (format_vm_count(run.taking_part().count()), goal_noun(run.goal), &status.to);
+    let (vm_count, operation, to) = (format_vm_count(run.taking_part().count()), run.goal.word(), &status.to);
     let [booted, unproven, failed] =
         [RunResult::Booted, RunResult::Unproven, RunResult::Failed].map(|result| count_of(status, result));
     let started = run.taking_part().filter(|row| row.progress.started_at.is_some()).count();

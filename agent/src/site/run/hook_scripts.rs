@@ -13,7 +13,7 @@ use landfall_proto::model::{Moment, SiteChange, StepFile, StepOutcome};
 use landfall_vm::steps::StepCall;
 use tokio::time::{Instant, sleep};
 
-use crate::decide::site::{hook_scripts, run_view};
+use crate::decide::site::hook_scripts;
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, members::member_view};
 use crate::site::{ask_node, minutes};
@@ -40,7 +40,7 @@ pub(in crate::site) async fn run_all(node: &Node, number: u64, moment: Moment) -
     let Some(run) = state.runs.get(&number).filter(|_| !state.runs.has_stepped(number, moment)) else {
         return Ok(());
     };
-    let arguments = [moment.word(), run_view::goal_noun(run.goal)].map(str::to_owned);
+    let arguments = [moment.word(), run.goal.word()].map(str::to_owned);
     let input = format!("{}\n", hook_scripts::hook_input(&state, number, run, moment));
     let (files, mut outcomes) = (list(node).await, Vec::new());
     let output_limit = StepOutcome::OUTPUT_MAX / files.len().max(1);

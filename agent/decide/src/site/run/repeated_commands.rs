@@ -9,7 +9,6 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
-use crate::site::run_view::goal_noun;
 
 /// The error code recorded for a VM that was excluded on request.
 pub const EXCEPTED: &str = "excepted";
@@ -91,7 +90,7 @@ pub fn check_same_request(
         return Ok(());
     };
     let message =
-        format!("a {} with different options is already under way (run {number}, which {why})", goal_noun(run.goal));
+        format!("a {} with different options is already under way (run {number}, which {why})", run.goal.word());
     let remedy = match state.vm_records().refuse_released(run) {
         Ok(()) => format!(
             "wait for it to finish, or cancel it with {}; then repeat this command",
@@ -184,7 +183,7 @@ pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRu
             (Some((target, _)), Some((other, run))) => {
                 nothing_to_cancel(format!("run {target} made no changes that can be cancelled")).remedy(format!(
                     "to cancel the {} of {}, run {}",
-                    goal_noun(run.goal),
+                    run.goal.word(),
                     Utc(run.begun_at),
                     Action::SiteCancel.of(other)
                 ))
