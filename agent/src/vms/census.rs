@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
 use landfall_proto::id::{MemberId, NodeName, VmId};
-use landfall_proto::message::control::{Figures, LocalVm, Point, PointState, ReplicaFigures};
+use landfall_proto::message::control::{Figures, LocalVm, ReplicaFigures};
 use landfall_proto::model::{Member, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -247,9 +247,4 @@ pub(crate) async fn copy_stats(context: &AgentContext, replica: &Replica) -> Vec
     let queries =
         others.map(|member| async move { Some((member, fetch_vm_stats(context, member, replica.vm.id).await?)) });
     join_all(queries).await.into_iter().flatten().collect()
-}
-
-/// Returns the newest reachable point, even if it is damaged.
-pub(crate) fn newest_reachable(points: &[Point]) -> Option<&Point> {
-    points.iter().rev().find(|point| point.state != PointState::Unreachable)
 }

@@ -61,10 +61,10 @@ impl Points {
         }
         Ok(chosen.cloned())
     }
+}
 
-    pub(super) fn reachable(&self) -> impl DoubleEndedIterator<Item = &Point> {
-        self.listed.iter().filter(|point| point.state != PointState::Unreachable)
-    }
+pub(super) fn reachable(points: &[Point]) -> impl Iterator<Item = &Point> {
+    points.iter().filter(|point| point.state != PointState::Unreachable)
 }
 
 /// Returns the error for a VM of a run that has no point, or none from `before` that time.
@@ -78,8 +78,7 @@ pub fn no_point_error(before: Option<UnixMillis>) -> Refusal {
 
 /// Returns the error for a command whose `requested` point, by default the newest, is not among `points`.
 pub fn point_not_found_error(points: &[Point], requested: Option<u64>) -> Refusal {
-    let listed = points.iter().filter(|point| point.state != PointState::Unreachable);
-    let listed: Vec<String> = listed.map(|point| point.sequence.to_string()).collect();
+    let listed: Vec<String> = reachable(points).map(|point| point.sequence.to_string()).collect();
     let requested = requested.map_or_else(|| "newest".to_owned(), |point| point.to_string());
     Refusal::not_found("point", &requested).remedy(match listed.is_empty() {
         true => "wait for the initial replication to finish; there is no recovery point yet".to_owned(),

@@ -13,7 +13,7 @@ use landfall_store::State;
 use landfall_store::state::FILLED_BY;
 
 use super::Effect::{Fails, LeavesOut, Waits};
-use super::points::{Cutoff, Points, no_point_error, point_not_found_error};
+use super::points::{Cutoff, Points, no_point_error, point_not_found_error, reachable};
 use super::{Blocker, Facts, PlannedVm, Request, VmFacts};
 use crate::codes;
 use crate::failover::estimate_loss;
@@ -21,7 +21,7 @@ use crate::failover::last_images::last_images_note;
 use crate::operations::unreachable_peer::loss_if_died;
 use crate::replica_host::arrival_times::{capture_time, point_name};
 use crate::replica_host::folder_import::describe_resumption;
-use crate::replica_host::points::nodes_with_intact;
+use crate::replica_host::points::{newest_reachable, nodes_with_intact};
 use crate::replica_host::reported_restores::start_note;
 use crate::site::deleted_vm_error;
 use crate::site::run::repeated_commands::may_rewind;
@@ -237,7 +237,7 @@ fn choose_point(
 ) -> Result<Point, Blocker> {
     let chosen = match (&known.error, request.point()) {
         (Some(why), _) => Err(why.clone()),
-        (None, Some(number)) => Ok(known.points.reachable().find(|point| point.sequence == number).cloned()),
+        (None, Some(number)) => Ok(reachable(&known.points.listed).find(|point| point.sequence == number).cloned()),
         (None, None) => known.points.newest(state, vm, cutoff(request, state, vm)),
     };
     match (chosen, request.run()) {
@@ -263,7 +263,7 @@ fn record_point(request: Request<'_>, facts: &Facts<'_>, known: &VmFacts, point:
     }
     let outage = facts.silent_since.filter(|_| request.action() == Unplanned && plan.course == Course::Starts);
     plan.params.if_died = outage.and_then(|since| loss_if_died(point.taken_at, since));
-    let defaults = [points.restored(state, vm, Cutoff::default()), points.reachable().next_back()];
+    let defaults = [points.restored(state, vm, Cutoff::default()), newest_reachable(&points.listed)];
     plan.is_recovery |= !defaults.contains(&Some(point));
     plan.notes.extend(start_note(state, vm, point_name(point)));
     (plan.params.point, plan.taken_at) = (Some(point_name(point)), Some(capture_time(state, vm, point)));

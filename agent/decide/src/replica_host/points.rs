@@ -38,6 +38,11 @@ pub fn newest_recoverable(points: &[Point]) -> Option<&Point> {
     points.iter().rev().find(|point| point.state == PointState::Listed)
 }
 
+/// Returns the newest reachable point, even if it is damaged. `points` is sorted oldest first.
+pub fn newest_reachable(points: &[Point]) -> Option<&Point> {
+    points.iter().rfind(|point| point.state != PointState::Unreachable)
+}
+
 /// Returns the nodes whose copies list `point` with the same content and no known damage.
 pub fn nodes_with_intact<'a>(point: &Point, copies: impl Iterator<Item = (MemberId, &'a [Point])>) -> Vec<MemberId> {
     let is_intact = |other: &Point| {

@@ -11,7 +11,7 @@ use landfall_proto::endpoint::{DialError, Link, Target};
 use landfall_proto::id::DiskTarget;
 use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
-use landfall_proto::message::control::{Point, PointState};
+use landfall_proto::message::control::Point;
 use landfall_proto::message::data::{ChangeSet, DataAnswer, DataRequest, Hello, POINTS_TOLD, Staged, Tip, Welcome};
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal, frame};
@@ -28,6 +28,7 @@ use super::frames::EncodedExtent;
 use super::session_slots::SessionSlot;
 use super::transfer_slots::TransferSlot;
 use crate::codes;
+use crate::decide::replica_host::points::newest_reachable;
 use crate::decide::send::cycle::Failure;
 use crate::send::statistics::counters::Counters;
 
@@ -157,7 +158,7 @@ impl Session {
 
     /// Returns the replica's newest reachable recovery point.
     pub fn newest_point(&self) -> Option<&Point> {
-        self.points.iter().rfind(|point| point.state != PointState::Unreachable)
+        newest_reachable(&self.points)
     }
 
     /// Opens a session with `target` that occupies `slot`. `meter` counts and throttles its traffic.

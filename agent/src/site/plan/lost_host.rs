@@ -24,6 +24,7 @@ use crate::codes;
 use crate::decide::failover::own_points::restart_candidates;
 use crate::decide::plan::site::{Selection, leave_out};
 use crate::decide::replica_host::arrival_times;
+use crate::decide::replica_host::points::newest_reachable;
 use crate::decide::vms::next_step::force_cancel_remedy;
 use crate::decide::vms::verb::{no_replica_error, stay_command};
 use crate::failover::set_stays_off;
@@ -31,7 +32,7 @@ use crate::node::{Node, members::member_view, vm_service::vm_locations};
 use crate::site::ask_node;
 use crate::site::commands::{commit_plan, plan_status, resolve_all, status};
 use crate::vms::actions::failover;
-use crate::vms::census::{self, fetch_replica_report, member_name, newest_reachable};
+use crate::vms::census::{self, fetch_replica_report, member_name};
 use crate::vms::context::AgentContext;
 use crate::vms::requests::join_bounded;
 

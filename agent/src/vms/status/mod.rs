@@ -20,12 +20,12 @@ use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
 use landfall_vm::naming;
 
-use super::census::{
-    VmInventory, collect_inventory, copy_stats, fetch_vm_stats, member_name, newest_reachable, resolve,
-};
+use super::census::{VmInventory, collect_inventory, copy_stats, fetch_vm_stats, member_name, resolve};
 use crate::codes;
 use crate::decide::operations::unreachable_peer;
-use crate::decide::replica_host::points::{newest_recoverable, recoverable_rpo, with_verification_warning};
+use crate::decide::replica_host::points::{
+    newest_reachable, newest_recoverable, recoverable_rpo, with_verification_warning,
+};
 use crate::decide::vms::health::{self, ReplicaReports};
 use crate::decide::vms::health_rules::known_age_ms;
 use crate::decide::vms::next_step::{Observed, next_step};

@@ -5,9 +5,10 @@ use landfall_proto::id::VmId;
 use landfall_proto::model::{PointName, Right, Side};
 use landfall_store::State;
 
+use crate::decide::replica_host::points::newest_reachable;
 use crate::decide::vms::verb::FailoverParams;
 use crate::failover::split_brain::rights;
-use crate::vms::census::{member_name, newest_reachable};
+use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
 use crate::vms::peer::release;
 
