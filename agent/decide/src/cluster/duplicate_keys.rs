@@ -113,12 +113,8 @@ impl DuplicateKeyDetector {
 /// Returns a critical `doctor` finding for each pair of reporting node and duplicate key.
 pub fn findings(duplicates: &[(String, DuplicateKey)]) -> Vec<Problem> {
     let finding = |(heard_by, duplicate): &(String, DuplicateKey)| {
-        Problem::critical(
-            codes::IDENTITY_TWICE,
-            duplicate.who.clone(),
-            message(heard_by, &duplicate.addresses),
-            remedy(&duplicate.who),
-        )
+        let DuplicateKey { who, addresses } = duplicate;
+        Problem::critical(codes::IDENTITY_TWICE, who, message(heard_by, addresses), remedy(who))
     };
     duplicates.iter().map(finding).collect()
 }

@@ -82,20 +82,13 @@ impl Deliveries {
     /// Returns a finding for each failing channel of `host`.
     pub fn findings(&self, host: &str) -> Vec<Problem> {
         let finding = |(channel, Failure { since, error }): (&Channel, &Failure)| {
-            Problem::warning(
-                codes::DELIVERY_FAILED,
-                host,
-                format!("the {} channel has been failing since {}: {error}", channel.name(), Utc(*since)),
-                if *channel == Channel::Heartbeat {
-                    format!(
-                        "read `journalctl -u landfall-notify` on {host}, and repair the hook before the next heartbeat"
-                    )
-                } else {
-                    format!(
-                        "read `journalctl -u landfall-notify` on {host}, repair it, and run `landfall notify --test`"
-                    )
-                },
-            )
+            let message = format!("the {} channel has been failing since {}: {error}", channel.name(), Utc(*since));
+            let repair = match channel {
+                Channel::Heartbeat => "and repair the hook before the next heartbeat",
+                _ => "repair it, and run `landfall notify --test`",
+            };
+            let remedy = format!("read `journalctl -u landfall-notify` on {host}, {repair}");
+            Problem::warning(codes::DELIVERY_FAILED, host, message, remedy)
         };
         self.failures.iter().map(finding).collect()
     }

@@ -63,12 +63,9 @@ pub fn findings(references: &[UnknownStorage]) -> Vec<Problem> {
             }
             primary => format!("landfall authorization add '{primary}' --storage NAME; the hosts have: {available}"),
         };
-        Problem::warning(
-            codes::UNKNOWN_STORAGE,
-            referenced_by.clone(),
-            format!("new replicas are refused because they are assigned to storage '{name}', which no host has"),
-            remedy,
-        )
+        let message =
+            format!("new replicas are refused because they are assigned to storage '{name}', which no host has");
+        Problem::warning(codes::UNKNOWN_STORAGE, referenced_by, message, remedy)
     };
     references.iter().map(finding_for).collect()
 }

@@ -279,12 +279,8 @@ fn volume_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Problem> {
         }
         None => format!("run `landfall failover test {vm}` to inspect the VM"),
     };
-    Some(Problem::warning(
-        codes::UNUSUAL_CHANGE,
-        name,
-        parts.join("; "),
-        format!("{inspect}; if the change was expected, run `landfall vm acknowledge {vm}`"),
-    ))
+    let remedy = format!("{inspect}; if the change was expected, run `landfall vm acknowledge {vm}`");
+    Some(Problem::warning(codes::UNUSUAL_CHANGE, name, parts.join("; "), remedy))
 }
 
 /// Returns the warnings about all VMs.

@@ -212,12 +212,8 @@ pub fn advice(site: &Fqdn, estimate: &SiteEstimate) -> Vec<Problem> {
     let estimate_hint = "run `landfall site protect --dry-run` to see the estimate";
     let space_warnings = estimate.hosts.iter().filter(|host| !host.is_here).filter_map(shortage_note);
     let space_warnings = space_warnings.map(|message| {
-        Problem::warning(
-            codes::NO_ROOM_FOR_OUTAGE,
-            site,
-            message,
-            format!("add disk space on that host; {estimate_hint}"),
-        )
+        let remedy = format!("add disk space on that host; {estimate_hint}");
+        Problem::warning(codes::NO_ROOM_FOR_OUTAGE, site, message, remedy)
     });
     let link_warning = slow_link_note(estimate).map(|message| {
         Problem::warning(codes::LINE_TOO_SLOW, site, message, format!("raise `bandwidth_limit`; {estimate_hint}"))

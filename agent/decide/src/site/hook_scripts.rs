@@ -71,12 +71,8 @@ pub fn findings(nodes: &[(NodeName, Vec<StepFile>)]) -> Vec<Problem> {
     let content = |steps: &[StepFile]| BTreeSet::from_iter(steps.iter().map(|step| (step.name.clone(), step.hash)));
     for (node, steps) in nodes {
         for fault in steps.iter().filter_map(|step| step.fault.clone()) {
-            findings.push(Problem::warning(
-                codes::STEP_UNUSABLE,
-                node,
-                fault.message,
-                fault.remedy.unwrap_or_default(),
-            ));
+            let remedy = fault.remedy.unwrap_or_default();
+            findings.push(Problem::warning(codes::STEP_UNUSABLE, node, fault.message, remedy));
         }
         let differing = &content(steps) ^ &content(reference_steps);
         let names: BTreeSet<String> = differing.iter().map(|(name, _)| quoted(name)).collect();

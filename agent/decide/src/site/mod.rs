@@ -183,12 +183,8 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Problem
     if !peer.without_memory.is_empty() {
         let message =
             format!("this site does not have enough memory to start {}", summarize_names(&peer.without_memory));
-        findings.push(Problem::warning(
-            codes::SITE_TOO_SMALL,
-            cap,
-            message,
-            "add memory or a host; run `landfall site status` to see how much is needed",
-        ));
+        let remedy = "add memory or a host; run `landfall site status` to see how much is needed";
+        findings.push(Problem::warning(codes::SITE_TOO_SMALL, cap, message, remedy));
     }
     let (count, limit) = (peer.sent.max(peer.received) as usize, SiteRun::VMS_MAX);
     if count > limit {
@@ -206,12 +202,8 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Problem
             "run `landfall site report {id} > drill.html` to see the cause, fix it, then run `landfall site \
                  drill`"
         );
-        findings.push(Problem::warning(
-            codes::DRILL_FAILED,
-            cap,
-            format!("the last drill failed for {}", summarize_names(&failed)),
-            remedy,
-        ));
+        let message = format!("the last drill failed for {}", summarize_names(&failed));
+        findings.push(Problem::warning(codes::DRILL_FAILED, cap, message, remedy));
     }
     if let Some(time) = peer.drill_overdue_since {
         let remedy = "run `landfall site drill` to start it now, or to see what blocks it";
@@ -221,21 +213,13 @@ fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Problem
         );
     }
     let is_recent = |ended: Utc| now.0.saturating_sub(ended.0.0) < ABORTED_RUN_REPORT_MS;
-    let recent_run = peer.run.as_ref().filter(|run| run.ended_at.is_some_and(is_recent));
-    if let Some((run, fault)) = recent_run.and_then(|run| {
-        Some((
-            run,
-            run.fault.as_ref().filter(|fault| {
-                fault.code != codes::NOTHING_PROVEN && (run.goal != Goal::Drill || fault.code != StepOutcome::FAILED)
-            })?,
-        ))
-    }) {
-        findings.push(Problem::warning(
-            codes::RUN_GIVEN_UP,
-            cap,
-            run.summary.clone(),
-            fault.remedy.clone().unwrap_or_default(),
-        ));
+    if let Some(run) = peer.run.as_ref().filter(|run| run.ended_at.is_some_and(is_recent))
+        && let Some(fault) = &run.fault
+        && fault.code != codes::NOTHING_PROVEN
+        && (run.goal != Goal::Drill || fault.code != StepOutcome::FAILED)
+    {
+        let remedy = fault.remedy.clone().unwrap_or_default();
+        findings.push(Problem::warning(codes::RUN_GIVEN_UP, cap, &run.summary, remedy));
     }
     findings
 }
@@ -286,12 +270,9 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Prob
             drilled.filter(|vm| vm.result == RunResult::Unproven).map(|vm| vm.name.clone()).collect();
         if !unproven.is_empty() {
             let remedy = "install the QEMU guest agent, or set a port to probe with `landfall vm set VM --port PORT`";
-            findings.push(Problem::warning(
-                codes::VM_UNPROVEN,
-                cap,
-                format!("the last drill could not confirm that these VMs boot: {}", summarize_names(&unproven)),
-                remedy,
-            ));
+            let message =
+                format!("the last drill could not confirm that these VMs boot: {}", summarize_names(&unproven));
+            findings.push(Problem::warning(codes::VM_UNPROVEN, cap, message, remedy));
         }
     }
     findings

@@ -91,7 +91,7 @@ fn check_vm(cluster: &ClusterStatus, vm: &VmStatus) -> Option<Remark> {
     use ReplicationState::{
         FailedOverWaitingCompletion, InitialReplication, Moving, PreparedForFailover, Resynchronizing, Seeding,
     };
-    let lacks_copy = vm.health_details.iter().any(|reason| reason.code == codes::COPIES_MISSING);
+    let lacks_copy = vm.has_problem(codes::COPIES_MISSING);
     let (level, problem) = match vm.state {
         _ if lacks_copy && vm.in_sync.iter().eq([&cluster.node]) => {
             (Level::Critical, "the only copy of the replica is on this host; wait until the second copy is complete")

@@ -152,12 +152,8 @@ impl ThreeSites<'_> {
             Flow::Forwarded if self.role != CascadeRole::Far && !self.claims(far) => {
                 if let Some(why) = self.forwarding_error() {
                     let message = format!("{near} cannot forward to {far}: {}", excerpt(why));
-                    return Some(Problem::warning(
-                        codes::FORWARDING_LATE,
-                        far,
-                        message,
-                        why.remedy.clone().unwrap_or(check),
-                    ));
+                    let remedy = why.remedy.clone().unwrap_or(check);
+                    return Some(Problem::warning(codes::FORWARDING_LATE, far, message, remedy));
                 }
                 // The lag leaves out a late first hop, which has its own finding, and an initial replication.
                 let lag =
@@ -180,22 +176,14 @@ impl ThreeSites<'_> {
         let give_up =
             format!("if it is permanently lost, run `landfall site protect --to {other} --extend-to off` at {home}");
         if !state.peers.contains(site) {
+            let message = format!("{site} is not paired, {undetected}");
             let remedy = format!("pair the sites again, starting with `landfall peer invite`; {give_up}");
-            return Some(Problem::warning(
-                codes::THIRD_SITE_UNPAIRED,
-                site,
-                format!("{site} is not paired, {undetected}"),
-                remedy,
-            ));
+            return Some(Problem::warning(codes::THIRD_SITE_UNPAIRED, site, message, remedy));
         }
         let why = views.get(&(vm, site.clone()))?.report.as_ref().err()?;
         let message = format!("{site} cannot be asked, {undetected}: {}", excerpt(why));
-        Some(Problem::warning(
-            codes::THIRD_SITE_SILENT,
-            site,
-            message,
-            format!("check that site and the link to it; {give_up}"),
-        ))
+        let remedy = format!("check that site and the link to it; {give_up}");
+        Some(Problem::warning(codes::THIRD_SITE_SILENT, site, message, remedy))
     }
 }
 
@@ -215,12 +203,8 @@ fn unextended_vms(state: &State) -> Vec<(String, Problem)> {
         state.vms.primaries.values().filter(|primary| primary.to == rule.to && awaits_extension(state, primary.vm.id));
     let problem = |vm: VmId| {
         let remedy = format!("run `landfall vm set {vm} --extend-to {far}`, which extends the VM or gives the reason");
-        Problem::warning(
-            codes::VM_NOT_EXTENDED,
-            far,
-            format!("the protection rule has not added the third site {far}"),
-            remedy,
-        )
+        let message = format!("the protection rule has not added the third site {far}");
+        Problem::warning(codes::VM_NOT_EXTENDED, far, message, remedy)
     };
     vms.filter(|_| rule.to != *far).map(|primary| (primary.vm.name.to_string(), problem(primary.vm.id))).collect()
 }
