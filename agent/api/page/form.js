@@ -24,8 +24,8 @@ export const field = (title, control, help) =>
 function labelled(id, refusal) {
   const labelOf = (key = "") => /** @type {HTMLInputElement?} */ (byId(`${id}-${key}`))?.labels?.[0]?.textContent;
   const title = labelOf(refusal.field?.split(/\W/)[0]);
-  const message = refusal.message.replace(/^\w+(?=:)|\w+_\w+/g, (key, at) => labelOf(key) || (at === 0 && title) || key);
-  return { ...refusal, message: title && !message.includes(title) ? `${title}: ${message}` : message };
+  const text = refusal.message.replace(/^\w+: /, "").replace(/\w+_\w+/g, key => labelOf(key) || key);
+  return title ? { ...refusal, message: `${title}: ${text}` } : refusal;
 }
 
 /**

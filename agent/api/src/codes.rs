@@ -21,6 +21,7 @@ landfall_proto::declare_codes! {
     NO_TOKEN = "no_token", Stays, "The request lacks the page's access token. Open the full URL that `landfall web` printed.";
     NOT_A_SOCKET = "not_a_socket", Stays, "A file that is not a socket exists at the agent's socket path. Move the file away.";
     NOT_CONFIRMED = "not_confirmed", Stays, "The command must be confirmed with `--yes` or a name. Nothing was changed.";
+    PAUSED = "paused", Stays, "The replication is paused at the VM's site.";
     PORT_IN_USE = "port_in_use", Stays, "The web page's port is already in use. Choose another with `--port`.";
     RESTARTING = "restarting", Stays, "A failed-over VM is shutting down to restart on another host.";
     SOCKET_FAILED = "socket_failed", Stays, "The agent's socket cannot be created.";

@@ -81,6 +81,16 @@ fn unknown_peer_error(name: &str, field: &str, peers: &[PeerStatus]) -> Refusal 
     Refusal::new(Class::Usage, codes::USAGE, message).field(field).remedy(remedy)
 }
 
+/// Returns the CAP of `peer`, if the option `field` was given.
+pub(crate) async fn resolve_peer(
+    peer: Option<PeerName>,
+    field: &str,
+    session: &Session<'_>,
+) -> Result<Option<Fqdn>, Refusal> {
+    let Some(peer) = peer else { return Ok(None) };
+    peer.paired_cap(field, session).await.map(Some)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

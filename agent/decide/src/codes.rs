@@ -110,7 +110,6 @@ landfall_proto::declare_codes! {
     OTHERS_ANSWER = "others_answer", Stays, "Other hosts are still reachable, so `cluster recover` would split the site.";
     OVER_QUOTA = "over_quota", Stays, "The primary site's next changes would exceed its quota.";
     OWNER_UNREACHABLE = "owner_unreachable", Stays, "The site's leader does not answer.";
-    PAUSED = "paused", Stays, "The replication is paused at the VM's site.";
     PEER_LIST_OLD = "peer_list_old", Stays, "A site's host list has not been confirmed for too long, so its hosts are refused.";
     PEER_REFUSES = "peer_refuses", Stays, "The other site is up, but refuses this site's connections or requests.";
     PEER_REMOVED = "peer_removed", Stays, "The other site is no longer paired.";

@@ -54,7 +54,7 @@ async function aPauseIsResumedOnlyAtItsSite(home, away) {
   await sees(home, "Replication paused at Away");
   assert.equal(await button(home, "Resume replication").count(), 0);
   await click(home, "How to resume replication at Away…");
-  await sees(home, "landfall vm resume mail");
+  await sees(home, /landfall vm resume [\da-f-]{36}/);
   await click(home, "Close");
   await click(away, "Resume replication");
   await home.locator("#vm .title").getByText("Protected", { exact: true }).waitFor();

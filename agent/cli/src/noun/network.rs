@@ -8,7 +8,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Addresses, Family, HostAddress, NetworkRule, Subnet};
 
-use crate::peer_name::PeerName;
+use crate::peer_name::{PeerName, resolve_peer};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
@@ -163,21 +163,16 @@ fn address_summary(NetworkStatus { name, adapters, warnings, .. }: NetworkStatus
         .each("Warning: ", warnings)
 }
 
-async fn resolve_peer(peer: Option<PeerName>, session: &Session<'_>) -> Result<Option<Fqdn>, Refusal> {
-    let Some(peer) = peer else { return Ok(None) };
-    peer.paired_cap("peer", session).await.map(Some)
-}
-
 async fn run_map(verb: MapVerb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let (answer, effect) = match verb {
         MapVerb::List => return session.fetch_and_print::<Vec<NetworkMapStatus>>("/v1/network/map").await,
         MapVerb::Add { from, to, gateway, dns, peer } => {
             let request =
-                NetworkMapCreate { peer: resolve_peer(peer, session).await?, from, to, gateways: gateway, dns };
+                NetworkMapCreate { peer: resolve_peer(peer, "peer", session).await?, from, to, gateways: gateway, dns };
             (session.request(Method::POST, "/v1/network/map", Some(&request), None, "adding").await?, "become")
         }
         MapVerb::Remove { from, peer } => {
-            let request = NetworkMapRemove { peer: resolve_peer(peer, session).await?, from };
+            let request = NetworkMapRemove { peer: resolve_peer(peer, "peer", session).await?, from };
             (
                 session.request(Method::POST, "/v1/network/map/remove", Some(&request), None, "removing").await?,
                 "no longer become",

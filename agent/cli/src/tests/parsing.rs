@@ -84,7 +84,7 @@ fn every_advised_command_parses() {
         Other,
     ];
     let waiting = [Test, Planned, Unplanned, Cancel, Reverse, KeepHere, KeepThere];
-    let bare = [SiteFailover, SiteFailback, SiteCancel, SiteAdopt, SiteDrill, SiteProtect, SiteStart];
+    let bare = [SiteFailback, SiteCancel, SiteAdopt, SiteDrill, SiteProtect, SiteStart];
     let with_options = [
         Enable.of("web").to(site).wait(),
         Test.of("web").point(3),

@@ -22,7 +22,7 @@ use landfall_proto::model::Frequency;
 
 use super::{selftest, vm};
 use crate::amount::{HOUR, WaitArgs};
-use crate::peer_name::PeerName;
+use crate::peer_name::{PeerName, resolve_peer};
 use crate::session::{EarlyExit, Session};
 use crate::time_argument;
 use estimate::{PROTECTION_PATH, request_protection};
@@ -222,17 +222,6 @@ pub(crate) struct RunOptions {
 
 fn selector_strings(vms: &[VmSelector]) -> Vec<String> {
     vms.iter().map(ToString::to_string).collect()
-}
-
-async fn resolve_peer(
-    peer: Option<PeerName>,
-    option: &str,
-    session: &mut Session<'_>,
-) -> Result<Option<Fqdn>, EarlyExit> {
-    match peer {
-        Some(peer) => Ok(Some(peer.paired_cap(option, session).await?)),
-        None => Ok(None),
-    }
 }
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {

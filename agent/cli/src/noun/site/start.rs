@@ -7,8 +7,7 @@ use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::{Class, Refusal};
 
 use super::text::to_refusal;
-use super::{resolve_peer, selector_strings};
-use crate::peer_name::PeerName;
+use crate::peer_name::{PeerName, resolve_peer};
 use crate::session::{EarlyExit, Session};
 use crate::summary::{Summary, vm_names};
 use crate::table::printable;
@@ -35,8 +34,11 @@ pub(super) async fn run(
     Start { peer, except, dry_run, yes }: Start,
     session: &mut Session<'_>,
 ) -> Result<(), EarlyExit> {
-    let request =
-        SiteStart { peer: resolve_peer(peer, "peer", session).await?, except: selector_strings(&except), dry_run };
+    let request = SiteStart {
+        peer: resolve_peer(peer, "peer", session).await?,
+        except: except.iter().map(ToString::to_string).collect(),
+        dry_run,
+    };
     if !yes && !dry_run && session.console().can_prompt() {
         let preview = SiteStart { dry_run: true, ..request.clone() };
         let plan: SiteStarted =

@@ -25,6 +25,7 @@ use landfall_proto::model::{Bandwidth, Frequency};
 
 use super::point::rewind::{self, vm_route};
 use crate::amount::{HOUR, MINUTE, WaitArgs, parse_duration, wait_query};
+use crate::codes;
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
@@ -407,7 +408,7 @@ async fn request_change(session: &mut Session<'_>, method: Method, path: &str, m
     let answer = session.request(method, path, None::<&()>, None, "waiting for the agent").await?;
     session.report(&answer, |VmDetail { status, .. }: VmDetail| {
         // A pause that remains after `vm resume` is the other site's.
-        let pauses = status.health_details.iter().filter(|problem| problem.code == "paused");
+        let pauses = status.health_details.iter().filter(|problem| problem.code == codes::PAUSED);
         let pauses = pauses.take(1).map(|pause| format!("{}; {}", pause.message, pause.remedy));
         Summary::new(format!("{}: {message}.", status.name)).each("Warning: ", pauses)
     })

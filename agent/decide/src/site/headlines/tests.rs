@@ -151,7 +151,7 @@ fn resume_is_offered_only_at_the_site_that_has_paused() {
         (there.badge.label.as_str(), there.actions.contains(&Action::Resume)),
         ("Replication paused at away", false)
     );
-    assert_eq!(there.alerts[0].actions[0].to_string(), "`landfall vm resume web` at away.test");
+    assert_eq!(there.alerts[0].actions[0].to_string(), format!("`landfall vm resume {VM}` at away.test"));
     commit(&mut site.state, Command::Pause(VM)).unwrap();
     let here = site.summary().condition;
     assert!(here.actions.contains(&Action::Resume) && !here.can_pause);
