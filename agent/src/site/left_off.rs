@@ -41,7 +41,7 @@ fn cancelled_here(context: &AgentContext, home: &Fqdn) -> Vec<CancelledFailover>
 async fn confirm_off(context: &AgentContext, site: &Fqdn, failover: CancelledFailover) -> Option<VmId> {
     let (node, state, vm) = (&context.node, context.node.state(), failover.vm);
     let now = node.outside.clock.wall();
-    if !may_be_left_off(&state, vm, site) || !was_in_use(&state, &failover, now, node.config.testing.minute_ms()) {
+    if !may_be_left_off(&state, vm, site) || !was_in_use(&state, &failover, now, node.config.testing.day_ms()) {
         return None;
     }
     let ended = FailoverTime::At(UnixMillis(now.0.saturating_sub(failover.ended_ms_ago)));

@@ -155,8 +155,9 @@ impl ToText for Overview {
             .fact("to do", &top_finding.remedy)
             .each(
                 "all VMs",
-                next.map(|next| &next.sentence)
-                    .filter(|next| style.width.is_none() || !repeats(next, &top_finding.remedy)),
+                next.map(|next| &next.sentence).filter(|next| {
+                    **next != top_finding.remedy && (style.width.is_none() || !repeats(next, &top_finding.remedy))
+                }),
             )
             .each(
                 "also",

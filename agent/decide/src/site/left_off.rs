@@ -66,11 +66,10 @@ pub fn may_be_left_off(state: &State, vm: VmId, site: &Fqdn) -> bool {
     has_replica && is_free && off_since(vm).is_some()
 }
 
-/// At the primary site: returns true unless the VM was off before `failover`. A planned failover shuts the VM down
-/// itself, so the last minute does not count.
-pub fn was_in_use(state: &State, failover: &CancelledFailover, now: UnixMillis, minute_ms: u64) -> bool {
-    let earliest = now.0.saturating_sub(failover.began_ms_ago.saturating_add(minute_ms));
-    off_since(state.vm(failover.vm)).is_some_and(|since| since.0 > earliest)
+/// At the primary site: returns true unless the VM had been off for a day when `failover` began. A later shutdown may
+/// have been that of a UPS, or of the failover itself.
+pub fn was_in_use(state: &State, failover: &CancelledFailover, now: UnixMillis, day_ms: u64) -> bool {
+    !is_long_off(state.vm(failover.vm), UnixMillis(now.0.saturating_sub(failover.began_ms_ago)), day_ms)
 }
 
 /// Returns the problem of the VMs that `peer` lists as left off, if there are any.
@@ -102,4 +101,21 @@ pub fn problem(state: &State, peer: &SitePeer) -> Option<Problem> {
 pub(super) fn next_step(state: &State, peer: &SitePeer) -> Option<SiteStep> {
     let Problem { remedy, action, .. } = problem(state, peer)?;
     Some(SiteStep { need: Need::Due, action: SiteAction::Start, sentence: remedy, advice: Some(action?) })
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::model::{Command, Profile, SiteChange};
+
+    use super::*;
+    use crate::vms::two_sites_tests::{Sites, VM, commit};
+
+    #[test]
+    fn vm_is_left_off_only_if_it_ran_in_the_day_before_its_failover() {
+        let [mut home, _] = Sites::new().states;
+        let profile = Profile { off_since: Some(UnixMillis(1000)), ..Profile::default() };
+        commit(&mut home, Command::Site(Box::new(SiteChange::Profile(VM, profile)))).unwrap();
+        let failover = CancelledFailover { vm: VM, began_ms_ago: 5000, ended_ms_ago: 0 };
+        assert_eq!([6099, 6100].map(|now| was_in_use(&home, &failover, UnixMillis(now), 100)), [true, false]);
+    }
 }

@@ -70,7 +70,7 @@ fn vms_left_off_by_a_failover_that_home_never_saw_are_reported_at_both_sites_unt
 }
 
 #[test]
-fn site_start_skips_a_vm_that_was_off_before_the_disaster_and_starts_nothing_while_the_other_site_is_silent() {
+fn site_start_covers_a_vm_that_was_shut_down_in_the_disaster_and_starts_nothing_while_the_other_site_is_silent() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
             history.expect(0, "vm stop web", 0).await;
@@ -83,7 +83,7 @@ fn site_start_skips_a_vm_that_was_off_before_the_disaster_and_starts_nothing_whi
                 history.expect(1, &format!("failover cancel {vm} --yes --wait"), 0).await;
             }
             history.pass(2 * A_WHILE).await;
-            assert_eq!(history.left_off_at(0).await, json!(["db"]));
+            assert_eq!(history.left_off_at(0).await, json!(["db", "web"]));
 
             history.cut_link(0, 1);
             history.pass(A_WHILE).await;
