@@ -85,7 +85,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         level: problems.first().map_or(Level::Ok, |worst| worst.level),
         checks: hosts.check_count().saturating_add(facts.vms.len() as u32),
         summary,
-        headlines: site.headlines,
+        headlines: site.headlines.into_iter().filter(|headline| headline.peer.is_none()).collect(),
         causes,
         findings: problems,
         routes,

@@ -42,7 +42,9 @@ impl Views {
             let missing = problems.map(|problem| &problem.code).filter(|code| !is_found(code));
             wrong.extend(missing.map(|code| format!("doctor lacks {code} of {}", vm.status.name)));
         }
-        if self.doctor.level == Level::Critical && self.doctor.headlines.iter().all(|one| one.tone >= Tone::Info) {
+        if self.doctor.level == Level::Critical
+            && self.site.headlines.iter().chain(&self.doctor.headlines).all(|one| one.tone >= Tone::Info)
+        {
             wrong.push("the headlines are calm, but doctor finds a critical problem".to_owned());
         }
         if self.doctor.summary.is_empty() != self.doctor.findings.is_empty() {

@@ -160,7 +160,7 @@ pub struct DoctorReport {
     /// The root causes for display: those that differ only in their VM are joined into one.
     #[serde(default)]
     pub summary: Vec<Problem>,
-    /// The headlines of `site status`, after the probes.
+    /// The headlines about this site alone. Unlike those of `site status`, they include what the probes have found.
     #[serde(default)]
     pub headlines: Vec<Headline>,
     /// Links that work, but not over UDP at the listed address. These are not errors.

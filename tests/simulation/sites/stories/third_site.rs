@@ -321,6 +321,8 @@ fn near_forwards_again_after_an_import_during_an_outage() {
             history.expect_current_at(FAR).await;
             history.bring_back(HOME).await;
             Box::pin(history.import_after_reinstalling(NEAR)).await;
+            history.pass(A_WHILE).await;
+            history.expect(NEAR, "vm start db", 0).await;
             history.expect_current_at(FAR).await;
             assert_eq!((history.runs_at(DB, NEAR), history.row_at(NEAR).cascade.state), (1, CascadeState::Active));
         })
