@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use clap::Subcommand;
 use hyper::Method;
 use landfall_proto::Refusal;
-use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Addresses, Family, HostAddress, NetworkRule, Subnet};
 
 use crate::peer_name::{PeerName, resolve_peer};

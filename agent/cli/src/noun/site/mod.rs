@@ -17,7 +17,7 @@ use landfall_api::shapes::site::SiteProtected;
 use landfall_api::shapes::site::{SiteProtect, SiteStatus};
 use landfall_api::shapes::third_site::ReplicaSites;
 use landfall_api::shapes::vm::{RecoveryPoints, VmSelector};
-use landfall_proto::id::{Fqdn, NodeName};
+use landfall_proto::id::NodeName;
 use landfall_proto::model::Frequency;
 
 use super::{selftest, vm};
