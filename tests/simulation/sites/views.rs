@@ -141,9 +141,16 @@ impl History {
         wrong
     }
 
+    /// Like `is_idle`, but also counts the run of a site that has lost its quorum.
+    fn is_quiet(&self) -> bool {
+        let members = self.world.nodes.iter().filter_map(|node| node.life.as_ref()?.agent.membership());
+        let mut states = members.map(|member| member.control.node.state());
+        self.is_idle() && states.all(|state| state.runs.active().all(|(_, run)| run.options.keep))
+    }
+
     /// Checks the views of all sites, unless an operation is under way.
     pub(super) async fn check_views(&mut self) {
-        if !self.wait_until(SETTLING, Self::is_idle).await {
+        if !self.wait_until(SETTLING, Self::is_quiet).await {
             return;
         }
         let since = self.now().saturating_sub(SETTLING);
@@ -152,7 +159,7 @@ impl History {
             self.pass(SETTLING).await;
             let second = self.wrong_statements(since).await;
             let lasting: Vec<&String> = first.intersection(&second).collect();
-            assert!(lasting.is_empty() || !self.is_idle(), "{lasting:#?}");
+            assert!(lasting.is_empty() || !self.is_quiet(), "{lasting:#?}");
         }
     }
 }

@@ -133,7 +133,13 @@ fn failback_step(state: &State, peer: &SitePeer) -> Option<SiteStep> {
         }
         _ => return None,
     };
-    Some(advised(need, SiteAction::Failback, before, failback, after))
+    let step = advised(need, SiteAction::Failback, before, failback, after);
+    // After a forced failover only the site that runs the VMs accepts a failback, and their home site cannot tell.
+    let there = state
+        .cap()
+        .filter(|_| !is_back && related().any(has_left))
+        .map(|here| Action::SiteFailback.bare().peer(here).at(cap));
+    Some(SiteStep { advice: there.or(step.advice.clone()), ..step })
 }
 
 /// Returns the most urgent suggested step for the whole site.
