@@ -70,7 +70,7 @@ export function form(id, save) {
       if (overtaken.length > 0) {
         const [key, value] = overtaken[0];
         bases.set(key, value);
-        throw { message: `${key}: changed to “${value}” while you were editing it`, remedy: "save again to overwrite that change" };
+        throw { field: key, message: `changed to “${value}” while you were editing it`, remedy: "save again to overwrite that change" };
       }
       const isSaved = (await save(Object.fromEntries(sent.map(([key, value]) => [key, value.trim()])))) !== false;
       for (const [key, value] of sent) if (isSaved && drafts.get(key) === value) drafts.delete(key);
