@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::next::Need;
 use landfall_api::shapes::site::{SiteAction, SiteStatus};
 use landfall_store::State;
 
@@ -125,7 +126,12 @@ fn join(site: &SiteStatus, group: &[&Problem]) -> Problem {
         // The site's step does for all VMs what each one's failover command does for one.
         let peer = site.peers.iter().find(|peer| Some(&peer.cap) == first.peer.as_ref());
         let step = peer.and_then(|peer| peer.next.as_ref());
-        match step.filter(|step| step.action == SiteAction::Failover && first.code == codes::PRIMARY_SILENT) {
+        let step = step.filter(|step| match step.action {
+            SiteAction::Failover => first.code == codes::PRIMARY_SILENT,
+            SiteAction::Failback => first.code == codes::BRANCHED && step.need == Need::Due,
+            _ => false,
+        });
+        match step {
             Some(step) => (joined.remedy, joined.action) = (step.sentence.clone(), step.advice.clone()),
             None => joined.remedy = format!("for {}, and likewise for the others: {}", first.about, first.remedy),
         }
