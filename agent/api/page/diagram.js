@@ -34,7 +34,7 @@ const PRESENCES = [
   ["off", number => `has ${count(number)} shut off`],
   ["unobserved", number => `has ${count(number)}`],
   ["version", number => `has its own version of ${count(number)}`],
-  ["old_copy", number => `has the old copies of ${count(number)}`],
+  ["old_copy", number => `has the old ${number > 1 ? "copies" : "copy"} of ${count(number)}`],
   ["replica", number => `stores ${count(number, "replica")}`],
 ];
 /** @type {Badge} */

@@ -16,8 +16,9 @@ export function load() {
   /** @type {{value?: VmSummary[], fault?: Refusal}} */
   const vms = need("site/vms", 3);
   if (!cluster.value || !site.value || !vms.value) return { fault: cluster.fault ?? site.fault ?? vms.fault };
-  // Findings from before an outage or a run would contradict the headline, so each such change discards them.
-  const era = site.value.peers.map(({ silent_since: since, run }) => [since, run?.id, run?.state]);
+  // Findings from before an outage, a run or a split brain would contradict the headline, so each such change discards them.
+  const tones = site.value.headlines.filter(({ peer }) => peer).map(({ tone }) => tone);
+  const era = [tones, site.value.peers.map(({ silent_since: since, run }) => [since, run?.id, run?.state])];
   /** @type {{value?: DoctorReport, fault?: Refusal}} */
   const doctor = want(`doctor ${era}`, 10, () => ask("doctor?wait_seconds=8"));
   // Test copies and the VM of a self-test say nothing about the data at risk.

@@ -172,7 +172,12 @@ async function vmsThatAreLeftOffAreStarted(home, away, switchPower) {
     assert.doesNotMatch(await page.innerText("#view"), /Runs 12 VMs|have booted in a drill|No problems/);
   }
   await button(away, "How to start the VMs at Home…").waitFor();
-  await click(home, "Start the VMs…", "Start 12 VMs");
+  await inspect(away, "left-off-away-overview", false);
+  await inspect(home, "left-off-home-overview");
+  await click(home, "Start the VMs…");
+  await button(home, "Start 12 VMs").waitFor();
+  await inspect(home, "dialog-start", false);
+  await click(home, "Start 12 VMs");
   await sees(home, /^Started$/);
   await click(home, "Close");
   await sees(home, "Runs 12 VMs");
@@ -183,6 +188,11 @@ async function aSplitBrainShowsBothVersions(home, away) {
   await away.evaluate(`import("./agent.js").then(({ ask }) => ask("site/runs", "POST", ${JSON.stringify(request)}))`);
   await sees(home, "Split brain: both sites have a version of 1 VM");
   await home.locator("#sites .site", { hasText: /^Away.*Has its own version of 1 VM/ }).waitFor();
+  await home
+    .locator("#problems li", { hasText: /mail.*version/ })
+    .first()
+    .waitFor();
+  await inspect(home, "split-brain-home-overview", false);
   await click(away, "Resolve split brain…", "Keep Away…");
   await confirm(away, "Keep Away", "away.example.com");
   await sees(away, "The version at Away is kept");
