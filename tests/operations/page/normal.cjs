@@ -120,7 +120,28 @@ async function settingsAreJudgedAndSaved(page) {
   await tab.close();
 }
 
-async function aLowerRetentionNeedsConfirmation(page) {
+/** Runs in the browser, and returns when only the protected retention holds a point of `name`, which keeps one hourly point. */
+async function ageAKeptPoint(name) {
+  const { ask } = await import("./agent.js");
+  const until = async isDone => {
+    for (const end = Date.now() + 120_000; !(await isDone()); await new Promise(resolve => setTimeout(resolve, 1000)))
+      if (Date.now() > end) throw new Error(`timed out: ${isDone}`);
+  };
+  const { uuid } = (await ask("vms")).find(vm => vm.name === name);
+  // The first kept point also starts the rewind journal, and the next is due only after a day. A new retention keeps one at once.
+  await ask("settings", "PATCH", { settings: { keep_days: "0" } });
+  await until(async () => (await ask(`vms/${uuid}/points`)).every(point => !point.kept_at));
+  await ask("settings", "PATCH", { settings: { keep_days: "14" } });
+  // The last two are the hourly point and the newest.
+  await until(async () => (await ask(`vms/${uuid}/points`)).slice(0, -2).some(point => point.kept_at));
+}
+
+async function aLowerRetentionNeedsConfirmation(home, page) {
+  await openVm(home, "files");
+  await home.getByLabel("Hourly points").fill("1");
+  await click(home, "Save options", "Delete the points");
+  await sees(home, /^Saved$/);
+  await page.evaluate(ageAKeptPoint, "files");
   await go(page, "Settings");
   await follow(page, "Retention and ransomware");
   await page.getByLabel("Protected retention").fill("0");
@@ -196,7 +217,7 @@ module.exports = async (home, away) => {
   await aPauseIsResumedOnlyAtItsSite(home, away);
   await optionsAndPowerAreChanged(home, away);
   await settingsAreJudgedAndSaved(away);
-  await aLowerRetentionNeedsConfirmation(away);
+  await aLowerRetentionNeedsConfirmation(home, away);
   await aHostIsDrainedAndRestored(away);
   await anyPointCanBeTestedAndRead(away);
   await aDrillOfASelectionHasAReport(away);
