@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::next::Need;
-use landfall_api::shapes::site::{SiteAction, SiteStatus};
+use landfall_api::shapes::site::{SiteAction, SiteStatus, SiteStep};
 use landfall_store::State;
 
 use crate::codes;
@@ -110,6 +110,12 @@ pub fn summarize(site: &SiteStatus, causes: &[Problem]) -> Vec<Problem> {
             None => groups.push(vec![problem]),
         }
     }
+    // An unreachable site's own problem speaks for its VMs. A single VM keeps its line, which has its data loss.
+    let is_site_silent =
+        |vm: &Problem| causes.iter().any(|site| site.code == codes::PEER_SILENT && site.peer == vm.peer);
+    groups.retain(
+        |group| !matches!(group[..], [first, _, ..] if first.code == codes::PRIMARY_SILENT && is_site_silent(first)),
+    );
     groups.iter().map(|group| join(site, group)).collect()
 }
 
@@ -123,18 +129,49 @@ fn join(site: &SiteStatus, group: &[&Problem]) -> Problem {
         joined.message = format!("for example {}: {}", first.about, first.message);
     }
     if group.iter().any(|other| other.remedy != first.remedy) {
-        // The site's step does for all VMs what each one's failover command does for one.
+        // One failback settles the old copies of all VMs.
         let peer = site.peers.iter().find(|peer| Some(&peer.cap) == first.peer.as_ref());
         let step = peer.and_then(|peer| peer.next.as_ref());
-        let step = step.filter(|step| match step.action {
-            SiteAction::Failover => first.code == codes::PRIMARY_SILENT,
-            SiteAction::Failback => first.code == codes::BRANCHED && step.need == Need::Due,
-            _ => false,
-        });
-        match step {
+        let is_failback = |step: &&SiteStep| step.action == SiteAction::Failback && step.need == Need::Due;
+        match step.filter(is_failback).filter(|_| first.code == codes::BRANCHED) {
             Some(step) => (joined.remedy, joined.action) = (step.sentence.clone(), step.advice.clone()),
             None => joined.remedy = format!("for {}, and likewise for the others: {}", first.about, first.remedy),
         }
     }
     joined
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_proto::id::VmId;
+
+    use super::*;
+    use crate::vms::two_sites_tests::name;
+
+    fn of_vm(number: u128, code: &str, remedy: &str) -> Problem {
+        let vm = format!("vm{number}");
+        let problem = Problem::critical(code, &vm, "why", remedy.replace("VM", &vm)).with_peer(&name("home.test"));
+        Problem { vms: vec![VmId(uuid::Uuid::from_u128(number))], ..problem }
+    }
+
+    fn lines(causes: &[Problem]) -> Vec<String> {
+        let summary = summarize(&SiteStatus::default(), causes).into_iter();
+        summary.map(|line| format!("{}: {}", line.about, line.remedy)).collect()
+    }
+
+    #[test]
+    fn vms_share_a_line_only_if_their_remedies_are_alike() {
+        let resync = |number| of_vm(number, codes::CANNOT_SEND, "run `landfall vm resync VM`");
+        assert_eq!(
+            lines(&[resync(1), of_vm(2, codes::CANNOT_SEND, "mount the disk"), resync(3)]),
+            ["vm1, vm3: for vm1, and likewise for the others: run `landfall vm resync vm1`", "vm2: mount the disk"]
+        );
+    }
+
+    #[test]
+    fn unreachable_site_is_one_line_with_all_its_vms() {
+        let site = Problem::critical(codes::PEER_SILENT, "home.test", "why", "check").with_peer(&name("home.test"));
+        let [one, other] = [1, 2].map(|number| of_vm(number, codes::PRIMARY_SILENT, "start VM"));
+        assert_eq!(lines(&[site, one, other]), ["home.test: check"]);
+    }
 }
