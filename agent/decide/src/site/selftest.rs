@@ -24,7 +24,7 @@ pub fn leftover_advice(state: &State, vm: VmId, name: &str) -> Option<Problem> {
     let record = state.vm(vm);
     (is_selftest(vm) && (record.is_home() || record.peer().is_none())).then(|| {
         let remedy = "if no self-test is running, run `landfall site selftest --clean` on the host that started it";
-        Problem::warning(codes::SELFTEST_LEFT, &name, "this is the temporary VM of a self-test".to_owned(), remedy)
+        Problem::warning(codes::SELFTEST_LEFT, name, "this is the temporary VM of a self-test", remedy)
     })
 }
 
