@@ -174,6 +174,10 @@ impl<'a> Pair<'a> {
         let sends = self.vms.iter().any(|vm| vm.status.phase == Some(Phase::Sending));
         let mut choices = self.all.iter().map(|vm| &vm.condition.versions).filter(|sites| sites.contains(cap));
         let has_choice = choices.any(|sites| sites.len() > 2 || !self.is_silent());
+        // A site that refuses this one is up, and neither hands its VMs over nor accepts any.
+        let is_refused =
+            self.problems.iter().any(|one| one.code == codes::PEER_REFUSES && one.peer.as_ref() == Some(cap))
+                || self.vms.iter().any(|vm| vm.status.has_problem(codes::PRIMARY_REFUSES));
         let actions = [
             receives.then(|| self.drill(true)),
             sends.then(|| self.drill(false)),
@@ -185,7 +189,7 @@ impl<'a> Pair<'a> {
             self.failback(),
             has_choice.then(|| Action::SiteResolve.bare()),
         ];
-        actions.into_iter().flatten()
+        actions.into_iter().flatten().filter(move |advice| !(is_refused && advice.action == Action::SiteFailover))
     }
 
     fn link(&self) -> Badge {

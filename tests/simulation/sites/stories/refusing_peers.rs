@@ -7,10 +7,7 @@ use crate::sites::{History, run_history};
 impl History {
     /// Away proposes no failover, and starts nothing without `--force`.
     async fn expect_refused_failovers(&mut self) {
-        let mut status = self.world.read(1, "status").await;
-        // The page's menu lists every command, and recommends none.
-        status["site"]["headlines"][0]["actions"].take();
-        let status = status.to_string();
+        let status = self.world.read(1, "status").await.to_string();
         assert!(status.contains("refuses"), "{status}");
         assert!(!status.contains("site failover") && !status.contains("failover unplanned"), "{status}");
         let shown = self.world.call(1, "status").await.stdout;
