@@ -97,7 +97,7 @@ pub fn assess(state: &State, facts: &SiteFacts, hosts: &HostFacts) -> Assessment
 
     let readiness = ReadinessInputs { state, facts, problems: &problems };
     (site.readiness, site.host_loss) = (readiness.verdicts(), readiness.host_loss_verdict());
-    let obstacles = readiness.findings();
+    let obstacles = readiness.findings(&site.readiness);
     problems.extend(obstacles);
     problems.sort_by(|a, b| (Reverse(a.level), a).cmp(&(Reverse(b.level), b)));
     let causes = causes::explain(state, &mut problems);

@@ -120,26 +120,31 @@ impl ReadinessInputs<'_> {
 
     /// Returns a warning for each reason for `not_ready` that has no known cause, so that it reaches `check` and the
     /// alerts.
-    pub fn findings(&self) -> Vec<Problem> {
+    pub fn findings(&self, verdicts: &[Readiness]) -> Vec<Problem> {
         let mut findings = Vec::new();
         // This site's unprotected VMs and free space are the same obstacle for every peer.
         let mut reported = BTreeSet::new();
-        for (peer, receives) in self.facts.site.peers.iter().flat_map(|peer| [(peer, true), (peer, false)]) {
+        for verdict in verdicts {
+            let mut peers = self.facts.site.peers.iter();
+            let Some(peer) = peers.find(|peer| peer.cap == verdict.from || peer.cap == verdict.to) else { continue };
+            let receives = peer.cap == verdict.from;
             // The VMs are only old disks, or were left behind when the other VMs of a lost site were started here.
             let is_failed_over =
                 self.vms_in_direction(peer, receives).iter().all(|vm| vm.phase == Some(Phase::Returning))
                     || (peer.failed_over > 0 && peer.silent_since.is_some());
-            let Some(verdict) = self.verdict(peer, receives).filter(|_| !is_failed_over) else { continue };
+            if is_failed_over {
+                continue;
+            }
             let local_code = if receives { codes::ROOM_SHORT } else { codes::VM_UNPROTECTED };
-            let is_news = |reason: &Problem| {
+            let mut is_news = |reason: &Problem| {
                 reason.level == Level::Critical
                     && reason.cause.is_none()
                     && (reason.code != local_code || reported.insert(local_code))
             };
-            findings.extend(verdict.reasons.into_iter().filter(is_news).map(|reason| Problem {
+            findings.extend(verdict.reasons.iter().filter(|reason| is_news(reason)).map(|reason| Problem {
                 level: Level::Warning,
                 message: format!("{}: {}", verdict.sentence, reason.message),
-                ..reason
+                ..reason.clone()
             }));
         }
         findings
