@@ -6,21 +6,17 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
+use crate::decide::vms::condition::known_site_name;
 
 fn matches_name(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
     let text = text.trim().trim_end_matches('.');
     text.eq_ignore_ascii_case(cap.as_str()) || name.is_some_and(|name| text.eq_ignore_ascii_case(name.as_str()))
 }
 
-fn site_name<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
-    let own_name = state.cluster.found.as_ref().filter(|_| state.cap() == Some(cap)).map(|found| &found.cluster);
-    own_name.or_else(|| state.vm_records().peer_name(cap))
-}
-
 /// Returns true if `text` is the name of the site `cap`, or its client access point (CAP), the name that other sites
 /// connect to.
 pub(super) fn names_site(state: &State, text: &str, cap: &Fqdn) -> bool {
-    matches_name(text, cap, site_name(state, cap))
+    matches_name(text, cap, known_site_name(state, cap))
 }
 
 /// Returns the site that `text` names unambiguously: this one, a paired one, or one whose replicas are here.
@@ -65,7 +61,7 @@ pub(super) fn pick_peer(
 /// Fails unless the operator confirmed by typing the name of `site` or passing `--yes`.
 pub(super) fn confirm_site(state: &State, site: &Fqdn, typed: Option<&str>, yes: bool) -> Result<(), Refusal> {
     let message = match typed {
-        Some(typed) if matches_name(typed, site, site_name(state, site)) => return Ok(()),
+        Some(typed) if matches_name(typed, site, known_site_name(state, site)) => return Ok(()),
         None if yes => return Ok(()),
         Some(typed) => format!("the site is called {site}, not {}", quoted(typed)),
         None => "this command needs confirmation".to_owned(),

@@ -6,7 +6,7 @@ use landfall_api::shapes::next::{Need, Phase};
 use landfall_api::shapes::third_site::{HopRole, HopState, ReplicaSiteStatus, ReplicaVerdict, VmHops};
 use landfall_api::shapes::vm::{Health, ReplicationState, VmProtection, VmState, VmSummary};
 use landfall_proto::Code;
-use landfall_proto::id::Fqdn;
+use landfall_proto::id::{ClusterName, Fqdn};
 use landfall_proto::model::{Action, Failover, Side};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
@@ -16,10 +16,15 @@ use crate::codes;
 /// The health codes that follow from an outage or a failover of the whole site.
 const SITE_WIDE: [&str; 4] = [codes::PRIMARY_SILENT, codes::BRANCHED, codes::RUNS_TWICE, codes::FAILED_OVER];
 
+/// Returns the name of the site `cap`, if that is this site or a known one.
+pub fn known_site_name<'a>(state: &'a State, cap: &Fqdn) -> Option<&'a ClusterName> {
+    let own = state.cluster.found.as_ref().filter(|found| found.cap == *cap).map(|found| &found.cluster);
+    own.or_else(|| state.vm_records().peer_name(cap))
+}
+
 /// Returns the display name of the site `cap`.
 pub fn site_name(state: &State, cap: &Fqdn) -> String {
-    let own = state.cluster.found.as_ref().filter(|found| found.cap == *cap).map(|found| &found.cluster);
-    own.or(state.vm_records().peer_name(cap)).map_or_else(|| cap.to_string(), ToString::to_string)
+    known_site_name(state, cap).map_or_else(|| cap.to_string(), ToString::to_string)
 }
 
 /// Returns the condition of `vm`, whose other fields are complete. `silent` lists the unreachable peers.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
-use landfall_proto::message::control::{InstanceFigures, Point, PointState, ReplicaFigures, SenderFigures};
+use landfall_proto::message::control::{InstanceFigures, Point, ReplicaFigures, SenderFigures};
 use landfall_proto::model::{Primary, Replica, Side};
 use landfall_proto::{Class, Code, Refusal};
 
@@ -22,6 +22,7 @@ use super::health_rules as rules;
 pub use super::reason::Verdict;
 use super::reason::{Reasons, missing_copy_remedy};
 use crate::codes;
+use crate::replica_host::points::newest_reachable;
 use landfall_api::shapes::values::{Activity, Step};
 use landfall_api::shapes::vm::{Health, ReplicationState};
 
@@ -413,8 +414,7 @@ pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMill
                     format!("landfall point list {}", replica.vm.id),
                 );
             }
-            let newest_point = figures.points.iter().rev().find(|point| point.state != PointState::Unreachable);
-            match newest_point {
+            match newest_reachable(&figures.points) {
                 Some(point) => {
                     check_received_point(&mut reasons, replica, reports.forwarder.as_ref(), point, now);
                     if let Some(ahead) = rules::skew_from_point(point.taken_at, now) {

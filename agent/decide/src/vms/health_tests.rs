@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::id::{Epoch, MemberId, Root, SenderEpoch};
-use landfall_proto::message::control::{Consistency, Statistics};
+use landfall_proto::message::control::{Consistency, PointState, Statistics};
 use landfall_proto::model::{Frequency, VmSpec};
 use proptest::prelude::*;
 

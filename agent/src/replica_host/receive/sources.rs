@@ -4,7 +4,6 @@ use landfall_api::events::Happening;
 use landfall_proto::extension::ExtensionStep;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::data::Welcome;
-use landfall_proto::message::point::PointState;
 use landfall_proto::model::{FailoverId, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Code, Refusal};
@@ -13,6 +12,7 @@ use landfall_store::State;
 use super::rejections::{failed_over_error, stopped_error};
 use super::{AdmittedSession, Receiver};
 use crate::codes;
+use crate::decide::replica_host::points::newest_reachable;
 use crate::node::network::peers;
 use crate::node::replication::assignment;
 
@@ -62,7 +62,7 @@ impl Receiver {
         let (Source::Primary(site), Welcome::Ready { points, .. }, true) = (source, welcome, is_forwarded) else {
             return Ok(());
         };
-        let newest = points.iter().rfind(|point| point.state != PointState::Unreachable).map(|point| point.sequence);
+        let newest = newest_reachable(points).map(|point| point.sequence);
         self.node.proposer.commit_change(ExtensionStep::ReceiveDirectly(newest).change(vm)).await?;
         if let Some(point) = newest {
             let message =

@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::values::Step;
 use landfall_proto::id::{Fqdn, MemberId, Position, VmId};
-use landfall_proto::message::control::{ControlAnswer, HandOffRequest, InstanceFigures, PointState, ReplicaFigures};
+use landfall_proto::message::control::{ControlAnswer, HandOffRequest, InstanceFigures, ReplicaFigures};
 use landfall_proto::model::{Command, FailoverId, FailoverStep, HandOff, Outcome, PointName, Primary, Replica};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -15,6 +15,7 @@ use landfall_vm::service::MISSING_AT_REPLICA;
 
 use crate::codes;
 use crate::decide::failover::not_running_error;
+use crate::decide::replica_host::points::newest_reachable;
 use crate::node::{members::member_view, network::rpc, vm_service::vm_locations};
 use crate::replica_host::receive::rejections;
 use crate::vms::census::{fetch_replica_report, member_name};
@@ -101,7 +102,7 @@ async fn try_hand_off(context: &AgentContext, from: &Fqdn, request: RightRequest
 ///
 /// Its number may be higher, because the sender may have run one more cycle on the stopped VM.
 fn match_released_point(figures: &ReplicaFigures, point: PointName) -> Result<PointName, Refusal> {
-    let newest = figures.points.iter().rev().find(|listed| listed.state != PointState::Unreachable);
+    let newest = newest_reachable(&figures.points);
     if let Some(newest) = newest
         && newest.sequence >= point.sequence
         && newest.root == point.root
@@ -220,6 +221,7 @@ pub async fn answer_is_running(context: &AgentContext, from: &Fqdn, vm: VmId) ->
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::{Epoch, Root, UnixMillis};
+    use landfall_proto::message::control::PointState;
     use landfall_proto::message::control::{Consistency, Point};
 
     use super::*;
