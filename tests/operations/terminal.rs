@@ -137,7 +137,7 @@ fn each_failback_step_prints_the_command_for_the_next_step() {
     has(resolved, &["The other site keeps", &format!("the other site ({R_CAP})")]).unwrap();
     has(shows(p1, "status"), &["0 sent"]).unwrap();
     let reversed = shows(r1, &advised(r1, &format!("failover status {WORK}"), "failover reverse"));
-    assert!(reversed.contains("is protected again"));
+    assert!(reversed.contains("is protected again"), "{reversed}");
     is(p1, "replica");
     goes_on(p1);
 

@@ -48,7 +48,7 @@ impl AgentContext {
             replica: figures,
             sender: match self.node.state().vm(vm).makes_own_points() {
                 true => self.senders.sender_status(vm),
-                false => self.senders.peer_sender_status(vm),
+                false => self.senders.peer_sender_status(vm).or_else(|| self.senders.starting_status(vm)),
             },
             traffic: self.senders.traffic(vm).await,
         }

@@ -206,17 +206,24 @@ impl Senders {
         self.committing.lock().remove(&vm);
     }
 
+    fn should_send(&self, state: &State, primary: &Primary) -> bool {
+        let vm = state.vm(primary.vm.id);
+        let is_released = vm.is_released() || vm.is_being_restored();
+        let is_unblocked = primary.rivals.is_empty() && primary.stopped.is_none() && vm.rival().is_none();
+        primary.sender == Some(self.node.me) && is_unblocked && !is_released
+    }
+
+    /// Returns the status of a sender that the next pass will start. Without it, this host would seem to be down.
+    pub(crate) fn starting_status(&self, vm: VmId) -> Option<SenderFigures> {
+        let state = self.node.state();
+        let primary = state.vm(vm).primary().filter(|primary| self.should_send(&state, primary))?;
+        self.node.vms.presence(vm).flatten()?;
+        let fault = self.broker_client(&state, &primary.to).err();
+        Some(SenderFigures { fault, ..self.initial_status(primary, None) })
+    }
+
     /// Starts the senders that this node should run, and stops all others.
     fn reconcile_senders(&self, state: &State) {
-        let should_send = |primary: &&Primary| {
-            let vm = primary.vm.id;
-            let is_released = state.vm(vm).is_released() || state.vm(vm).is_being_restored();
-            let is_unblocked = primary.rivals.is_empty()
-                && primary.stopped.is_none()
-                && !is_released
-                && state.vm(vm).rival().is_none();
-            primary.sender == Some(self.node.me) && is_unblocked
-        };
         let failed_over_vms: Vec<Primary> = state
             .failovers()
             .filter(|vm| !state.vm(vm.id).serves_disks())
@@ -226,7 +233,7 @@ impl Senders {
             .vms
             .primaries
             .values()
-            .filter(should_send)
+            .filter(|primary| self.should_send(state, primary))
             .chain(&failed_over_vms)
             .map(|primary| (primary.vm.id, primary))
             .collect();

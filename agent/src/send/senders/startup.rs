@@ -97,7 +97,7 @@ impl Senders {
     }
 
     /// Returns the status of a new sender, with the statistics of the `previous` one if it had the same epoch.
-    fn initial_status(&self, primary: &Primary, previous: Option<SenderFigures>) -> SenderFigures {
+    pub(super) fn initial_status(&self, primary: &Primary, previous: Option<SenderFigures>) -> SenderFigures {
         let mut previous = previous.filter(|previous| previous.epoch == primary.sender_epoch).unwrap_or_default();
         previous.reading.0.copy = None;
         SenderFigures {
