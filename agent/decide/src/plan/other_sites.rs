@@ -29,8 +29,13 @@ pub enum PrimarySite {
         /// Whether it has just sent data nevertheless.
         is_heard: bool,
     },
-    /// Its answer about each VM, with the error of a disk that it cannot read.
-    Answered(BTreeMap<VmId, (PeerVmState, Option<Refusal>)>),
+    /// It is up.
+    Answered {
+        /// Why it does not accept this host, if so.
+        refusal: Option<Refusal>,
+        /// Its answer about each VM, with the error of a disk that it cannot read.
+        answers: BTreeMap<VmId, (PeerVmState, Option<Refusal>)>,
+    },
 }
 
 /// What the other sites have answered.
@@ -83,7 +88,7 @@ impl OtherSites {
                 plan.blockers.extend(is_heard.then(|| self.alive_error(request, state, codes::PRIMARY_HEARD, heard)));
                 failed_at = since.filter(|_| !is_heard);
             }
-            PrimarySite::Answered(_) => {}
+            PrimarySite::Answered { .. } => {}
         }
         for vm in plan.vms.iter_mut().filter(|vm| is_asked_about(request, state, vm)) {
             vm.params.if_died =
@@ -110,7 +115,7 @@ impl OtherSites {
     /// Returns the note or the blocker that follows from the primary site's answer about `vm`, if that site answers.
     fn judge_primary(&self, request: Request<'_>, state: &State, vm: VmId) -> Result<Option<String>, Refusal> {
         let (site, force) = (&self.site, request.options().force);
-        let PrimarySite::Answered(answers) = &self.primary else { return Ok(None) };
+        let PrimarySite::Answered { answers, .. } = &self.primary else { return Ok(None) };
         let unknown = |why: &str| {
             let message = format!("the VM may still be running at {site}: {why}");
             Err(Refusal::new(Class::Refused, codes::PRIMARY_UNKNOWN, message).field("vm").remedy(format!(

@@ -11,6 +11,7 @@ use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
+use super::other_sites::PrimarySite;
 use super::start::{Course, cutoff};
 use super::{Facts, Plan, PlannedVm, Request, VmFacts, plan};
 use crate::cluster::member_name;
@@ -63,7 +64,7 @@ impl Selection {
     }
 
     /// Returns the VMs that were failing back from `peer` to this site, and that a failover of `peer` therefore starts.
-    pub fn inbound_vms<'a>(&self, state: &'a State, peer: &Fqdn) -> Vec<&'a VmSpec> {
+    fn inbound_vms<'a>(&self, state: &'a State, peer: &Fqdn) -> Vec<&'a VmSpec> {
         let primaries = state.vms.inbound.keys().filter_map(|vm| state.vms.primaries.get(vm));
         primaries
             .filter(|primary| primary.to == *peer && self.considers(primary.vm.id))
@@ -77,19 +78,14 @@ pub fn leave_out(row: &mut RunVm, why: Refusal) {
     (row.progress.step, row.progress.fault) = (RunStep::LeftOut, Some(why));
 }
 
-/// What only a site's plan depends on.
-#[derive(Clone, Debug, Default)]
-pub struct SiteFacts {
-    /// The memory and threads of each host that is up.
-    pub capacities: NodeCapacities,
-    /// Whether VMs start even without enough memory.
-    pub overcommit: bool,
-    /// If VMs were failing back: whether the other site accepts this host, or `None` if it does not answer.
-    pub contact: Option<Result<(), Refusal>>,
-}
-
-/// Plans `run`, which is a failover or a drill.
-pub fn run_plan(run: &SiteRun, selection: &Selection, facts: &Facts<'_>, site: &SiteFacts) -> RunPlan {
+/// Plans `run`, which is a failover or a drill. With `overcommit`, VMs start even without enough memory.
+pub fn run_plan(
+    run: &SiteRun,
+    selection: &Selection,
+    facts: &Facts<'_>,
+    capacities: &NodeCapacities,
+    overcommit: bool,
+) -> RunPlan {
     let (request, state, is_failover) = (Request::Site(run, selection), facts.state, run.goal == Goal::Failover);
     let Plan { mut vms, warnings, blockers } = plan(request, facts);
     let mut shown = RunPlan { run: run.clone(), notes: Vec::new(), warnings, blockers };
@@ -102,14 +98,14 @@ pub fn run_plan(run: &SiteRun, selection: &Selection, facts: &Facts<'_>, site: &
     let needs_host = |vm: &&PlannedVm| !is_failover || state.vm(vm.vm).replica().is_some();
     let sources: BTreeMap<VmId, &Replica> =
         vms.iter().filter(needs_host).filter_map(|vm| Some((vm.vm, vm.source.as_ref()?))).collect();
-    assign_hosts(state, &site.capacities, &mut shown, site.overcommit, |vm| sources.get(&vm).copied());
+    assign_hosts(state, capacities, &mut shown, overcommit, |vm| sources.get(&vm).copied());
     for RunVm { vm, progress, .. } in shown.run.vms.iter_mut().filter(|_| is_failover && run.options.before.is_none()) {
         if let Some(images) = progress.point.and_then(|point| images_newer_than(state, *vm, point)) {
             (progress.node, progress.taken_at) = (Some(member_name(state, images.host)), Some(images.at));
         }
     }
     for vm in selection.inbound_vms(state, &run.peer).into_iter().filter(|_| is_failover) {
-        add_inbound_row(state, selection.row(state, vm), site.contact.as_ref(), &mut shown);
+        add_inbound_row(facts, selection.row(state, vm), &mut shown);
     }
     shown.run.vms.sort_by_key(|row| row.boot.order);
     let takes_part = |vm: VmId| shown.run.taking_part().any(|row| row.vm == vm);
@@ -144,17 +140,17 @@ fn add_row(state: &State, vm: &PlannedVm, plan: &mut RunPlan) {
 }
 
 /// Adds the `row` of a VM that starts from the last complete round of an interrupted failback.
-fn add_inbound_row(state: &State, mut row: RunVm, contact: Option<&Result<(), Refusal>>, plan: &mut RunPlan) {
-    let (record, peer, options) = (state.vm(row.vm), &plan.run.peer, plan.run.options);
+fn add_inbound_row(facts: &Facts<'_>, mut row: RunVm, plan: &mut RunPlan) {
+    let (state, record, peer, options) = (facts.state, facts.state.vm(row.vm), &plan.run.peer, plan.run.options);
     let Some(inbound) = record.inbound() else { return };
     let round = inbound.content.round();
-    let blocker = match contact {
-        Some(Ok(())) if record.is_leaving_or_branched() => {
+    let blocker = match facts.other_sites.as_ref().map(|sites| &sites.primary) {
+        Some(PrimarySite::Answered { refusal: None, .. }) if record.is_leaving_or_branched() => {
             let message = format!("the VM is failed over to {peer}, which is reachable");
             let remedy = format!("run {} to move the VM back without data loss", Action::SiteFailback.bare());
             Some(Refusal::new(Class::Refused, codes::PRIMARY_RUNS, message).remedy(remedy))
         }
-        Some(Err(why)) if !options.force => Some(refused_error(peer, why)),
+        Some(PrimarySite::Answered { refusal: Some(why), .. }) if !options.force => Some(refused_error(peer, why)),
         _ if options.before.is_some_and(|before| round.is_none_or(|round| round.taken_at > before)) => {
             let message = "this site has no earlier recovery point of the VM, only the state last copied by the \
                  unfinished failback";

@@ -9,10 +9,10 @@ use landfall_proto::message::control::{Consistency, PointState};
 use landfall_proto::model::{Action, Command};
 
 use super::other_sites::PrimarySite;
-use super::site::SiteFacts;
 use super::*;
 use crate::codes;
 use crate::failover::peer_vm::PeerVmState;
+use crate::site::capacity::NodeCapacities;
 use crate::vms::next_step::tests::reachable;
 use crate::vms::two_sites_tests::{POINT, Sites, VM, commit, name};
 
@@ -93,7 +93,7 @@ fn observed<'a>(state: &'a State, request: Request<'_>, given: &Given<'_>) -> Fa
         answers.insert(vm, (if is("runs at home") { PeerVmState::Running } else { PeerVmState::Off }, None));
     }
     let primary = match given.contains(&("home.test", "answers")) {
-        true => PrimarySite::Answered(answers),
+        true => PrimarySite::Answered { refusal: None, answers },
         false => PrimarySite::Silent { since: None, is_heard: given.contains(&("home.test", "has just sent data")) },
     };
     let site = request.run().map_or_else(|| name("home.test"), |run| run.peer.clone());
@@ -113,7 +113,8 @@ fn plan_lines(line: &str, given: &Given<'_>) -> Vec<String> {
         let selection = Selection { only: Vec::new(), except: except.collect() };
         let run = run(action, words.get(2).unwrap_or(&"home.test"), force);
         let facts = observed(state, Request::Site(&run, &selection), given);
-        let status = site::status(state, site::run_plan(&run, &selection, &facts, &SiteFacts::default()), None);
+        let status =
+            site::status(state, site::run_plan(&run, &selection, &facts, &NodeCapacities::default(), false), None);
         let (outline, rows) = (status.outline.unwrap(), status.vms.iter().filter(|vm| vm.is_planned()));
         let rows = rows.map(|vm| format!("  {} {}", vm.name, vm.loss_seconds.map_or("-".to_owned(), format_duration)));
         let summary = status.blockers.is_empty().then_some(status.summary);
@@ -171,7 +172,7 @@ fn one_vm_and_a_site_with_only_that_vm_get_the_same_blockers_in_every_phase() {
                 }
                 Some(vm) => vm.blockers.into_iter().map(|(_, why)| why.code).collect(),
                 None => {
-                    let plan = site::run_plan(&run, &selection, &facts, &SiteFacts::default());
+                    let plan = site::run_plan(&run, &selection, &facts, &NodeCapacities::default(), false);
                     plan.blockers.into_iter().map(|why| why.code).collect()
                 }
             };

@@ -5,10 +5,9 @@ use landfall_proto::model::{Goal, RunVm, SiteRun};
 use landfall_store::State;
 
 use crate::decide::plan::Request;
-use crate::decide::plan::site::{self, Selection, SiteFacts};
+use crate::decide::plan::site::{self, Selection};
 use crate::failover::admission::Start;
 use crate::node::members::member_view;
-use crate::node::network::peers::{self, NoAnswer};
 use crate::site::report::free_space;
 use crate::vms::actions::failover::facts;
 use crate::vms::context::AgentContext;
@@ -24,18 +23,8 @@ pub(in crate::site) async fn plan_failover(
     let (node, state, request) = (&context.node, context.node.state(), Request::Site(run, selection));
     let mut facts = Box::pin(facts::ask_hosts(context, &state, request)).await;
     Box::pin(facts::ask_other_sites(context, request, &mut facts, !dry_run)).await;
-    let has_inbound_vms = run.goal == Goal::Failover && !selection.inbound_vms(&state, &run.peer).is_empty();
-    let contact = match state.peers.get(&run.peer).filter(|_| has_inbound_vms) {
-        Some(peer) => match peers::probe(node, peer).await {
-            Ok(()) => Some(Ok(())),
-            Err(NoAnswer::Rejected(why)) => Some(Err(why)),
-            Err(NoAnswer::Unreachable(_)) => None,
-        },
-        None => None,
-    };
     facts.warnings.extend(low_space_warnings(context).await);
-    let site = SiteFacts { capacities: member_view::capacity_offers(node), overcommit, contact };
-    let mut plan = site::run_plan(run, selection, &facts, &site);
+    let mut plan = site::run_plan(run, selection, &facts, &member_view::capacity_offers(node), overcommit);
     if dry_run && run.goal == Goal::Failover {
         // Skip the memory check, which was done when the hosts were chosen.
         plan.notes.extend(context.failover.admissions.cached_warnings(&planned_starts(&state, &plan.run), true).await);

@@ -181,11 +181,14 @@ async fn verify_early(context: &AgentContext, request: Request<'_>, plan: &Plann
 async fn ask_primary(context: &AgentContext, site: &Fqdn, vms: &[VmId], force: bool) -> PrimarySite {
     let node = &context.node;
     let Some(peer) = node.state().peers.get(site).cloned() else { return PrimarySite::Unpaired };
-    let probe = async { matches!(peers::probe(node, &peer).await, Err(NoAnswer::Unreachable(_))) };
-    let (is_silent, is_heard) = ask_and_listen(node, site, probe, |is_silent: &bool| *is_silent && !force).await;
-    if is_silent {
-        return PrimarySite::Silent { since: context.monitor.unreachable_since(site), is_heard };
-    }
+    let is_silent = |answer: &Result<(), NoAnswer>| matches!(answer, Err(NoAnswer::Unreachable(_))) && !force;
+    let refusal = match ask_and_listen(node, site, peers::probe(node, &peer), is_silent).await {
+        (Ok(()), _) => None,
+        (Err(NoAnswer::Rejected(why)), _) => Some(why),
+        (Err(NoAnswer::Unreachable(_)), is_heard) => {
+            return PrimarySite::Silent { since: context.monitor.unreachable_since(site), is_heard };
+        }
+    };
     let questions = vms.iter().map(|vm| async move {
         let mut answer = peers::query_vm_state(node, site, *vm).await;
         for _ in 1..ATTEMPTS {
@@ -199,5 +202,5 @@ async fn ask_primary(context: &AgentContext, site: &Fqdn, vms: &[VmId], force: b
         let damage = if asks_for_damage { remote_disk_damage(node, site, *vm).await } else { None };
         (*vm, (answer, damage))
     });
-    PrimarySite::Answered(join_bounded(questions.collect()).await.into_iter().collect())
+    PrimarySite::Answered { refusal, answers: join_bounded(questions.collect()).await.into_iter().collect() }
 }
