@@ -14,8 +14,6 @@ use crate::failover::{paused_error, shutdown_blockers};
 /// What the host that runs a VM reports. It is not asked once the VM's departure has started.
 #[derive(Clone, Debug, Default)]
 pub struct SourceHost {
-    /// What the operator should know about that host and the VM's adapters.
-    pub warnings: Vec<String>,
     /// The VM service's notes about the VM.
     pub notes: Vec<Note>,
     /// The error of a disk that cannot be read.
@@ -24,6 +22,11 @@ pub struct SourceHost {
     pub missing_disk: Option<Refusal>,
     /// The sender's error.
     pub fault: Option<Refusal>,
+}
+
+/// Returns the `notes` about other resources that Pacemaker stops together with the VM.
+pub fn group_notes(notes: &[Note]) -> impl Iterator<Item = String> {
+    notes.iter().filter(|note| note.code == PACEMAKER_GROUP).map(|note| note.message.clone())
 }
 
 /// Fills in `plan`. Returns the blocker that has ended the planning, if any.
@@ -52,7 +55,7 @@ pub(super) fn plan(state: &State, host: &SourceHost, plan: &mut PlannedVm) -> Re
         let remedy = format!("choose the version to keep with {} or `--keep there`", record.advise(Action::KeepHere));
         blockers.push(Refusal::new(Class::Refused, codes::BRANCHED, message).field("vm").remedy(remedy));
     }
-    plan.notes.extend(naming::note(&primary.vm.launch).into_iter().chain(host.warnings.clone()));
+    plan.notes.extend(naming::note(&primary.vm.launch));
     if let Some(damage) = &host.damage {
         blockers.push(damage.clone());
     } else {
@@ -65,8 +68,7 @@ pub(super) fn plan(state: &State, host: &SourceHost, plan: &mut PlannedVm) -> Re
                 format!("the failover will not stop the VM until its replication works again: {}", why.message)
             })),
         }
-        let groups = host.notes.iter().filter(|note| note.code == PACEMAKER_GROUP);
-        plan.notes.extend(groups.map(|note| note.message.clone()));
+        plan.notes.extend(group_notes(&host.notes));
         blockers.extend(shutdown_blockers(&primary.vm, host.notes.clone()));
     }
     plan.blockers.extend(blockers.into_iter().map(|why| (Effect::Fails, why)));

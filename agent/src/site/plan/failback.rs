@@ -159,7 +159,7 @@ pub(in crate::site) async fn plan_reprotection(
     let old_copies = OldCopies::compare(context, &run).await;
     let checks = run.taking_part().map(|row| planned_move::check_vm(context, &state, row, &run.peer));
     let mut blockers: Vec<Refusal> =
-        join_bounded(checks.collect()).await.into_iter().flat_map(|check| check.blockers).collect();
+        join_bounded(checks.collect()).await.into_iter().flat_map(|(check, _)| check.blockers).collect();
     let moving_in: Vec<_> = run.vms.iter().filter(|row| run.is_moving_in(row)).map(|row| state.vm(row.vm)).collect();
     let checks = moving_in.iter().map(|vm| arrival::old_copy_notes(context, &state, &run.peer, vm, None));
     let mut notes = Vec::new();

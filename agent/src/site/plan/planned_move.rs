@@ -8,12 +8,11 @@ use futures_util::future::join_all;
 use landfall_api::shapes::failover::FailoverAction;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::{RunPlan, SiteAnswer, SiteRequest};
-use landfall_proto::model::{Action, Goal, HistoryStep, Primary, RunChoices, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{Action, Goal, HistoryStep, RunChoices, RunStep, RunVm, SiteRun};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::VmRecord;
-use landfall_vm::service::PACEMAKER_GROUP;
 
 use super::arrival::{local_half, truncate_to_frame};
 use super::failback::FailbackScope;
@@ -21,6 +20,7 @@ use super::second_versions::OldCopies;
 use super::{failback, storage_faults};
 use crate::codes;
 use crate::decide::failover::shutdown_blockers;
+use crate::decide::plan::departure::group_notes;
 use crate::decide::plan::site::{Selection, leave_out};
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::{network::rpc, vm_service::vm_locations};
@@ -29,7 +29,7 @@ use crate::site::protection::{destination, rule};
 use crate::site::run::batching;
 use crate::site::run::batching::{compact_run, scale_duration};
 use crate::vms::actions::destination::{Move, check_destination};
-use crate::vms::actions::failover::planned;
+use crate::vms::actions::failover::{planned, prepare};
 use crate::vms::actions::lost_instances::ensure_instance_intact;
 use crate::vms::actions::old_copy::ReplicaSiteCheck;
 use crate::vms::census::collect_inventory;
@@ -121,6 +121,7 @@ pub(in crate::site) async fn plan_departure(
     ask_peer(&context.node, &peer, &rpc::clock(), PLAN_TIMEOUT / 4).await?;
     let old_copies = OldCopies::compare(context, &run).await;
     let checks = join_bounded(run.taking_part().map(|row| check_vm(context, &state, row, &peer)).collect()).await;
+    let (checks, notes): (Vec<_>, Vec<_>) = checks.into_iter().unzip();
     let unknown_vms = run.taking_part().zip(&checks).filter(|(_, check)| !check.has_old_copy);
     let unknown_vms: Vec<VmId> = unknown_vms.map(|(row, _)| row.vm).collect();
     if run.goal == Goal::Failback {
@@ -145,7 +146,7 @@ pub(in crate::site) async fn plan_departure(
     plan.notes.extend(findings.notes);
     let run = plan.run.clone();
     plan.warnings.extend(vm_locations::unreachable_hosts_warning(&context.node).await);
-    plan.notes.extend(pacemaker_notes(context, &state, &run).await);
+    plan.notes.extend(notes.concat());
     if run.goal == Goal::Failback {
         plan.warnings.extend(failback::left_behind_warning(context, &run).await);
         plan.notes.extend(suspension_notes(&state, &run));
@@ -173,16 +174,6 @@ fn suspension_notes(state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
         Some((row.vm, format!("{} gets no new recovery points until the VM is back at {}", cascade.far, cascade.home)))
     };
     run.taking_part().filter_map(note).collect()
-}
-
-/// Returns notes about the other resources that Pacemaker stops together with the VMs of `run`.
-async fn pacemaker_notes(context: &AgentContext, state: &State, run: &SiteRun) -> Vec<(VmId, String)> {
-    let vm_notes = async |primary: &Primary| {
-        let notes = planned::sender_notes(&context.node, primary).await.into_iter();
-        notes.filter(|note| note.code == PACEMAKER_GROUP).map(|note| (note.vm, note.message)).collect::<Vec<_>>()
-    };
-    let transient = run.taking_part().filter(|row| state.vm(row.vm).is_transient());
-    join_bounded(transient.filter_map(|row| state.vm(row.vm).primary()).map(vm_notes).collect()).await.concat()
 }
 
 fn enforce_vm_limit(run: &mut SiteRun) -> Result<(), Refusal> {
@@ -267,22 +258,24 @@ async fn probe_with_retries(
     }
 }
 
-/// Returns the blockers for moving the VM of `row` to `to`. Sets `has_old_copy` if the VM already replicates to `to`.
+/// Returns the blockers and notes for moving the VM of `row` to `to`. Sets `has_old_copy` if `to` knows the VM.
 pub(in crate::site) async fn check_vm(
     context: &AgentContext,
     state: &State,
     row: &RunVm,
     to: &Fqdn,
-) -> ReplicaSiteCheck {
-    let vm = state.vm(row.vm);
+) -> (ReplicaSiteCheck, Vec<(VmId, String)>) {
+    let (vm, mut notes) = (state.vm(row.vm), Vec::new());
     let with_old_copy = |blockers| ReplicaSiteCheck { has_old_copy: true, blockers };
     let mut check = match (vm.failover(), vm.primary()) {
         (Some(failover), _) if failover.state.is_over() => {
             with_old_copy(landfall_store::state::not_final(failover).into_iter().collect())
         }
-        (_, Some(primary)) if primary.to == *to => with_old_copy(
-            crate::vms::actions::failover::blockers(context, row.vm, &FailoverAction::Planned.into()).await,
-        ),
+        (_, Some(primary)) if primary.to == *to => {
+            let prepared = Box::pin(prepare(context, row.vm, &FailoverAction::Planned.into())).await;
+            notes = prepared.vm.notes;
+            with_old_copy(prepared.blockers)
+        }
         _ => probe_with_retries(context, state, row.vm, to).await.unwrap_or_else(|error| with_old_copy(vec![error])),
     };
     if !vm.is_home()
@@ -298,11 +291,14 @@ pub(in crate::site) async fn check_vm(
     // A running old copy is not a blocker, because the run stops it.
     check.blockers.retain(|blocker| blocker.code != codes::PRIMARY_RUNS);
     check.blockers.iter_mut().for_each(|blocker| blocker.message = format!("{}: {}", row.name, blocker.message));
-    // Check now: finding these problems at shutdown would needlessly restart the VMs that were stopped earlier.
-    if let Some(sending) = vm.failover().and_then(|_| state.vm(row.vm).sending()) {
-        check.blockers.extend(shutdown_blockers(&sending.vm, planned::sender_notes(&context.node, &sending).await));
+    // A VM that does not replicate to `to` yet has no planned failover to check. Finding these problems only at
+    // shutdown would needlessly restart the VMs that were stopped earlier.
+    if let Some(sending) = vm.sending().filter(|_| vm.primary().is_none_or(|primary| primary.to != *to)) {
+        let host_notes = planned::sender_notes(&context.node, &sending).await;
+        notes.extend(group_notes(&host_notes));
+        check.blockers.extend(shutdown_blockers(&sending.vm, host_notes));
     }
-    check
+    (check, notes.into_iter().map(|note| (row.vm, note)).collect())
 }
 
 /// Builds the request for a failback started at the home site. The request lists the VMs; the other site plans the run.

@@ -12,7 +12,6 @@ use landfall_proto::model::{Action, Goal, Primary, SiteRun};
 use landfall_replica::image::indirect::{network_name, stored_in};
 use landfall_store::State;
 
-use super::storage_checks::local_disk_damage;
 use crate::decide::failover::admission;
 use crate::decide::site::space_check;
 use crate::failover::admission::peer::request_admission;
@@ -30,8 +29,8 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The VMs that a command would move to another site.
 #[derive(Clone, Copy)]
 pub(crate) enum Move<'a> {
-    /// The VM of `failover planned`.
-    Vm { primary: &'a Primary, overcommit: bool },
+    /// The VM of `failover planned`. One with a damaged disk cannot be measured.
+    Vm { primary: &'a Primary, overcommit: bool, is_damaged: bool },
     /// The VMs that take part in a site move or failback.
     Site(&'a SiteRun),
 }
@@ -82,7 +81,7 @@ async fn check_hosts(context: &AgentContext, state: &State, to: &Fqdn, vms: &[Vm
     let node = &context.node;
     let mut findings = Findings::default();
     match moving {
-        Move::Vm { primary, overcommit } => {
+        Move::Vm { primary, overcommit, is_damaged } => {
             // Probe concurrently, so that an unreachable site delays the command only once.
             let probe = async { peers::probe(node, state.peers.get(to)?).await.ok() };
             let (admitted, answer) = tokio::join!(request_admission(node, state, primary, overcommit), probe);
@@ -90,7 +89,7 @@ async fn check_hosts(context: &AgentContext, state: &State, to: &Fqdn, vms: &[Vm
             findings.blockers = admitted.obstacles;
             if answer.is_none() {
                 findings.warnings.push(unchecked_space_warning(to, "that site does not answer"));
-            } else if local_disk_damage(context, primary.vm.id).await.is_none() {
+            } else if !is_damaged {
                 Box::pin(check_space(context, state, to, vms, moving, &mut findings)).await;
             }
         }

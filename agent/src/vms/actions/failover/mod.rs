@@ -48,7 +48,7 @@ pub async fn run_action(
     let versions = Box::pin(split_brain::describe_versions(context, id, &request)).await;
     let mut prepared = Box::pin(prepare(context, id, &request)).await;
     prepared.plan.warnings.extend(versions);
-    prepared.blockers.extend(Box::pin(planned::check_target_host(context, &request, &mut prepared.plan)).await);
+    Box::pin(planned::check_all_hosts(context, &request, &mut prepared)).await;
     if let Some(branch) = &branch {
         prepared.plan.steps.insert(0, branch.plan_step());
         let host = prepared.vm.replica_in(&context.node.state()).map(|replica| replica.host);
@@ -164,7 +164,7 @@ pub(crate) fn confirm_name(vm: &str, typed_name: Option<&str>, is_confirmed: boo
 }
 
 /// Builds the plan for `request` and checks all of its preconditions.
-async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> PreparedAction {
+pub(crate) async fn prepare(context: &AgentContext, vm: VmId, request: &FailoverRequest) -> PreparedAction {
     let state = context.node.state();
     let mut facts = Box::pin(facts::ask_hosts(context, &state, Request::Vm(vm, request))).await;
     let is_confirmed = !request.dry_run && (request.yes || request.name.is_some());

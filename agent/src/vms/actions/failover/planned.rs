@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest};
-use landfall_proto::Refusal;
+use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::SenderFigures;
 use landfall_proto::model::Primary;
 use landfall_store::State;
 use landfall_vm::instant::Note;
 
+use crate::codes;
 use crate::decide::plan::departure::SourceHost;
+use crate::decide::plan::one_vm::PreparedAction;
 use crate::failover::admission::Start;
 use crate::node::{Node, members::member_view::liveness, network::rpc, vm_service::notes, vm_service::vm_locations};
 use crate::send::source::unsupported_disks;
@@ -25,36 +26,22 @@ const NOTES_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Asks the host that runs `vm`, unless the failover has started.
 pub(super) async fn ask_source_host(context: &AgentContext, state: &State, vm: VmId) -> SourceHost {
-    let (node, mut warnings) = (&context.node, Vec::new());
     let Some(primary) = state.vm(vm).primary().filter(|_| state.vm(vm).departure().is_none()) else {
         return SourceHost::default();
     };
-    if let Some(sender) = primary.sender.filter(|sender| liveness(node).get(sender) != Some(&true)) {
-        let remedy = remedy_if_down(context, vm).await.unwrap_or_default();
-        warnings.push(format!(
-            "the VM's host {} does not answer, so the failover will wait for that host; {remedy}",
-            member_name(state, sender)
-        ));
-    }
-    let (notes, stats, hosts_warning) = tokio::join!(
-        sender_notes(node, primary),
+    let (notes, stats, damage) = tokio::join!(
+        sender_notes(&context.node, primary),
         sender_stats(context, primary),
-        vm_locations::unreachable_hosts_warning(node)
+        storage_checks::local_disk_damage(context, vm)
     );
-    let damage = storage_checks::local_disk_damage(context, vm).await;
-    warnings.extend(hosts_warning.into_iter().chain(network::failback_warning(state, vm)));
     let left_out = stats.as_ref().and_then(|stats| stats.reading.0.left_out.as_ref());
     let missing_disk = left_out.map(|reason| unsupported_disks::move_blocked_error(primary, reason));
-    SourceHost { warnings, notes, damage, missing_disk, fault: stats.and_then(|stats| stats.fault) }
+    SourceHost { notes, damage, missing_disk, fault: stats.and_then(|stats| stats.fault) }
 }
 
-/// Checks the host that would start the VM. Adds the warnings to `plan` and returns the blockers.
-pub(super) async fn check_target_host(
-    context: &AgentContext,
-    request: &FailoverRequest,
-    plan: &mut FailoverPlan,
-) -> Vec<Refusal> {
-    let state = context.node.state();
+/// Checks that the VM's hosts answer and can start it. A site's plan does this for all of its VMs at once.
+pub(super) async fn check_all_hosts(context: &AgentContext, request: &FailoverRequest, prepared: &mut PreparedAction) {
+    let (node, state, PreparedAction { plan, blockers, .. }) = (&context.node, context.node.state(), prepared);
     let vm = state.vm(plan.uuid);
     let only_warns = matches!(request.action, FailoverAction::Test | FailoverAction::Unplanned);
     if let Some(replica) = vm.replica().filter(|_| only_warns && request.dry_run) {
@@ -62,11 +49,23 @@ pub(super) async fn check_target_host(
         plan.warnings.extend(warnings.into_iter().map(|(_, text)| text));
     }
     let is_planned = request.action == FailoverAction::Planned && vm.departure().is_none();
-    let Some(primary) = vm.primary().filter(|_| is_planned) else { return Vec::new() };
-    let moving = Move::Vm { primary, overcommit: request.force };
-    let findings = Box::pin(check_destination(context, &state, &primary.to, moving)).await;
+    let Some(primary) = vm.primary().filter(|_| is_planned) else { return };
+    if let Some(sender) = primary.sender.filter(|sender| liveness(node).get(sender) != Some(&true)) {
+        let remedy = remedy_if_down(context, vm.id).await.unwrap_or_default();
+        plan.warnings.push(format!(
+            "the VM's host {} does not answer, so the failover will wait for that host; {remedy}",
+            member_name(&state, sender)
+        ));
+    }
+    let is_damaged = blockers.iter().any(|why| why.code == codes::DISK_DAMAGED);
+    let moving = Move::Vm { primary, overcommit: request.force, is_damaged };
+    let (findings, hosts_warning) = tokio::join!(
+        Box::pin(check_destination(context, &state, &primary.to, moving)),
+        vm_locations::unreachable_hosts_warning(node)
+    );
+    plan.warnings.extend(hosts_warning.into_iter().chain(network::failback_warning(&state, vm.id)));
     plan.warnings.extend(findings.warnings.into_iter().chain(findings.notes.into_iter().map(|(_, text)| text)));
-    findings.blockers
+    blockers.extend(findings.blockers);
 }
 
 /// Returns the sender's statistics from the VM's host, or `None` if that host does not respond.
