@@ -5,7 +5,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStatus, RunVmStatus};
 use landfall_proto::display::format_duration;
-use landfall_proto::id::{Fqdn, UnixMillis, VmId};
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::{RunPlan, SiteRequest};
 use landfall_proto::model::{FailoverId, Goal, RunChoices, RunOptions, SiteChange, SiteRun};
 use landfall_proto::{Class, Refusal};
@@ -22,7 +22,7 @@ use super::plan::{failback, failover, planned_move};
 use super::report::overview;
 use super::run::batching;
 use crate::codes;
-use crate::decide::plan::site::Selection;
+use crate::decide::plan::site::{Selection, empty_run};
 use crate::decide::site;
 use crate::decide::site::run::repeated_commands::{self, RunSelection};
 use crate::decide::site::run_view;
@@ -146,7 +146,7 @@ pub async fn start_run(
         confirm_site(&state, site, request.name.as_deref(), request.yes)?;
     }
     let dry_run = request.dry_run;
-    let run = empty_run(token, goal, peer.clone(), by, options, begun_at);
+    let run = SiteRun { options, ..empty_run(token, goal, peer.clone(), by, begun_at) };
     let plan = if is_home {
         Box::pin(failback_from_home(context, run, (&selection, &scope), choices.clone(), dry_run)).await?
     } else if goal.has_two_halves() {
@@ -159,31 +159,6 @@ pub async fn start_run(
         return Ok(RunStatus { confirm_with: own_name.or(site_to_confirm), ..plan_status(context, &state, plan) });
     }
     commit_plan(context, plan, &choices).await
-}
-
-/// Returns a run to which planning adds the rows.
-fn empty_run(
-    token: FailoverId,
-    goal: Goal,
-    peer: Fqdn,
-    by: String,
-    options: RunOptions,
-    begun_at: UnixMillis,
-) -> SiteRun {
-    SiteRun {
-        token,
-        goal,
-        peer,
-        arrives: true,
-        by,
-        options,
-        begun_at,
-        ended_at: None,
-        cancelled: false,
-        fault: None,
-        vms: Vec::new(),
-        findings: None,
-    }
 }
 
 /// Plans, and unless `dry_run` starts, a failback requested at the home site. VMs already running here come first.

@@ -6,7 +6,9 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunOutline, RunStatus};
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::site::RunPlan;
-use landfall_proto::model::{Action, FailoverState, Goal, Progress, Replica, RunStep, RunVm, SiteRun, VmSpec};
+use landfall_proto::model::{
+    Action, FailoverId, FailoverState, Goal, Progress, Replica, RunOptions, RunStep, RunVm, SiteRun, VmSpec,
+};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -71,6 +73,29 @@ impl Selection {
             .map(|primary| &primary.vm)
             .collect()
     }
+}
+
+/// Returns a run with default options whose VMs start at this site. Planning adds the rows.
+pub fn empty_run(token: FailoverId, goal: Goal, peer: Fqdn, by: String, begun_at: UnixMillis) -> SiteRun {
+    SiteRun {
+        token,
+        goal,
+        peer,
+        arrives: true,
+        by,
+        options: RunOptions::default(),
+        begun_at,
+        ended_at: None,
+        cancelled: false,
+        fault: None,
+        vms: Vec::new(),
+        findings: None,
+    }
+}
+
+/// Returns a plan of `run` without notes, warnings or blockers.
+pub fn bare_plan(run: SiteRun) -> RunPlan {
+    RunPlan { run, notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() }
 }
 
 /// Marks `row` as left out.

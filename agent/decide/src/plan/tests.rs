@@ -23,20 +23,9 @@ const NOW: UnixMillis = UnixMillis(1_000_000);
 type Given<'a> = [(&'a str, &'a str)];
 
 fn run(action: FailoverAction, peer: &str, force: bool) -> SiteRun {
-    SiteRun {
-        token: FailoverId(1 << 100),
-        goal: if action == FailoverAction::Test { Goal::Drill } else { Goal::Failover },
-        peer: name(peer),
-        arrives: true,
-        by: "root".to_owned(),
-        options: RunOptions { force, ..RunOptions::default() },
-        begun_at: NOW,
-        ended_at: None,
-        cancelled: false,
-        fault: None,
-        vms: Vec::new(),
-        findings: None,
-    }
+    let goal = if action == FailoverAction::Test { Goal::Drill } else { Goal::Failover };
+    let run = site::empty_run(FailoverId(1 << 100), goal, name(peer), "root".to_owned(), NOW);
+    SiteRun { options: RunOptions { force, ..run.options }, ..run }
 }
 
 fn vm_named(state: &State, called: &str) -> Option<VmId> {

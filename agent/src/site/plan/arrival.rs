@@ -14,7 +14,7 @@ use super::planned_move::{PLAN_TIMEOUT, vms_shared_with};
 use crate::codes;
 use crate::decide::failover::admission;
 use crate::decide::failover::hosts::old_images_host;
-use crate::decide::plan::site::{Selection, assign_hosts};
+use crate::decide::plan::site::{Selection, assign_hosts, bare_plan, empty_run};
 use crate::failover::admission::Start;
 use crate::node::network::answers::count_fitting;
 use crate::node::{members::member_view, vm_service::vm_locations};
@@ -39,18 +39,9 @@ pub(in crate::site) fn local_half(from: &Fqdn, remote: &SiteRun) -> SiteRun {
         keep: remote.options.keep && remote.goal == Goal::Move,
         ..Default::default()
     };
-    let (peer, by, vms) = (from.clone(), format!("{by} of {from}"), Vec::new());
     SiteRun {
-        peer,
-        by,
         options,
-        vms,
-        arrives: true,
-        ended_at: None,
-        cancelled: false,
-        fault: None,
-        findings: None,
-        ..*remote
+        ..empty_run(remote.token, remote.goal, from.clone(), format!("{by} of {from}"), remote.begun_at)
     }
 }
 
@@ -102,12 +93,7 @@ pub(in crate::site) async fn plan_arrival(
     };
     let mut vms: Vec<RunVm> = incoming.iter().filter_map(row).collect();
     vms.sort_by_key(|row| row.boot.order);
-    let mut plan = RunPlan {
-        run: SiteRun { vms, ..local_half(from, &remote) },
-        notes: Vec::new(),
-        warnings: Vec::new(),
-        blockers: Vec::new(),
-    };
+    let mut plan = bare_plan(SiteRun { vms, ..local_half(from, &remote) });
     // Allow overcommit here: the admission check later rejects a VM that fits on no host.
     assign_hosts(&state, &member_view::capacity_offers(&context.node), &mut plan, true, |vm| state.vm(vm).replica());
     for row in &mut plan.run.vms {

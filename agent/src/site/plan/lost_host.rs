@@ -14,7 +14,7 @@ use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Consistency, Point};
 use landfall_proto::message::site::{MemberRequest, RunPlan};
 use landfall_proto::model::{
-    Action, FailoverId, Goal, Replica, RunChoices, RunOptions, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
+    Action, FailoverId, Goal, Replica, RunChoices, RunStep, RunVm, Side, SiteChange, SiteRun, StayStep,
 };
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
@@ -22,7 +22,7 @@ use landfall_store::State;
 
 use crate::codes;
 use crate::decide::failover::own_points::restart_candidates;
-use crate::decide::plan::site::{Selection, leave_out};
+use crate::decide::plan::site::{Selection, bare_plan, empty_run, leave_out};
 use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::points::newest_reachable;
 use crate::decide::vms::next_step::force_cancel_remedy;
@@ -255,28 +255,11 @@ pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) ->
         ),
     };
     confirm_host(&request)?;
-    let run = SiteRun {
-        token: FailoverId(node.outside.random.u128()),
-        goal: Goal::Failover,
-        peer: first.primary.clone(),
-        arrives: true,
-        by,
-        options: RunOptions::default(),
-        begun_at: node.outside.clock.wall(),
-        ended_at: None,
-        cancelled: false,
-        fault: None,
-        vms: rows,
-        findings: None,
-    };
-    let blockers = nothing_starts_error(&run);
+    let (token, now) = (FailoverId(node.outside.random.u128()), node.outside.clock.wall());
+    let run = SiteRun { vms: rows, ..empty_run(token, Goal::Failover, first.primary.clone(), by, now) };
+    let blockers = Vec::from_iter(nothing_starts_error(&run));
     let shortages = host_warnings(context, &state, &run).await;
-    let plan = RunPlan {
-        run,
-        notes: Vec::new(),
-        warnings: [vec![warning], shortages.clone()].concat(),
-        blockers: Vec::from_iter(blockers),
-    };
+    let plan = RunPlan { warnings: [vec![warning], shortages.clone()].concat(), blockers, ..bare_plan(run) };
     if request.dry_run {
         return Ok(plan_status(context, &state, plan));
     }

@@ -21,7 +21,7 @@ use super::{failback, storage_faults};
 use crate::codes;
 use crate::decide::failover::shutdown_blockers;
 use crate::decide::plan::departure::group_notes;
-use crate::decide::plan::site::{Selection, leave_out};
+use crate::decide::plan::site::{Selection, bare_plan, leave_out};
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::{network::rpc, vm_service::vm_locations};
 use crate::site::ask_peer;
@@ -215,7 +215,7 @@ async fn fetch_remote_plan(
     let mut known_run = compact_run(run);
     known_run.vms.retain(|row| !unknown_vms.contains(&row.vm));
     let mut accepted = BTreeSet::new();
-    let mut plan = RunPlan { run: run.clone(), notes: Vec::new(), warnings: Vec::new(), blockers: Vec::new() };
+    let mut plan = bare_plan(run.clone());
     if known_run.taking_part().next().is_some() {
         let local = collect_inventory(&context.node).await.vms;
         for row in &mut known_run.vms {
@@ -327,12 +327,7 @@ pub(in crate::site) async fn handle_failback(
     let state = context.node.state();
     if let Some((_, run)) = state.runs.half(home, remote.token).filter(|(_, run)| run.goal == Goal::Failback) {
         // The run already exists, because the request reached two hosts of this site.
-        return Ok(RunPlan {
-            run: run.clone().bounded(),
-            notes: Vec::new(),
-            warnings: Vec::new(),
-            blockers: Vec::new(),
-        });
+        return Ok(bare_plan(run.clone().bounded()));
     }
     let left_out = remote.vms.iter().filter(|row| row.progress.step == RunStep::LeftOut);
     let only = remote.vms.iter().map(|row| row.vm).filter(|vm| is_selftest(*vm)).collect();

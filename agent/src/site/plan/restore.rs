@@ -22,7 +22,7 @@ use landfall_store::State;
 use super::options::{ensure_no_new_options, ensure_supported};
 use crate::codes;
 use crate::decide::failover::own_disks::NO_UNDO_NOTE;
-use crate::decide::plan::site::Selection;
+use crate::decide::plan::site::{Selection, bare_plan, empty_run};
 use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::arrival_times::point_name;
 use crate::decide::site::restore_source::{self, Arrival};
@@ -81,22 +81,10 @@ pub async fn begin(
     let in_place = choices.in_place && method.goal == Goal::Restore;
     let mut row = Selection::default().row(&state, spec);
     row.progress = method.progress;
-    let run = SiteRun {
-        token: FailoverId(node.outside.random.u128()),
-        goal: method.goal,
-        peer: peer.clone(),
-        arrives: true,
-        by,
-        options: RunOptions { before, force: in_place, ..RunOptions::default() },
-        begun_at: now,
-        ended_at: None,
-        cancelled: false,
-        fault: None,
-        vms: vec![row],
-        findings: None,
-    };
+    let run = empty_run(FailoverId(node.outside.random.u128()), method.goal, peer.clone(), by, now);
+    let run = SiteRun { options: RunOptions { before, force: in_place, ..run.options }, vms: vec![row], ..run };
     let notes = method.notes.into_iter().map(|note| (vm, note)).collect();
-    let plan = RunPlan { run, notes, warnings: Vec::new(), blockers: Vec::new() };
+    let plan = RunPlan { notes, ..bare_plan(run) };
     if request.dry_run {
         return Ok(dry_run_status(context, &state, plan));
     }
