@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::run::{RunCancel, RunRequest, RunSelector, RunStatus, RunVmStatus};
-use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::{RunPlan, SiteRequest};
 use landfall_proto::model::{FailoverId, Goal, RunChoices, RunOptions, SiteChange, SiteRun};
@@ -23,7 +22,6 @@ use super::report::overview;
 use super::run::batching;
 use crate::codes;
 use crate::decide::plan::site::{Selection, empty_run};
-use crate::decide::site;
 use crate::decide::site::run::repeated_commands::{self, RunSelection};
 use crate::decide::site::run_view;
 use crate::node::{Node, network::rpc};
@@ -209,9 +207,6 @@ pub(super) fn plan_status(context: &AgentContext, state: &State, plan: RunPlan) 
     if matches!(run.goal, Goal::Failover | Goal::Drill) {
         status.memory =
             overview::memory_needs(context, state, run.taking_part().filter_map(|row| state.vm(row.vm).replica())).0;
-        let drill = site::last_drill(state, &run.peer)
-            .and_then(|(id, drill)| run_view::run_status(state, Some(id), drill, None).recovery_seconds);
-        status.summary.extend(drill.map(|took| format!(" The last drill took {}.", format_duration(took))));
     }
     if run.goal == Goal::Failback {
         let via_replica_count = run.taking_part().filter(|row| !run.plans_rounds(row)).count();

@@ -1,9 +1,10 @@
 //! Renders the plan of a site failover or drill as the rows of a run, and assigns their hosts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::run::{RunOutline, RunStatus};
+use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::message::site::RunPlan;
 use landfall_proto::model::{
@@ -21,6 +22,7 @@ use crate::codes;
 use crate::failover::last_images::images_newer_than;
 use crate::failover::peer_vm::refused_error;
 use crate::site::capacity::{self, NodeCapacities};
+use crate::site::last_drill;
 use crate::site::run::repeated_commands::{EXCEPTED, already_failed_over_error, cancel_command};
 use crate::site::run_view::run_status;
 
@@ -302,6 +304,15 @@ pub(crate) fn not_covered(state: &State, run: &SiteRun) -> Vec<String> {
     groups.into_iter().map(sentence).collect()
 }
 
+/// Returns how long `drill` took, if it started each VM that `run` would start. Otherwise that time says nothing.
+pub(super) fn estimate_seconds(state: &State, drill: &SiteRun, run: &SiteRun) -> Option<u64> {
+    let came_up = |row: &&RunVm| row.progress.started_at.is_some() && row.progress.fault.is_none();
+    let drilled: BTreeSet<VmId> = drill.taking_part().filter(came_up).map(|row| row.vm).collect();
+    let planned: BTreeSet<VmId> = run.vms.iter().filter(|row| !row.progress.step.is_over()).map(|row| row.vm).collect();
+    let is_covered = !planned.is_empty() && planned.is_subset(&drilled);
+    is_covered.then(|| run_status(state, None, drill, None).recovery_seconds)?
+}
+
 /// Returns the status that a dry run shows for `plan`, which may have any goal.
 pub fn status(state: &State, plan: RunPlan, silent_since: Option<UnixMillis>) -> RunStatus {
     let RunPlan { run, notes, warnings, blockers } = plan;
@@ -309,6 +320,9 @@ pub fn status(state: &State, plan: RunPlan, silent_since: Option<UnixMillis>) ->
     for vm in &mut status.vms {
         vm.notes.extend(notes.iter().filter(|(id, _)| *id == vm.uuid).map(|(_, note)| note.clone()));
     }
+    let drill = last_drill(state, &run.peer).filter(|_| matches!(run.goal, Goal::Failover | Goal::Drill));
+    let estimate = drill.and_then(|(_, drill)| estimate_seconds(state, drill, &run));
+    status.summary.extend(estimate.map(|took| format!(" The last drill took {}.", format_duration(took))));
     let outline = Some(RunOutline::of(&status));
     RunStatus { outline, warnings, blockers: blockers.into_iter().map(Into::into).collect(), ..status }
 }

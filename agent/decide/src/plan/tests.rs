@@ -173,3 +173,29 @@ fn one_vm_and_a_site_with_only_that_vm_get_the_same_blockers_in_every_phase() {
         assert!(seen.iter().any(|seen| seen == code), "no phase has the blocker {code}");
     }
 }
+
+#[test]
+fn drill_is_an_estimate_only_for_the_vms_that_it_started() {
+    use RunStep::{Done, Failed, LeftOut, Waiting};
+    let state = committed(&[("db", "exists"), ("web", "exists")]);
+    let with_steps = |action: FailoverAction, steps: [RunStep; 2]| {
+        let row = |(replica, step): (&Replica, RunStep)| {
+            let mut row = Selection::default().row(&state, &replica.vm);
+            row.progress.step = step;
+            row.progress.started_at = (step == Done).then_some(UnixMillis(NOW.0 + 40_000));
+            row
+        };
+        SiteRun { vms: state.vms.replicas.values().zip(steps).map(row).collect(), ..run(action, "home.test", false) }
+    };
+    for (drilled, planned, estimate) in [
+        ([Done, Done], [Waiting, Waiting], Some(40)),
+        ([Done, LeftOut], [Waiting, LeftOut], Some(40)),
+        ([Done, LeftOut], [Waiting, Waiting], None),
+        ([Done, LeftOut], [LeftOut, Waiting], None),
+        ([Done, Failed], [Waiting, Waiting], None),
+        ([Done, Done], [Failed, LeftOut], None),
+    ] {
+        let (drill, run) = (with_steps(FailoverAction::Test, drilled), with_steps(FailoverAction::Unplanned, planned));
+        assert_eq!(site::estimate_seconds(&state, &drill, &run), estimate, "{planned:?} after {drilled:?}");
+    }
+}
