@@ -87,6 +87,12 @@ impl Problem {
         Self { action: action.into(), ..self }
     }
 
+    /// Sets the command to try first for the problem of a VM.
+    #[must_use]
+    pub fn try_first(self, command: impl Into<String>) -> Self {
+        Self { command: command.into(), ..self }
+    }
+
     /// Names the problem that explains this one. `doctor` and the alerts then report only that one.
     #[must_use]
     pub fn caused_by<'a>(self, code: impl Into<Option<&'a str>>) -> Self {

@@ -18,7 +18,7 @@ use crate::codes;
 use crate::operations::leftover_findings;
 use crate::operations::{cap_address_findings, rotation_findings, storage_name};
 use crate::replica_host::placement::RESERVE_BYTES;
-use crate::vms::health_rules::excessive_skew;
+use crate::vms::health_rules::{describe_skew, excessive_skew};
 use crate::vms::hops;
 
 mod facts;
@@ -82,11 +82,7 @@ pub fn timeout_finding(what: &str) -> Problem {
 }
 
 fn check_clock(host: &str, ahead_ms: i64) -> Option<Problem> {
-    let ahead = excessive_skew(ahead_ms)?;
-    let (skew, word) = (format_duration(ahead.unsigned_abs() / 1000), if ahead < 0 { "behind" } else { "ahead of" });
-    let message = format!(
-        "the clock is {skew} {word} this host's clock, so the times and ages of recovery points are inaccurate"
-    );
+    let message = describe_skew("the clock", excessive_skew(ahead_ms)?, "this host's clock");
     let remedy = "synchronize both clocks with NTP, and check them with `timedatectl status`";
     Some(Problem::warning(codes::CLOCK_SKEW, host, message, remedy))
 }

@@ -1,6 +1,7 @@
 //! The health of a VM that is failed over to this site: whether it runs, and what the loss of its host would cost.
 
 use landfall_api::shapes::Utc;
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::values::Step;
 use landfall_api::shapes::vm::ReplicationState;
 use landfall_proto::display::format_duration;
@@ -11,9 +12,9 @@ use landfall_store::State;
 use landfall_store::state::VmRecord;
 
 use super::next_step::{describe_restart, lost_host_remedy};
-use super::reason::{CHECK_LOG_REMEDY, Reasons, Verdict, missing_copy_remedy};
+use super::reason::{CHECK_LOG_REMEDY, Verdict, fixed_by_resume, missing_copy_status};
 use super::versions::describe_second;
-use super::view::Reports;
+use super::view::{Reports, of_failover};
 use crate::codes;
 use crate::failover::peer_vm::excerpt;
 
@@ -33,87 +34,86 @@ pub fn seconds_without_point(state: &State, vm: VmId, taken_at: UnixMillis, now:
 /// copies are kept from `replication`.
 pub(super) fn verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
     let Some((failover, replica)) = vm.failover().zip(vm.replica()) else { return replication };
-    let (mut reasons, status) = (Reasons::new(vm.id), format!("landfall failover status {}", vm.id));
-    let host = state.cluster.members.get(&failover.host).map(|member| &member.node);
-    let mut is_silent = false;
+    let (id, mut problems) = (vm.id, Vec::new());
+    let mut host = state.cluster.members.get(&failover.host).map(|member| &member.node);
     for detail in replication.details {
         match detail.code.as_str() {
-            codes::REPLICA_FAULT => reasons.critical(codes::REPLICA_FAULT, detail.message, status.clone()),
-            codes::HOLDER_SILENT => {
-                reasons.critical(codes::HOLDER_SILENT, "the host that runs the VM does not answer", status.clone());
-                reasons.set_remedy(Some(lost_host_remedy(state, vm.id)));
-                is_silent = true;
+            codes::REPLICA_FAULT => {
+                problems.push(of_failover(Level::Critical, codes::REPLICA_FAULT, id, detail.message))
             }
-            codes::COPY_DAMAGED | codes::COPY_FAULT if state.vm(vm.id).has_forked() => reasons.extend(vec![detail]),
+            codes::HOLDER_SILENT => {
+                let message = "the host that runs the VM does not answer";
+                let problem = of_failover(Level::Critical, codes::HOLDER_SILENT, id, message);
+                problems.push(Problem { remedy: lost_host_remedy(state, id), ..problem });
+                host = None;
+            }
+            codes::COPY_DAMAGED | codes::COPY_FAULT if vm.has_forked() => problems.push(detail),
             _ => {}
         }
     }
     if failover.state.is_over() {
-        reasons.warning(codes::FAILED_OVER, "the VM's failover to this site is being cancelled", status);
+        let message = "the VM's failover to this site is being cancelled";
+        problems.push(of_failover(Level::Warning, codes::FAILED_OVER, id, message));
     } else {
-        add_other_versions(&mut reasons, state, replica, reports);
-        add_runtime_errors(&mut reasons, state, vm.id, reports);
-        let host = host.filter(|_| !is_silent);
+        problems.extend(other_version(state, replica, reports));
+        add_runtime_errors(&mut problems, state, id, reports);
         let cost = host.and_then(|host| normal_loss_text(state, replica, host, reports)).unwrap_or_default();
         let message = format!("the VM is failed over to this site, and its replication is not reversed yet{cost}");
-        reasons.warning(codes::FAILED_OVER, message, status);
-        host.into_iter().for_each(|host| add_data_at_risk(&mut reasons, state, replica, host, reports));
+        problems.push(of_failover(Level::Warning, codes::FAILED_OVER, id, message));
+        host.into_iter().for_each(|host| add_data_at_risk(&mut problems, state, replica, host, reports));
     }
-    reasons.into_verdict(match failover.state {
+    let replication_state = match failover.state {
         FailoverState::Completed | FailoverState::Reversing => ReplicationState::FailedOver,
         _ => ReplicationState::FailedOverWaitingCompletion,
-    })
+    };
+    Verdict::new(replication_state, problems)
 }
 
-/// Adds an alert if another site has a version of the VM that may be in production.
-fn add_other_versions(reasons: &mut Reasons, state: &State, replica: &Replica, reports: &Reports) {
+/// Returns an alert if another site has a version of the VM that may be in production.
+fn other_version(state: &State, replica: &Replica, reports: &Reports) -> Option<Problem> {
     let (vm, home) = (replica.vm.id, &replica.primary);
     let choose = "(split brain), and you must choose which version to keep";
     let message = match (state.vm(vm).takeover_at_home(), state.vm(vm).second_version(), &reports.seen.dispute) {
         (Some(at), ..) => format!("{home} started its own version of the VM at {} {choose}", Utc(at)),
         (None, Some(second), _) => format!("the VM {} {choose}", describe_second(second, home)),
-        (None, None, Some(why)) => format!(
+        (None, None, why) => format!(
             "{home} rejects this failover because it knows of another version of the VM (split brain): {}",
-            excerpt(why)
+            excerpt(why.as_ref()?)
         ),
-        (None, None, None) => return,
     };
-    reasons.critical(codes::BRANCHED, message, format!("landfall failover status {vm}"));
+    Some(of_failover(Level::Critical, codes::BRANCHED, vm, message))
 }
 
-fn add_runtime_errors(reasons: &mut Reasons, state: &State, vm: VmId, reports: &Reports) {
+fn add_runtime_errors(problems: &mut Vec<Problem>, state: &State, vm: VmId, reports: &Reports) {
     if reports.runs_damaged {
         let message =
             "the recovery point that the VM runs from is damaged, and the guest may have read the damaged data";
-        reasons.critical(codes::POINT_DAMAGED, message, format!("landfall point list {vm}"));
         let remedy = "check the guest's file systems; run `landfall event tail` to see which bytes are damaged, and \
              `landfall point export` to get the disks of an older recovery point";
-        reasons.set_remedy(Some(remedy.to_owned()));
+        let problem = Problem::critical(codes::POINT_DAMAGED, vm, message, remedy);
+        problems.push(problem.try_first(format!("landfall point list {vm}")));
     }
-    if let Some(restart) = describe_restart(state, vm) {
-        reasons.warning(
-            codes::RESTARTING,
-            "the VM is moving to another host",
-            format!("landfall failover status {vm}"),
-        );
-        reasons.set_remedy(Some(restart));
+    if let Some(remedy) = describe_restart(state, vm) {
+        let problem = of_failover(Level::Warning, codes::RESTARTING, vm, "the VM is moving to another host");
+        problems.push(Problem { remedy, ..problem });
     }
+    let stopped = |message: &str| of_failover(Level::Critical, codes::FAILED_OVER_STOPPED, vm, message);
     if state.vm(vm).awaits_start().is_some() {
         let message = "the VM is off, because its failover was imported and nobody has started it since";
-        reasons.critical(codes::FAILED_OVER_STOPPED, message, format!("landfall failover status {vm}"));
-        let start = reasons.vm_command("start");
-        return reasons.set_remedy(Some(format!("if the VM runs at no other site, run `{start}`")));
+        let remedy = format!("if the VM runs at no other site, run `landfall vm start {vm}`");
+        return problems.push(Problem { remedy, ..stopped(message) });
     }
     let is_down = |run: &&InstanceFigures| match Step::of(&run.step) {
         Some(Step::Running) => false,
         step => (step == Some(Step::Stopped) && !state.vm(vm).stays_off()) || run.fault.is_some(),
     };
     if let Some(run) = reports.run.as_ref().filter(is_down).filter(|_| !state.vm(vm).is_barred_by_takeover()) {
-        let why = run.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
+        let (why, remedy) = match &run.fault {
+            Some(fault) => (format!(": {}", fault.message), fault.remedy.clone().unwrap_or_default()),
+            None => (String::new(), format!("run `landfall vm start {vm}` to start the VM; {CHECK_LOG_REMEDY}")),
+        };
         let message = format!("the VM is failed over to this site but is not running{why}");
-        reasons.critical(codes::FAILED_OVER_STOPPED, message, format!("landfall failover status {vm}"));
-        let start = || Some(format!("run `{}` to start the VM; {CHECK_LOG_REMEDY}", reasons.vm_command("start")));
-        reasons.set_remedy(run.fault.as_ref().map_or_else(start, |fault| fault.remedy.clone()));
+        problems.push(Problem { remedy, ..stopped(&message) });
     }
 }
 
@@ -156,34 +156,27 @@ fn normal_loss_text(state: &State, replica: &Replica, host: &NodeName, reports: 
 }
 
 /// Adds warnings if losing `host` would cost more data than normal.
-fn add_data_at_risk(reasons: &mut Reasons, state: &State, replica: &Replica, host: &NodeName, reports: &Reports) {
-    let Some(age) = reports.seconds_without_point.filter(|_| state.vm(replica.vm.id).has_forked()) else { return };
+fn add_data_at_risk(problems: &mut Vec<Problem>, state: &State, replica: &Replica, host: &NodeName, reports: &Reports) {
+    let vm = replica.vm.id;
+    let Some(age) = reports.seconds_without_point.filter(|_| state.vm(vm).has_forked()) else { return };
     if let Some(since) = paused_since(state, replica) {
         let message = format!(
             "the VM's replication has been paused since {}, so losing {host} would lose all writes since then",
             Utc(since)
         );
-        reasons.warning(codes::POINTS_STOPPED, message, reasons.vm_command("show"));
-        reasons.advise_resume();
+        problems.push(fixed_by_resume(Problem::warning(codes::POINTS_STOPPED, vm, message, ""), vm));
     } else if is_late(replica, age) {
         let lost = format_duration(reports.failover_loss.and_then(|(lost, _)| lost).unwrap_or(age));
         let message = format!(
-            "the VM has had no new recovery point for {lost}, so losing {host} would lose the writes of that \
-                 period"
+            "the VM has had no new recovery point for {lost}, so losing {host} would lose the writes of that period"
         );
-        reasons.warning(codes::POINTS_STOPPED, message, reasons.vm_command("show"));
-        reasons.advise(format!(
-            "run `landfall event tail --no-follow` on {host} to find the cause, and check its free disk space"
-        ));
+        let remedy =
+            format!("run `landfall event tail --no-follow` on {host} to find the cause, and check its free disk space");
+        problems.push(Problem::warning(codes::POINTS_STOPPED, vm, message, remedy));
     }
     if replica.in_sync.len() == 1 && wants_second_copy(state) {
-        let copy_status =
-            if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
-        let message = format!(
-            "only {host} has the VM's data ({copy_status}), so {}",
-            total_loss_text(state, replica.vm.id, host)
-        );
-        reasons.warning(codes::SINGLE_COPY, message, "landfall node list");
-        reasons.advise(missing_copy_remedy(replica.joiner.is_some()));
+        let (status, remedy) = missing_copy_status(replica);
+        let message = format!("only {host} has the VM's data ({status}), so {}", total_loss_text(state, vm, host));
+        problems.push(Problem::warning(codes::SINGLE_COPY, vm, message, remedy).try_first("landfall node list"));
     }
 }

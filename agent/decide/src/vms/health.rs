@@ -15,14 +15,16 @@ use std::time::Duration;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
 use landfall_proto::message::control::{InstanceFigures, Point, ReplicaFigures, SenderFigures};
-use landfall_proto::model::{Primary, Replica, Side};
+use landfall_proto::model::{Primary, Replica, Stop};
 use landfall_proto::{Class, Code, Refusal};
 
 use super::health_rules as rules;
 pub use super::reason::Verdict;
-use super::reason::{Reasons, missing_copy_remedy};
+use super::reason::{fixed_by_resume, missing_copy_status};
 use crate::codes;
 use crate::replica_host::points::newest_reachable;
+use landfall_api::shapes::Utc;
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::values::{Activity, Step};
 use landfall_api::shapes::vm::{Health, ReplicationState};
 
@@ -37,6 +39,9 @@ const SILENT_HOST_REMEDY: &str =
 const MISSING_VM_REMEDY: &str =
     "start the VM's host if `landfall node list` shows it as down, or define the VM again if it was removed by mistake";
 
+/// The command that shows a host's recent errors.
+const SHOW_EVENTS: &str = "landfall event tail --no-follow";
+
 /// What a site knows about why a VM's recovery points would be late.
 #[derive(Clone, Copy)]
 enum Delay<'a> {
@@ -50,144 +55,143 @@ enum Delay<'a> {
     AtPrimary(&'a Fqdn),
 }
 
-fn check_point_age(reasons: &mut Reasons, point: &Point, interval: Duration, now: UnixMillis, delay: Delay<'_>) {
-    let Some(age) = rules::age_if_late(point.taken_at, interval, now) else { return };
+fn late_point(vm: VmId, point: &Point, interval: Duration, now: UnixMillis, delay: Delay<'_>) -> Option<Problem> {
+    let age = rules::age_if_late(point.taken_at, interval, now)?;
     let mut message = format!("the newest recovery point is {} old", format_duration(age.as_secs()));
     let remedy = match delay {
         Delay::Paused => {
             message += ", because replication is paused";
-            format!("run `{}` to resume replication", reasons.vm_command("resume"))
+            format!("run `landfall vm resume {vm}` to resume replication")
         }
         Delay::Error(error) => {
             message += &format!(", because of this problem: {}", error.message);
             "replication catches up once that problem is fixed".to_owned()
         }
         Delay::Unexplained => {
-            "look for errors with `landfall event tail --no-follow` on the VM's host, and check the link's bandwidth"
-                .to_owned()
+            format!("look for errors with `{SHOW_EVENTS}` on the VM's host, and check the link's bandwidth")
         }
         Delay::AtPrimary(site) => format!("run `landfall doctor` at {site} to find the cause of the delay"),
     };
-    reasons.warning(codes::POINT_LATE, message, reasons.vm_command("show"));
-    reasons.advise(remedy);
+    Some(Problem::warning(codes::POINT_LATE, vm, message, remedy))
+}
+
+/// Returns the warning that the other end's `clock` is `ahead_ms` ahead of this site's.
+fn clock_skew(vm: VmId, clock: &str, ahead_ms: i64) -> Problem {
+    let message = rules::describe_skew(clock, ahead_ms, "this site's");
+    let remedy = "synchronize the clocks of both sites with NTP, and check them with `timedatectl status`";
+    Problem::warning(codes::CLOCK_SKEW, vm, message, remedy).try_first("timedatectl status")
 }
 
 /// Adds warnings from the sender's statistics: missed cycles, high latency, clock skew and long VM pauses.
-fn check_statistics(reasons: &mut Reasons, sender: &SenderFigures, interval: Duration) {
+fn check_statistics(problems: &mut Vec<Problem>, vm: VmId, sender: &SenderFigures, interval: Duration) {
     if let Some((missed, due)) = rules::excessive_misses(&sender.statistics) {
-        let command = reasons.vm_command("reset-statistics");
-        reasons.warning(
-            codes::CYCLES_MISSED,
-            format!("{missed} of {due} replication cycles were missed in this monitoring interval"),
-            command,
+        let message = format!("{missed} of {due} replication cycles were missed in this monitoring interval");
+        let reset = format!("landfall vm reset-statistics {vm}");
+        let remedy = format!(
+            "look for errors with `{SHOW_EVENTS}` on the VM's host, and check the link's bandwidth; once the cause is \
+             fixed, `{reset}` clears this warning"
         );
-        reasons.advise(format!(
-            "look for errors with `landfall event tail --no-follow` on the VM's host, and check the link's \
-             bandwidth; once the cause is fixed, `{}` clears this warning",
-            reasons.vm_command("reset-statistics")
-        ));
+        problems.push(Problem::warning(codes::CYCLES_MISSED, vm, message, remedy).try_first(reset));
     }
     if let Some(average) = rules::excessive_latency(&sender.statistics, interval) {
         let message = format!(
             "replication is slow: a change set takes {} on average in this monitoring interval",
             format_duration(average.as_secs())
         );
-        reasons.warning(codes::LATENCY_HIGH, message, "landfall settings show");
-        reasons.advise(
-            "check the link between the sites and any bandwidth limit in `landfall settings show`, or give the VM \
-             a longer replication interval",
-        );
+        let remedy = "check the link between the sites and any bandwidth limit in `landfall settings show`, or give the \
+             VM a longer replication interval";
+        problems.push(Problem::warning(codes::LATENCY_HIGH, vm, message, remedy).try_first("landfall settings show"));
     }
     if let Some(ahead) = sender.clock_skew_ms.and_then(rules::excessive_skew) {
-        reasons.add_clock_skew("the other site's", ahead);
+        problems.push(clock_skew(vm, "the other site's clock", ahead));
     }
     if let Some(pause) = rules::excessive_pause(sender) {
-        let command = reasons.vm_command("show");
-        let seconds = pause.as_millis() / 100;
+        let tenths = pause.as_millis() / 100;
         let message =
-            format!("the VM was paused for {}.{}s while its latest changes were captured", seconds / 10, seconds % 10);
-        reasons.warning(codes::STOOD_STILL, message, command);
+            format!("the VM was paused for {}.{}s while its latest changes were captured", tenths / 10, tenths % 10);
         let remedy = "to shorten the pause, put its images on a file system with reflinks (XFS, btrfs)";
-        reasons.set_remedy((sender.freeze.as_deref() == Some("stopped")).then(|| remedy.to_owned()));
+        let remedy = if sender.freeze.as_deref() == Some("stopped") { remedy } else { "" };
+        problems.push(Problem::warning(codes::STOOD_STILL, vm, message, remedy));
     }
 }
 
 /// Adds warnings about recovery points that lack a disk or are not application-consistent.
-fn check_point_contents(reasons: &mut Reasons, sender: &SenderFigures) {
+fn check_point_contents(problems: &mut Vec<Problem>, vm: VmId, sender: &SenderFigures) {
     if let Some(fault) = sender.reading.0.left_out.as_ref().filter(|_| sender.fault.is_none()) {
         let message = format!("a new disk is not in the recovery points: {}", fault.message);
-        reasons.warning(codes::DISK_LEFT_OUT, message, reasons.vm_command("show"));
-        let disable_hint = format!("; before you repeat `vm enable`, run `{}`", reasons.vm_command("disable"));
-        reasons.set_remedy(Some(
-            fault.remedy.clone().unwrap_or_else(|| "repair the disk, or exclude it".to_owned()) + &disable_hint,
-        ));
+        let repair = fault.remedy.as_deref().unwrap_or("repair the disk, or exclude it");
+        let remedy = format!("{repair}; before you repeat `vm enable`, run `landfall vm disable {vm}`");
+        problems.push(Problem::warning(codes::DISK_LEFT_OUT, vm, message, remedy));
     }
     if let Some(why) = &sender.reading.0.application_overdue {
         let message = format!("the last two application-consistent recovery points were not created: {why}");
-        reasons.warning(codes::NO_APPLICATION_POINT, message, reasons.vm_command("show"));
         let remedy = "run qemu-guest-agent in the guest with the channel org.qemu.guest_agent.0, and test the agent with \
              `virsh domtime VM`";
-        reasons.set_remedy(Some(remedy.to_owned()));
+        problems.push(Problem::warning(codes::NO_APPLICATION_POINT, vm, message, remedy));
     }
 }
 
-/// Adds the sender's error and returns the resulting state, or `None` if the error clears by itself. `receiver` is the
+/// Returns the error `fault` of `vm` as a problem with the same code, message and remedy.
+fn as_problem(level: Level, vm: VmId, fault: &Refusal) -> Problem {
+    Problem::new(level, &fault.code, vm, &fault.message, fault.remedy.as_deref().unwrap_or_default())
+}
+
+/// Returns the sender's error and the resulting state, which is `None` if the error clears by itself. `receiver` is the
 /// replica host's name and data address, if known.
-fn add_sender_error(reasons: &mut Reasons, fault: &Refusal, receiver: Option<&str>) -> Option<ReplicationState> {
-    let state = match Code::of(fault) {
-        code if code == Some(Code::DiskGrowing)
-            || [codes::RETURNING, codes::ZEROES_PENDING].contains(&fault.code.as_str()) =>
-        {
-            reasons.warning(&fault.code, fault.message.clone(), "landfall event tail --no-follow");
-            reasons.set_remedy(fault.remedy.clone());
-            return None;
+fn sender_error(vm: VmId, fault: &Refusal, receiver: Option<&str>) -> (Problem, Option<ReplicationState>) {
+    let mut problem = as_problem(Level::Critical, vm, fault);
+    let state = match (Code::of(fault), fault.code.as_str()) {
+        (Some(Code::DiskGrowing), _) | (_, codes::RETURNING | codes::ZEROES_PENDING) => {
+            return (as_problem(Level::Warning, vm, fault).try_first(SHOW_EVENTS), None);
         }
-        Some(Code::PausedAtReplica) => {
+        (Some(Code::PausedAtReplica), _) => {
             // The resume command must run at the other site, so it is not offered as the command to paste here.
-            let remedy = format!("to continue, run `{}` at the replica's site", reasons.vm_command("resume"));
-            reasons.critical(&fault.code, format!("{}; {remedy}", fault.message), reasons.vm_command("show"));
-            reasons.set_remedy(Some(remedy));
+            problem.remedy = format!("to continue, run `landfall vm resume {vm}` at the replica's site");
+            problem.message = format!("{}; {}", fault.message, problem.remedy);
             ReplicationState::Suspended
         }
-        Some(Code::ResyncRequired) => {
-            let command = reasons.vm_command("resync");
-            reasons.critical(&fault.code, fault.message.clone(), command);
-            reasons.advise(format!(
-                "run `{}` to compare the disks with the replica and send the differences",
-                reasons.vm_command("resync")
-            ));
+        (Some(Code::ResyncRequired), _) => {
+            problem.command = format!("landfall vm resync {vm}");
+            problem.remedy =
+                format!("run `{}` to compare the disks with the replica and send the differences", problem.command);
             ReplicationState::WaitingToResynchronize
         }
-        _ if fault.code == codes::BEHIND_REPLICA => {
+        (_, codes::BEHIND_REPLICA) => {
             // The first command of the remedy is the restore, which names its point.
-            let restore = fault.remedy.as_deref().and_then(|remedy| remedy.split('`').nth(1));
-            let command = restore.map_or_else(|| reasons.vm_command("show"), str::to_owned);
-            reasons.critical(codes::BEHIND_REPLICA, fault.message.clone(), command);
-            reasons.set_remedy(fault.remedy.clone());
+            problem.command = problem.remedy.split('`').nth(1).unwrap_or_default().to_owned();
             ReplicationState::WaitingToResynchronize
         }
-        _ if fault.code == codes::REVERSAL_FAILING => {
-            reasons.critical(codes::REVERSAL_FAILING, fault.message.clone(), reasons.vm_command("show"));
-            reasons.set_remedy(fault.remedy.clone());
-            ReplicationState::Error
-        }
-        _ if fault.code == codes::CONNECTION_LOST => {
-            reasons.critical(codes::CANNOT_SEND, fault.message.clone(), "landfall doctor");
-            reasons.set_remedy(receiver.map(data_port_remedy).or_else(|| fault.remedy.clone()));
-            ReplicationState::Error
-        }
-        _ => {
-            let command = match (fault.class, &fault.remedy) {
-                (Class::Unreachable, _) => "landfall doctor".to_owned(),
-                (_, Some(_)) => reasons.vm_command("show"),
-                (_, None) => "landfall event tail --no-follow".to_owned(),
-            };
-            reasons.critical(codes::CANNOT_SEND, fault.message.clone(), command);
-            reasons.set_remedy(fault.remedy.clone());
+        (_, codes::REVERSAL_FAILING) => ReplicationState::Error,
+        (_, code) => {
+            problem.code = codes::CANNOT_SEND.to_owned();
+            if let Some(receiver) = receiver.filter(|_| code == codes::CONNECTION_LOST) {
+                problem.remedy = data_port_remedy(receiver);
+            }
+            if fault.class == Class::Unreachable {
+                problem.command = "landfall doctor".to_owned();
+            } else if fault.remedy.is_none() {
+                problem.command = SHOW_EVENTS.to_owned();
+            }
             ReplicationState::Error
         }
     };
-    Some(state)
+    (problem, Some(state))
+}
+
+/// Returns the verdict on a replication that has stopped. `authorize` and `remedy` apply to a removed authorization.
+fn stopped(vm: VmId, stop: &Stop, authorize: &str, remedy: String) -> Verdict {
+    let problem = match stop {
+        Stop::AuthorizationRemoved => {
+            let message = "the VM's replication stopped because its authorization entry was removed";
+            Problem::critical(codes::AUTHORIZATION_REMOVED, vm, message, remedy).try_first(authorize)
+        }
+        Stop::PeerRemoved => {
+            let message = "the other site is no longer paired";
+            let remedy = "to pair the sites again, run `landfall peer invite` and accept its code at the other site";
+            Problem::critical(codes::PEER_REMOVED, vm, message, remedy).try_first("landfall peer invite")
+        }
+    };
+    Verdict::new(ReplicationState::Stopped, [problem])
 }
 
 /// Returns the remedy for a sender that cannot reach the replica host's data port.
@@ -200,16 +204,12 @@ fn data_port_remedy(receiver: &str) -> String {
 
 /// Returns the health of a VM that is not replicated, so that a broken one is reported before it is needed.
 pub fn unreplicated_health(vm: VmId, fault: Option<&Refusal>) -> Verdict {
-    let mut reasons = Reasons::new(vm);
-    if let Some(fault) = fault {
-        let command = if fault.remedy.is_some() { reasons.vm_command("show") } else { "landfall doctor".to_owned() };
-        match BROKEN_VM_CODES.contains(&fault.code.as_str()) {
-            true => reasons.warning(&fault.code, fault.message.clone(), command),
-            false => reasons.note(&fault.code, fault.message.clone(), command),
-        }
-        reasons.set_remedy(fault.remedy.clone());
-    }
-    Verdict { health: Health::NotApplicable, ..reasons.into_verdict(ReplicationState::Disabled) }
+    let problem = fault.map(|fault| {
+        let level = if BROKEN_VM_CODES.contains(&fault.code.as_str()) { Level::Warning } else { Level::Ok };
+        let problem = as_problem(level, vm, fault);
+        if fault.remedy.is_some() { problem } else { problem.try_first("landfall doctor") }
+    });
+    Verdict { health: Health::NotApplicable, ..Verdict::new(ReplicationState::Disabled, problem) }
 }
 
 /// Returns the error, shown at both sites, if a node's report `run` shows that it fails to turn a VM's old disks into a
@@ -238,36 +238,35 @@ pub fn primary_health<N: Display>(
     name: impl Fn(MemberId) -> N,
     now: UnixMillis,
 ) -> Verdict {
-    let mut reasons = Reasons::new(primary.vm.id);
+    let (vm, mut problems) = (primary.vm.id, Vec::new());
     if let Some(stop) = &primary.stopped {
-        let remedy = format!("run `{}` at the replica's site to see how to add it again", reasons.vm_command("show"));
-        reasons.add_stopped(stop, "landfall peer list".to_owned(), remedy);
-        return reasons.into_verdict(ReplicationState::Stopped);
+        let remedy = format!("run `landfall vm show {vm}` at the replica's site to see how to add it again");
+        return stopped(vm, stop, "landfall peer list", remedy);
     }
     if !primary.rivals.is_empty() {
-        let command = reasons.vm_command("show");
         let hosts: BTreeSet<MemberId> = primary.sender.iter().chain(&primary.rivals).copied().collect();
         let hosts: Vec<String> = hosts.into_iter().map(|member| name(member).to_string()).collect();
-        let hosts = hosts.join(" and ");
-        let message = format!("the VM is on more than one host ({hosts}), so replication is suspended");
-        reasons.critical(codes::ON_SEVERAL_NODES, message, command);
-        reasons.set_remedy(Some("remove the VM from all but one of these hosts".to_owned()));
-        return reasons.into_verdict(ReplicationState::Error);
+        let message = format!("the VM is on more than one host ({}), so replication is suspended", hosts.join(" and "));
+        let remedy = "remove the VM from all but one of these hosts";
+        return Verdict::new(
+            ReplicationState::Error,
+            [Problem::critical(codes::ON_SEVERAL_NODES, vm, message, remedy)],
+        );
     }
     if primary.sender.is_none() {
-        reasons.critical(codes::NO_SENDER, "the VM was not found on any host of this site", "landfall node list");
-        reasons.advise(MISSING_VM_REMEDY);
-        return reasons.into_verdict(ReplicationState::Error);
+        let message = "the VM was not found on any host of this site";
+        let problem = Problem::critical(codes::NO_SENDER, vm, message, MISSING_VM_REMEDY);
+        return Verdict::new(ReplicationState::Error, [problem.try_first("landfall node list")]);
     }
     if primary.paused.is_some() {
-        let command = reasons.vm_command("resume");
-        reasons.warning(codes::PAUSED, "replication is paused at the primary site, so no changes are sent", command);
-        reasons.advise_resume();
+        let message = "replication is paused at the primary site, so no changes are sent";
+        let problem = Problem::warning(codes::PAUSED, vm, message, "").try_first(format!("landfall vm resume {vm}"));
+        problems.push(fixed_by_resume(problem, vm));
     }
     let Some(sender) = sender else {
-        reasons.critical(codes::SENDER_SILENT, "the VM's host does not answer", "landfall node list");
-        reasons.advise(SILENT_HOST_REMEDY);
-        return reasons.into_verdict(ReplicationState::Error);
+        let problem = Problem::critical(codes::SENDER_SILENT, vm, "the VM's host does not answer", SILENT_HOST_REMEDY);
+        problems.push(problem.try_first("landfall node list"));
+        return Verdict::new(ReplicationState::Error, problems);
     };
     let interval = sender
         .testing_interval_ms
@@ -277,54 +276,70 @@ pub fn primary_health<N: Display>(
         None => sender.fault.as_ref().map_or(Delay::Unexplained, Delay::Error),
     };
     match &sender.acknowledged {
-        Some(point) => check_point_age(&mut reasons, point, interval, now, delay),
-        None => add_missing_point(&mut reasons, primary, sender, now),
+        Some(point) => problems.extend(late_point(vm, point, interval, now, delay)),
+        None => problems.push(missing_point(primary, sender, now)),
     }
     if sender.unconfirmed.is_some() {
         let message = "the newest recovery point is not confirmed, because the replica host has no quorum";
-        reasons.warning(codes::POINT_UNCONFIRMED, message, "landfall cluster status");
-        reasons.advise("run `landfall cluster status` at the replica's site, and start the hosts that are down");
+        let remedy = "run `landfall cluster status` at the replica's site, and start the hosts that are down";
+        problems
+            .push(Problem::warning(codes::POINT_UNCONFIRMED, vm, message, remedy).try_first("landfall cluster status"));
     }
-    check_statistics(&mut reasons, sender, interval);
-    check_point_contents(&mut reasons, sender);
+    check_statistics(&mut problems, vm, sender, interval);
+    check_point_contents(&mut problems, vm, sender);
     if primary.paused.is_some() {
-        return reasons.into_verdict(ReplicationState::Suspended);
+        return Verdict::new(ReplicationState::Suspended, problems);
     }
-    if let Some(state) = sender.fault.as_ref().and_then(|refusal| add_sender_error(&mut reasons, refusal, receiver)) {
-        return reasons.into_verdict(state);
-    }
-    let state = match (&sender.acknowledged, Activity::of(&sender.activity)) {
+    let (error, state) = sender.fault.as_ref().map(|fault| sender_error(vm, fault, receiver)).unzip();
+    problems.extend(error);
+    Verdict::new(state.flatten().unwrap_or_else(|| working_state(sender)), problems)
+}
+
+/// Returns the state of a sender that has no lasting error.
+fn working_state(sender: &SenderFigures) -> ReplicationState {
+    match (&sender.acknowledged, Activity::of(&sender.activity)) {
         (_, Some(Activity::Comparing)) => ReplicationState::Resynchronizing,
         (None, Some(Activity::Placing | Activity::Scheduled | Activity::Queued)) => {
             ReplicationState::ReadyForInitialReplication
         }
         (None, _) => ReplicationState::InitialReplication,
         (Some(_), _) => ReplicationState::Replicating,
-    };
-    reasons.into_verdict(state)
+    }
 }
 
-/// Adds a warning that explains why `sender` knows of no recovery point.
-fn add_missing_point(reasons: &mut Reasons, primary: &Primary, sender: &SenderFigures, now: UnixMillis) {
+/// Returns the warning that explains why `sender` knows of no recovery point. That is also the case after a restore.
+fn missing_point(primary: &Primary, sender: &SenderFigures, now: UnixMillis) -> Problem {
+    let vm = primary.vm.id;
+    let resume = format!("landfall vm resume {vm}");
+    let paused = |site: &str| {
+        let message = "replication is paused, and has not created a recovery point of the VM's current disks";
+        let remedy = format!("run `{resume}`{site} to resume replication");
+        Problem::warning(codes::INITIAL_COPY_INCOMPLETE, vm, message, remedy)
+    };
     let is_replica_paused = sender.fault.as_ref().is_some_and(|fault| Code::of(fault) == Some(Code::PausedAtReplica));
     match primary.starts_at.filter(|at| *at > now) {
-        None if primary.paused.is_some() => reasons.add_paused_without_point(Side::Here),
-        None if is_replica_paused => reasons.add_paused_without_point(Side::There),
-        starts_at => reasons.add_incomplete(starts_at),
+        Some(at) => {
+            let message = format!("initial replication starts at {}", Utc::from(at));
+            Problem::warning(codes::INITIAL_COPY_SCHEDULED, vm, message, "wait until then")
+        }
+        None if primary.paused.is_some() => paused("").try_first(&resume),
+        None if is_replica_paused => paused(" at the replica's site"),
+        None => incomplete(vm),
     }
 }
 
-/// Adds a warning if the replica has fewer than `possible` complete copies.
-fn check_copy_count(reasons: &mut Reasons, replica: &Replica, possible: usize) {
-    let copy_count = replica.in_sync.len();
-    if !replica.acknowledged || replica.seeding.is_some() || copy_count >= possible {
-        return;
-    }
-    let copy_status =
-        if replica.joiner.is_some() { "another host is copying it" } else { "no other host is copying it yet" };
-    let message = format!("only {copy_count} of {possible} copies of the replica are complete; {copy_status}");
-    reasons.warning(codes::COPIES_MISSING, message, "landfall node list");
-    reasons.advise(missing_copy_remedy(replica.joiner.is_some()));
+fn incomplete(vm: VmId) -> Problem {
+    let remedy = "wait for it to finish; the VM is not protected until then";
+    Problem::warning(codes::INITIAL_COPY_INCOMPLETE, vm, "initial replication is not complete", remedy)
+}
+
+/// Returns a warning if the replica has fewer than `possible` complete copies.
+fn missing_copies(replica: &Replica, possible: usize) -> Option<Problem> {
+    let (count, (status, remedy)) = (replica.in_sync.len(), missing_copy_status(replica));
+    (replica.acknowledged && replica.seeding.is_none() && count < possible).then(|| {
+        let message = format!("only {count} of {possible} copies of the replica are complete; {status}");
+        Problem::warning(codes::COPIES_MISSING, replica.vm.id, message, remedy).try_first("landfall node list")
+    })
 }
 
 /// The reports from the nodes that store a replica.
@@ -342,109 +357,89 @@ pub struct ReplicaReports {
 
 /// Adds the problems of second copies. Damage is as critical as on the replica host, since any copy may be the
 /// survivor.
-fn add_copy_faults(reasons: &mut Reasons, vm: VmId, copies: &[(NodeName, ReplicaFigures)]) {
+fn check_copies(problems: &mut Vec<Problem>, vm: VmId, copies: &[(NodeName, ReplicaFigures)]) {
     for (node, figures) in copies {
         if let Some(damage) = &figures.damage {
-            let command = format!("landfall point verify {vm}");
-            reasons.critical(codes::COPY_DAMAGED, format!("the copy on {node}: {damage}"), command);
-            reasons.advise(format!("run `landfall point verify {vm}` to check the newest point on every host"));
+            let (message, verify) = (format!("the copy on {node}: {damage}"), format!("landfall point verify {vm}"));
+            let remedy = format!("run `{verify}` to check the newest point on every host");
+            problems.push(Problem::critical(codes::COPY_DAMAGED, vm, message, remedy).try_first(verify));
         }
         if let Some(fault) = &figures.fault {
             let message = format!("the copy on {node}: {fault}");
-            reasons.warning(codes::COPY_FAULT, message, "landfall event tail --no-follow");
-            reasons.advise(format!("run `landfall event tail --no-follow` on {node} for details"));
+            let remedy = format!("run `{SHOW_EVENTS}` on {node} for details");
+            problems.push(Problem::warning(codes::COPY_FAULT, vm, message, remedy).try_first(SHOW_EVENTS));
         }
     }
 }
 
-/// Adds a warning if the newest `point` of `replica` is late. One that a `forwarder` has sent has made two hops.
-fn check_received_point(
-    reasons: &mut Reasons,
-    replica: &Replica,
-    forwarder: Option<&Fqdn>,
-    point: &Point,
-    now: UnixMillis,
-) {
+/// Adds the problems that the replica host's report shows.
+fn check_replica_host(problems: &mut Vec<Problem>, replica: &Replica, reports: &ReplicaReports, now: UnixMillis) {
+    let (vm, forwarder) = (replica.vm.id, reports.forwarder.as_ref());
+    let Some(figures) = &reports.replica else {
+        let message = "the VM's replica host does not answer";
+        let problem = Problem::critical(codes::HOLDER_SILENT, vm, message, SILENT_HOST_REMEDY);
+        return problems.push(problem.try_first("landfall node list"));
+    };
+    if let Some(fault) = &figures.fault {
+        let remedy = format!("run `{SHOW_EVENTS}` on the replica host for details");
+        problems.push(Problem::critical(codes::REPLICA_FAULT, vm, fault, remedy).try_first(SHOW_EVENTS));
+    }
+    if let Some(damage) = &figures.damage {
+        let message = format!("{damage}; to resync the replica, run `landfall vm resync {vm}` at {}", replica.primary);
+        let problem = Problem::critical(codes::POINT_DAMAGED, vm, message, "");
+        problems.push(problem.try_first(format!("landfall point list {vm}")));
+    }
+    let Some(point) = newest_reachable(&figures.points) else { return problems.push(incomplete(vm)) };
     let interval = Duration::from_secs(u32::from(replica.frequency).into());
-    let delay = replica.paused.map_or(Delay::AtPrimary(forwarder.unwrap_or(&replica.primary)), |_| Delay::Paused);
+    // A point that a forwarder has sent has made two hops.
     if forwarder.is_none() || rules::is_late_after_two_hops(point.taken_at, interval, now) {
-        check_point_age(reasons, point, interval, now, delay);
+        let delay = replica.paused.map_or(Delay::AtPrimary(forwarder.unwrap_or(&replica.primary)), |_| Delay::Paused);
+        problems.extend(late_point(vm, point, interval, now, delay));
+    }
+    if let Some(ahead) = rules::skew_from_point(point.taken_at, now) {
+        problems.push(clock_skew(vm, "the sending host's clock", ahead));
     }
 }
 
 /// Returns the health of a replica that only waits for its default retention to expire. Nobody expects new points.
-pub fn expiring_health(vm: VmId) -> Verdict {
-    Reasons::new(vm).into_verdict(ReplicationState::Disabled)
+pub fn expiring_health() -> Verdict {
+    Verdict::new(ReplicationState::Disabled, [])
 }
 
 /// Returns the health of a VM at its replica site.
 pub fn replica_health(replica: &Replica, reports: &ReplicaReports, now: UnixMillis) -> Verdict {
-    let figures = reports.replica.as_ref();
-    let mut reasons = Reasons::new(replica.vm.id);
+    let (vm, mut problems) = (replica.vm.id, Vec::new());
     if let Some(stop) = &replica.stopped {
         let (primary, storage, group) = (&replica.primary, &replica.storage, &replica.trust_group);
         let command = format!("landfall authorization add {primary} --storage {storage} --trust-group {group}");
-        let remedy = format!("to add the entry again, run `{command}`");
-        reasons.add_stopped(stop, command, remedy);
-        return reasons.into_verdict(ReplicationState::Stopped);
+        return stopped(vm, stop, &command, format!("to add the entry again, run `{command}`"));
     }
     if replica.paused.is_some() {
-        let command = reasons.vm_command("resume");
         let message = "replication is paused at the replica's site, so no changes are accepted";
-        reasons.critical(Code::PausedAtReplica.word(), message, command);
-        reasons.advise_resume();
+        let problem = Problem::critical(Code::PausedAtReplica.word(), vm, message, "");
+        problems.push(fixed_by_resume(problem, vm).try_first(format!("landfall vm resume {vm}")));
     }
-    match figures {
-        None => {
-            let message = "the VM's replica host does not answer";
-            reasons.critical(codes::HOLDER_SILENT, message, "landfall node list");
-            reasons.advise(SILENT_HOST_REMEDY);
-        }
-        Some(figures) => {
-            if let Some(fault) = &figures.fault {
-                reasons.critical(codes::REPLICA_FAULT, fault.clone(), "landfall event tail --no-follow");
-                reasons.advise("run `landfall event tail --no-follow` on the replica host for details");
-            }
-            if let Some(damage) = &figures.damage {
-                let hint =
-                    format!("to resync the replica, run `{}` at {}", reasons.vm_command("resync"), replica.primary);
-                reasons.critical(
-                    codes::POINT_DAMAGED,
-                    format!("{damage}; {hint}"),
-                    format!("landfall point list {}", replica.vm.id),
-                );
-            }
-            match newest_reachable(&figures.points) {
-                Some(point) => {
-                    check_received_point(&mut reasons, replica, reports.forwarder.as_ref(), point, now);
-                    if let Some(ahead) = rules::skew_from_point(point.taken_at, now) {
-                        reasons.add_clock_skew("the sending host's", ahead);
-                    }
-                }
-                None => reasons.add_incomplete(None),
-            }
-        }
-    }
-    add_copy_faults(&mut reasons, replica.vm.id, &reports.copies);
-    check_copy_count(&mut reasons, replica, reports.possible);
+    check_replica_host(&mut problems, replica, reports, now);
+    check_copies(&mut problems, vm, &reports.copies);
+    problems.extend(missing_copies(replica, reports.possible));
     let state = if replica.seeding.is_some() {
         let message = "all hosts that have the VM's recovery points are unreachable, so the primary site is sending a new \
              copy to another host";
-        reasons.warning(codes::SEEDING, message, "landfall node list");
-        reasons.advise("start the hosts that `landfall node list` shows as down, or wait for the new copy");
+        let remedy = "start the hosts that `landfall node list` shows as down, or wait for the new copy";
+        problems.push(Problem::warning(codes::SEEDING, vm, message, remedy).try_first("landfall node list"));
         ReplicationState::Seeding
     } else if replica.handover.is_some() {
         ReplicationState::Moving
     } else if replica.paused.is_some() {
         ReplicationState::Suspended
-    } else if figures.is_none() {
+    } else if reports.replica.is_none() {
         ReplicationState::Error
     } else if replica.acknowledged {
         ReplicationState::Replicating
     } else {
         ReplicationState::InitialReplication
     };
-    reasons.into_verdict(state)
+    Verdict::new(state, problems)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use landfall_proto::display::format_duration;
 use landfall_proto::id::UnixMillis;
 use landfall_proto::message::control::{SenderFigures, Statistics};
 use landfall_proto::model::Frequency;
@@ -88,6 +89,13 @@ pub fn excessive_pause(sender: &SenderFigures) -> Option<Duration> {
 /// Returns `ahead_ms`, the offset of another clock, if it exceeds the limit in either direction.
 pub fn excessive_skew(ahead_ms: i64) -> Option<i64> {
     (u128::from(ahead_ms.unsigned_abs()) > CLOCK_SKEW_MAX.as_millis()).then_some(ahead_ms)
+}
+
+/// Says that `clock` is `ahead_ms` ahead of `reference`, and what follows from that.
+pub fn describe_skew(clock: &str, ahead_ms: i64, reference: &str) -> String {
+    let (skew, word) =
+        (format_duration(ahead_ms.unsigned_abs() / 1000), if ahead_ms < 0 { "behind" } else { "ahead of" });
+    format!("{clock} is {skew} {word} {reference}, so the times and ages of recovery points are inaccurate")
 }
 
 /// Returns the sender's clock offset in milliseconds if `taken_at` is too far in the future. A slow clock cannot be

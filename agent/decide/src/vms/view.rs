@@ -1,7 +1,7 @@
 //! Combines a VM's committed record and the nodes' reports into the phase, health and next step that users see.
 
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::doctor::Problem;
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::failover::{self, LossIfDied};
 use landfall_api::shapes::next::{self, NextStep};
 use landfall_api::shapes::values::Step;
@@ -15,7 +15,7 @@ use landfall_store::State;
 use landfall_store::state::{LastImages, Phase, VmRecord};
 
 use super::next_step::{Observed, advice, next_step, step_remedy};
-use super::reason::{Reasons, Verdict};
+use super::reason::Verdict;
 use super::versions::describe_second;
 use super::{failed_over, hops, namesake};
 use crate::codes;
@@ -74,19 +74,8 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
     };
     let replication = explain_missing_vm(state, vm, replication);
     let sender_is_down = replication.details.iter().any(indicates_down);
-    let mut verdict = with_stalled_run(state, vm.id, verdict_for_phase(state, vm, reports, replication));
-    if reports.runs_twice {
-        let mut reasons = Reasons::new(vm.id);
-        let name = vm.spec().map_or("the VM", |spec| spec.name.as_str());
-        reasons.critical(
-            codes::RUNS_TWICE,
-            format!("{name} is running at both sites (split brain)"),
-            format!("landfall failover status {}", vm.id),
-        );
-        reasons.extend(verdict.details);
-        verdict = reasons.into_verdict(verdict.state);
-    }
-    verdict = with_third_site(vm.id, &reports.seen, verdict);
+    let of_phase = verdict_for_phase(state, vm, reports, replication);
+    let mut verdict = Verdict::new(of_phase.state, leading_problems(state, vm, reports)).with(of_phase.details);
     let may_be_down = reports.seen.may_be_down || sender_is_down || verdict.details.iter().any(indicates_down);
     // While both VMs replicate, their common name is no problem.
     let namesake = match may_be_down || reports.seen.refusal.is_some() {
@@ -116,18 +105,35 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
     View { verdict, phase: phase(vm, &seen), next }
 }
 
-/// Adds a split brain among three sites to `verdict`. The other problems of a third site leave the VM's health alone,
-/// because the first hop works without it.
-fn with_third_site(vm: VmId, seen: &Observed, verdict: Verdict) -> Verdict {
-    let Some(hops) = &seen.hops else { return verdict };
-    let mut reasons = Reasons::new(vm);
-    reasons.extend(hops.problems.iter().filter(|problem| problem.code == codes::CLAIMED_ELSEWHERE).cloned().collect());
-    reasons.extend(verdict.details);
-    if seen.needs_choice {
-        let message = format!("a failback from this site begins with {}", Action::SiteResolve.bare().at(&hops.home));
-        reasons.note(codes::CHOICE_NEEDED, message, "landfall status");
+/// Returns a problem of `vm` whose details `failover status` shows.
+pub(super) fn of_failover(level: Level, code: &str, vm: VmId, message: impl Into<String>) -> Problem {
+    Problem::new(level, code, vm, message, "").try_first(format!("landfall failover status {vm}"))
+}
+
+/// Returns the problems that can occur in any phase, and are shown before those of the phase.
+fn leading_problems(state: &State, vm: &VmRecord<'_>, reports: &Reports) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if let Some(hops) = &reports.seen.hops {
+        // The other problems of a third site leave the VM's health alone, because the first hop works without it.
+        problems.extend(hops.problems.iter().filter(|problem| problem.code == codes::CLAIMED_ELSEWHERE).cloned());
+        if reports.seen.needs_choice {
+            let message =
+                format!("a failback from this site begins with {}", Action::SiteResolve.bare().at(&hops.home));
+            let note = Problem::new(Level::Ok, codes::CHOICE_NEEDED, vm.id, message, "");
+            problems.push(note.try_first("landfall status"));
+        }
     }
-    reasons.into_verdict(verdict.state)
+    if reports.runs_twice {
+        let name = vm.spec().map_or("the VM", |spec| spec.name.as_str());
+        let message = format!("{name} is running at both sites (split brain)");
+        problems.push(of_failover(Level::Critical, codes::RUNS_TWICE, vm.id, message));
+    }
+    if let Some(why) = state.runs.run_of(vm.id).and_then(|(run, row)| stalled_obstacle(state, run, row)) {
+        let message = format!("the VM is holding up a site operation, because {}", why.message);
+        let problem = Problem::critical(codes::RUN_STALLED, vm.id, message, why.remedy.unwrap_or_default());
+        problems.push(problem.try_first("landfall site status"));
+    }
+    problems
 }
 
 /// Refines `replication` for a VM that no node has, if it is known to be transient or deleted.
@@ -136,14 +142,10 @@ fn explain_missing_vm(state: &State, vm: &VmRecord<'_>, mut replication: Verdict
         return replication;
     };
     if state.vm(vm.id).is_transient() {
-        let mut reasons = Reasons::new(vm.id);
-        reasons.warning(
-            codes::TRANSIENT_OFF,
-            "the VM is transient and shut off, so its last writes will be replicated when it next starts",
-            reasons.vm_command("show"),
-        );
-        reasons.set_remedy(Some(format!("start the VM; if it was deleted, run `{}`", reasons.vm_command("disable"))));
-        return reasons.into_verdict(ReplicationState::Suspended);
+        let message = "the VM is transient and shut off, so its last writes will be replicated when it next starts";
+        let remedy = format!("start the VM; if it was deleted, run `landfall vm disable {}`", vm.id);
+        let problem = Problem::warning(codes::TRANSIENT_OFF, vm.id, message, remedy);
+        return Verdict::new(ReplicationState::Suspended, [problem]);
     }
     if let Some(since) = state.vm(vm.id).gone_since() {
         detail.message = format!("all hosts are reachable, but none has had the VM since {}", Utc(since));
@@ -193,36 +195,18 @@ pub fn step_name<'a>(vm: &VmRecord<'_>, run: Option<&'a InstanceFigures>) -> &'a
     run.map(|run| run.step.as_str()).filter(|step| !is_final && !step.is_empty()).unwrap_or(committed.word())
 }
 
-/// Adds an alert to the `verdict` of a VM that blocks a run.
-fn with_stalled_run(state: &State, vm: VmId, verdict: Verdict) -> Verdict {
-    let Some(why) = state.runs.run_of(vm).and_then(|(run, row)| stalled_obstacle(state, run, row)) else {
-        return verdict;
-    };
-    let mut reasons = Reasons::new(vm);
-    reasons.critical(
-        codes::RUN_STALLED,
-        format!("the VM is holding up a site operation, because {}", why.message),
-        "landfall site status".to_owned(),
-    );
-    reasons.set_remedy(why.remedy);
-    reasons.extend(verdict.details);
-    reasons.into_verdict(verdict.state)
-}
-
 /// Adjusts `replication` for the VM's phase. As in Hyper-V, a failover is a warning until replication is reversed.
 fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
-    let (mut reasons, status) = (Reasons::new(vm.id), format!("landfall failover status {}", vm.id));
+    let critical = |code: &str, message: &str| of_failover(Level::Critical, code, vm.id, message);
     let peer = vm.peer().map(ToString::to_string).unwrap_or_default();
-    let replication_state = match vm.phase() {
+    match vm.phase() {
         Phase::RightUnknown if vm.unknown_right().is_some_and(|mark| mark.decided == Some(Side::There)) => {
             let message = "the other site was chosen to run the VM, but has not confirmed this";
-            reasons.critical(codes::RIGHT_GIVEN_UP, message, status);
-            ReplicationState::Error
+            Verdict::new(ReplicationState::Error, [critical(codes::RIGHT_GIVEN_UP, message)])
         }
         Phase::RightUnknown => {
             let message = "after `cluster recover`, this site does not know whether it is allowed to run the VM";
-            reasons.critical(codes::RIGHT_UNKNOWN, message, status);
-            ReplicationState::Error
+            Verdict::new(ReplicationState::Error, [critical(codes::RIGHT_UNKNOWN, message)])
         }
         Phase::Branched { keep, .. } => {
             let choice = match keep {
@@ -238,14 +222,11 @@ fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replic
                 }
                 None => format!("{peer} has run its own version of the VM since a failover, {choice}"),
             };
-            reasons.critical(codes::BRANCHED, message, status);
-            ReplicationState::Error
+            Verdict::new(ReplicationState::Error, [critical(codes::BRANCHED, &message)])
         }
         Phase::Leaving(departure) => {
-            let fault = reports.run.as_ref().and_then(|run| run.fault.as_ref());
-            if let (DepartureState::Departed(_), Some(fault)) = (departure, fault) {
-                reasons.critical(codes::NOT_RUNNING, fault.message.clone(), status.clone());
-            }
+            let has_departed = matches!(departure, DepartureState::Departed(_));
+            let fault = reports.run.as_ref().and_then(|run| run.fault.as_ref()).filter(|_| has_departed);
             let message = match departure {
                 DepartureState::Preparing => "a planned failover is under way",
                 DepartureState::Departed(_) => {
@@ -253,55 +234,48 @@ fn verdict_for_phase(state: &State, vm: &VmRecord<'_>, reports: &Reports, replic
                 }
                 _ => "this site has handed the VM over to the other site",
             };
-            reasons.warning(codes::FAILED_OVER, message, status);
-            ReplicationState::PreparedForFailover
+            let problem = of_failover(Level::Warning, codes::FAILED_OVER, vm.id, message);
+            Verdict::new(ReplicationState::PreparedForFailover, [problem])
+                .with(fault.map(|fault| critical(codes::NOT_RUNNING, &fault.message)))
         }
-        Phase::FailedOver { .. } => return failed_over::verdict(state, vm, reports, replication),
-        Phase::Receiving => return replica_verdict(state, vm, reports, replication),
-        Phase::Returning => return Verdict { state: old_disks_state(replication.state), ..replication },
-        Phase::Sending | Phase::Detached | Phase::Unprotected => return replication,
-    };
-    reasons.into_verdict(replication_state)
+        Phase::FailedOver { .. } => failed_over::verdict(state, vm, reports, replication),
+        Phase::Receiving => replica_verdict(state, vm, reports, replication),
+        Phase::Returning => Verdict { state: old_disks_state(replication.state), ..replication },
+        Phase::Sending | Phase::Detached | Phase::Unprotected => replication,
+    }
 }
 
 fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replication: Verdict) -> Verdict {
     let Some(replica) = vm.replica().filter(|replica| replica.stopped.is_none()) else { return replication };
-    let (mut reasons, mut replication_state) = (Reasons::new(vm.id), replication.state);
+    let (id, site, mut problems, mut replication_state) = (vm.id, &replica.primary, Vec::new(), replication.state);
     if let Some(left_at) = reports.seen.old_disks_at {
         let message = format!("this site only has the VM's disks as of {}, when the VM moved away", Utc(left_at));
-        reasons.warning(codes::OLD_DISKS, message, format!("landfall failover status {}", vm.id));
+        problems.push(of_failover(Level::Warning, codes::OLD_DISKS, id, message));
         replication_state = old_disks_state(replication_state);
     }
-    if let Some(LastImages { branch, at, .. }) = crate::failover::last_images::unused_images(state, vm.id) {
+    if let Some(LastImages { branch, at, .. }) = crate::failover::last_images::unused_images(state, id) {
         let message =
             format!("a failover would start the VM from its images as of {}, when it left this site", Utc(at));
-        reasons.warning(codes::IMAGES_NEWER, message, format!("landfall failover status {}", vm.id));
-        reasons.set_remedy(Some(format!(
+        let remedy = format!(
             "if the VM's next recovery point does not fit, enlarge the storage, or delete those images with {}",
             vm.advise(Action::Discard).branch(branch)
-        )));
-    }
-    if let Some(since) = state.vm(vm.id).gone_since() {
-        let message = format!(
-            "no host of {} has had the VM since {}; its recovery points are retained",
-            replica.primary,
-            Utc(since)
         );
-        reasons.critical(codes::VM_GONE, message, reasons.vm_command("show"));
+        problems.push(Problem { remedy, ..of_failover(Level::Warning, codes::IMAGES_NEWER, id, message) });
     }
-    if state.vm(vm.id).is_stuck() {
-        let message = format!("{} cannot replicate the VM until you fix a problem at that site", replica.primary);
-        reasons.critical(codes::PRIMARY_STUCK, message, reasons.vm_command("show"));
-        reasons.set_remedy(Some(format!(
-            "run `{}` at {} to see the problem and how to fix it",
-            reasons.vm_command("show"),
-            replica.primary
-        )));
+    if let Some(since) = vm.gone_since() {
+        let message =
+            format!("no host of {site} has had the VM since {}; its recovery points are retained", Utc(since));
+        problems.push(Problem::critical(codes::VM_GONE, id, message, ""));
+    }
+    if vm.is_stuck() {
+        let message = format!("{site} cannot replicate the VM until you fix a problem at that site");
+        let remedy = format!("run `landfall vm show {id}` at {site} to see the problem and how to fix it");
+        problems.push(Problem::critical(codes::PRIMARY_STUCK, id, message, remedy));
     }
     if let Some(why) = &reports.seen.refusal {
-        reasons.warning(codes::PRIMARY_REFUSES, describe_refusal(&replica.primary, why), reasons.vm_command("show"));
+        problems.push(Problem::warning(codes::PRIMARY_REFUSES, id, describe_refusal(site, why), ""));
     }
-    reasons.extend(replication.details);
+    problems.extend(replication.details);
     // A VM that runs at its other replica site no longer depends on its primary site.
     let third_site = reports.seen.hops.as_ref();
     let silent_since =
@@ -309,16 +283,16 @@ fn replica_verdict(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicat
     if let (Some(since), Some((age, if_died))) = (silent_since, reports.failover_loss) {
         let loss =
             age.map_or("an unknown amount of work".to_owned(), |age| failover::text(age, if_died, format_duration));
-        let (site, since) = (&replica.primary, Utc(since));
+        let since = Utc(since);
         let best_site = third_site.and_then(|sites| sites.fail_over_at.as_ref());
         let is_second_best = best_site.is_some_and(|site| state.cap() != Some(site));
         let action =
             if reports.seen.old_disks_at.is_some() || is_second_best { Action::Other } else { Action::Unplanned };
         let message =
             format!("the VM's primary site {site} has been unreachable since {since}; a failover loses {loss}");
-        reasons.critical(codes::PRIMARY_SILENT, message, advice(vm, action).command);
+        problems.push(Problem::critical(codes::PRIMARY_SILENT, id, message, "").try_first(advice(vm, action).command));
     }
-    reasons.into_verdict(replication_state)
+    Verdict::new(replication_state, problems)
 }
 
 /// Adjusts the state of a replica that has only old disks, because `Replicating` would imply that the VM is protected.
