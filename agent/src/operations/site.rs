@@ -65,7 +65,7 @@ impl SiteOperations for Agent {
     }
 
     async fn vm_summaries(&self) -> Result<Vec<VmSummary>, Refusal> {
-        Ok(summaries::list(&self.context()?).await)
+        Ok(summaries::list(&self.context()?).await.0)
     }
 
     async fn vm_hops(&self) -> Result<Vec<VmHops>, Refusal> {

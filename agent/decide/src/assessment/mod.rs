@@ -37,8 +37,8 @@ pub struct SiteFacts {
     pub vms: Vec<VmSummary>,
     /// The VMs of self-tests, which stop and move on purpose.
     pub selftests: Vec<VmSummary>,
-    /// Both hops of the VMs that have a third site.
-    pub third_sites: Vec<VmHops>,
+    /// The hops of the VMs that are missing from `vms`: adopted ones that no host lists.
+    pub unlisted_hops: Vec<VmHops>,
     /// What each host has noted about itself and its VMs.
     pub notes: Vec<(NodeName, Note)>,
     /// The storage locations with less free space than their reserve.
@@ -91,7 +91,8 @@ pub fn assess(state: &State, facts: &SiteFacts, hosts: &HostFacts) -> Assessment
     problems.extend(site.peers.iter().filter_map(|peer| facts.outage(state, peer)));
     problems.extend(facts.refusing.iter().map(|(cap, why)| refusing_peer_finding(cap, why)));
     problems.extend(site::findings(state, &site, facts.now));
-    problems.extend(hops::findings(state, &facts.third_sites));
+    let listed_hops = facts.vms.iter().filter_map(|vm| vm.hops.as_ref());
+    problems.extend(hops::findings(state, listed_hops.chain(&facts.unlisted_hops)));
     problems.extend(facts.low_space.iter().cloned());
     problems.extend(facts.unknown.iter().map(|what| doctor::timeout_finding(what)));
 
@@ -120,18 +121,13 @@ impl SiteFacts {
             return usual;
         }
         let others = usual.as_ref().filter(|usual| usual.need != Need::Optional).map(|usual| usual.sentence.as_str());
-        self.third_site_step(state, peer, others).or(usual)
-    }
-
-    /// Returns the step for `peer` if a third site changes it. `usual` is the advice for the VMs without one.
-    fn third_site_step(&self, state: &State, peer: &SitePeer, usual: Option<&str>) -> Option<SiteStep> {
-        hops::step_for_peer(state, (&self.third_sites, &self.vms), (&peer.cap, peer.silent_since.is_some()), usual)
+        hops::step_for_peer(state, &self.vms, &peer.cap, peer.silent_since.is_some(), others).or(usual)
     }
 
     /// Returns the problem that `peer` is unreachable, if it is. Its action is that of the site's next step.
     fn outage(&self, state: &State, peer: &SitePeer) -> Option<Problem> {
         let mut outage = unreachable_peer_finding(state, &peer.cap, peer.silent_since?.0);
-        if let Some(step) = self.third_site_step(state, peer, Some(&outage.remedy)) {
+        if let Some(step) = hops::step_for_peer(state, &self.vms, &peer.cap, true, Some(&outage.remedy)) {
             outage.remedy = step.sentence;
         }
         let step = peer.next.as_ref().filter(|step| step.action == SiteAction::Failover);

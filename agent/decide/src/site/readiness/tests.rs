@@ -5,6 +5,7 @@ use std::time::Duration;
 use landfall_api::shapes::run::RunResult;
 use landfall_api::shapes::samples;
 use landfall_api::shapes::site::{SiteStatus, UnprotectedVm};
+use landfall_api::shapes::third_site::{HopRole, ReplicaSiteStatus, VmHops};
 use landfall_api::shapes::vm::{VmProtection, VmSummary};
 use landfall_proto::id::UnixMillis;
 
@@ -21,6 +22,7 @@ struct Site {
     state: State,
     status: SiteStatus,
     vm: VmStatus,
+    unlisted_hops: Vec<VmHops>,
     low_space: Vec<Problem>,
     notes: Vec<Note>,
     obstacles: PeerObstacles,
@@ -48,6 +50,7 @@ impl Site {
             state: Sites::new().states[usize::from(receives)].clone(),
             status,
             vm,
+            unlisted_hops: Vec::new(),
             low_space: Vec::new(),
             notes: Vec::new(),
             obstacles: PeerObstacles::new(),
@@ -62,7 +65,7 @@ impl Site {
             site: self.status.clone(),
             vms: vec![VmSummary::new(self.vm.clone(), VmProtection::Protected)],
             selftests: Vec::new(),
-            third_sites: Vec::new(),
+            unlisted_hops: self.unlisted_hops.clone(),
             notes: self.notes.iter().map(|note| (name("n1"), note.clone())).collect(),
             low_space: self.low_space.clone(),
             peer_obstacles: self.obstacles.clone(),
@@ -296,4 +299,16 @@ fn unreachable_replica_site_is_the_only_cause_of_its_failed_and_late_cycles() {
         [("cannot_send", Some("peer_silent")), ("peer_silent", None), ("point_late", Some("cannot_send"))]
     );
     assert_eq!(causes.len(), 1);
+}
+
+#[test]
+fn split_brain_of_an_adopted_vm_is_reported_although_no_host_lists_the_vm() {
+    let site = Site::new(true, |site| {
+        let [near, far] = ["away.test", "third.test"].map(|cap| ReplicaSiteStatus::new(name(cap)));
+        let mut hops = VmHops::new(samples::vm(), HopRole::Near, name("home.test"), near, far);
+        hops.name = "adopted".to_owned();
+        hops.problems.push(Problem::critical(codes::CLAIMED_ELSEWHERE, "third.test", "two versions", "choose"));
+        site.unlisted_hops.push(hops);
+    });
+    assert_eq!(site.causes()[0].message, "two versions (1 VM: adopted)");
 }

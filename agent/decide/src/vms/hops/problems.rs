@@ -210,7 +210,7 @@ fn unextended_vms(state: &State) -> Vec<(String, Problem)> {
 }
 
 /// Returns one `doctor` finding for each cause and site, with the VMs that it affects.
-pub fn findings(state: &State, all_hops: &[VmHops]) -> Vec<Problem> {
+pub fn findings<'a>(state: &State, all_hops: impl IntoIterator<Item = &'a VmHops>) -> Vec<Problem> {
     let mut problems = unextended_vms(state);
     for hops in all_hops {
         // The health of a replicated VM includes its split brain. An adopted one has no health.

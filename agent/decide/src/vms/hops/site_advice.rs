@@ -17,16 +17,16 @@ use crate::vms::next_step::{Observed, third_site_step};
 /// of them, its sentence names them and ends with the `usual` advice.
 pub fn step_for_peer(
     state: &State,
-    (all_hops, vms): (&[VmHops], &[VmSummary]),
-    (peer, peer_silent): (&Fqdn, bool),
+    vms: &[VmSummary],
+    peer: &Fqdn,
+    peer_silent: bool,
     usual: Option<&str>,
 ) -> Option<SiteStep> {
     let is_of_peer = |vm: VmId| state.vm(vm).peer() == Some(peer) && !is_selftest(vm);
-    let vms = vms.iter().map(|vm| &vm.status);
-    let unchosen: Vec<VmId> = vms.filter(|vm| vm.has_problem(codes::CHOICE_NEEDED)).map(|vm| vm.uuid).collect();
+    let extended = || vms.iter().filter(|vm| is_of_peer(vm.status.uuid)).filter_map(|vm| Some((vm, vm.hops.as_ref()?)));
     let mut steps = Vec::new();
-    for hops in all_hops.iter().filter(|hops| is_of_peer(hops.uuid)) {
-        let needs_choice = unchosen.contains(&hops.uuid);
+    for (vm, hops) in extended() {
+        let needs_choice = vm.status.has_problem(codes::CHOICE_NEEDED);
         let seen = Observed { peer_silent, needs_choice, hops: Some(hops.clone()), ..Observed::default() };
         steps.extend(third_site_step(state, &state.vm(hops.uuid), &seen).map(|step| (&hops.name, step)));
     }
@@ -40,10 +40,8 @@ pub fn step_for_peer(
         false => step.sentence.clone(),
     };
     // An action stands for one command at this site, which must suit all VMs.
-    let all_are = |fits: fn(&VmHops) -> bool| {
-        let mut own = all_hops.iter().filter(|hops| is_of_peer(hops.uuid));
-        peer_silent && names.len() == vm_count && own.all(fits)
-    };
+    let all_are =
+        |fits: fn(&VmHops) -> bool| peer_silent && names.len() == vm_count && extended().all(|(_, hops)| fits(hops));
     let action = if all_are(|hops| hops.role == HopRole::Far && !hops.near.answers && !hops.far.claims) {
         SiteAction::Failover
     } else if step.need == Need::Waiting && all_are(|hops| hops.role == HopRole::Near && hops.near.claims) {

@@ -2,7 +2,8 @@
 
 use landfall_api::shapes::doctor::Level;
 use landfall_api::shapes::next::Need;
-use landfall_api::shapes::vm::{Health, ReplicationState};
+use landfall_api::shapes::samples;
+use landfall_api::shapes::vm::{Health, ReplicationState, VmProtection, VmStatus, VmSummary};
 use landfall_proto::Class;
 use landfall_proto::extension::{ExtensionStep, OutageMark};
 use landfall_proto::model::Action;
@@ -208,7 +209,9 @@ fn far_advises_a_failover_at_near_only_while_near_answers_with_the_newest_data()
 fn far_advises_no_failover_for_the_vm_or_its_site_while_near_claims_it() {
     let far = Site::far(30).hears("third.test", ClaimReport { claim: Some(FAILOVER), ..replica(5) });
     assert_eq!((far.hops().fail_over_at, far.health()), (None, Health::Normal));
-    let step = step_for_peer(far.state(), (&[far.hops()], &[]), (&name("home.test"), true), None).unwrap();
+    let status = VmStatus { uuid: VM, ..samples::vm_status() };
+    let vm = VmSummary { hops: Some(far.hops()), ..VmSummary::new(status, VmProtection::Protected) };
+    let step = step_for_peer(far.state(), &[vm], &name("home.test"), true, None).unwrap();
     assert_eq!((step.sentence.as_str(), step.advice), ("the VM is at third.test, so do not fail it over here", None));
     assert_eq!(far.advice(peer_down()), step.sentence);
 }
