@@ -228,14 +228,6 @@ impl ThreeSites<'_> {
     fn failover_advice(&self, is_marked: bool) -> (Option<Fqdn>, String) {
         let Cascade { home, near, far, .. } = self.cascade;
         let failover = Action::SiteFailover.of(home);
-        // The cascade is history then. The VM's replica may belong to another site by now, as after `site adopt`.
-        let record = self.facts.state.vm(self.facts.vm);
-        if let Some(owner) =
-            record.replica().map(|replica| &replica.primary).filter(|owner| *owner != home && self.flow() == Flow::Off)
-        {
-            let here = self.facts.state.cap().cloned();
-            return (here, format!("if {owner} is lost, run {} at this site", Action::SiteFailover.of(owner)));
-        }
         let mut pairs = [(near, far), (far, near)].into_iter();
         if let Some((old, site)) = pairs.find(|(old, site)| self.has_superseded_claim(old) && !self.claims(site)) {
             let choice = Action::SiteResolve.bare().keep(home);

@@ -72,6 +72,10 @@ impl ThreeSites<'_> {
     /// At Near or Far: reports a failover that has missed the choice of another version. It blocks the next failover.
     fn superseded_failover(&self) -> Option<Problem> {
         let Cascade { home, near, far, .. } = self.cascade;
+        // A site that has taken this site's replica over sends it the version in production, and blocks nothing.
+        if self.facts.state.vm(self.facts.vm).replica().is_some_and(|replica| replica.primary != *home) {
+            return None;
+        }
         let site =
             [near, far].into_iter().find(|site| self.role != CascadeRole::Home && self.has_superseded_claim(site))?;
         let message =

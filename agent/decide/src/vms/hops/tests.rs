@@ -78,9 +78,13 @@ impl Site {
         self
     }
 
-    fn hops(&self) -> VmHops {
+    fn listed_hops(&self) -> Option<VmHops> {
         let (state, captured_at) = (self.state(), self.captured_at);
-        assess(HopFacts { state, vm: VM, views: &self.views, captured_at, forwarder_error: None, now: NOW }).unwrap()
+        assess(HopFacts { state, vm: VM, views: &self.views, captured_at, forwarder_error: None, now: NOW })
+    }
+
+    fn hops(&self) -> VmHops {
+        self.listed_hops().unwrap()
     }
 
     fn codes(&self) -> Vec<String> {
@@ -166,6 +170,28 @@ fn far_cannot_call_a_failover_outdated_at_home_or_once_home_has_chosen_it() {
     assert_eq!(far.hops().near.verdict, ReplicaVerdict::Superseded);
     let far = far.hears("third.test", ClaimReport { is_chosen: true, ..claim });
     assert_eq!(far.hops().near.verdict, ReplicaVerdict::FailedOver);
+}
+
+#[test]
+fn far_advises_nothing_about_home_once_near_has_taken_its_replica_over() {
+    let mark = OutageMark { failover: FAILOVER, is_home_suspect: false };
+    let mut far = Site::far(30)
+        .after(ExtensionStep::Mark { site: name("third.test"), mark: Some(mark), ended: Vec::new() })
+        .after(ExtensionStep::ClearMark(None))
+        .hears("third.test", ClaimReport { claim: Some(FAILOVER), ..replica(5) });
+    assert!(far.hops().advice.contains("`landfall site failover home.test`"));
+
+    let replica = far.state().vm(VM).replica().unwrap().clone();
+    let take_over = Command::TakeOver {
+        vm: Box::new(replica.vm),
+        primary: name("third.test"),
+        frequency: replica.frequency,
+        recovery_points: replica.recovery_points,
+        lineage: Some(FAILOVER),
+        retains: Default::default(),
+    };
+    commit(&mut far.sites.states[1], take_over).unwrap();
+    assert_eq!(far.listed_hops(), None);
 }
 
 fn record_failover(home: &mut Site, site: &str) {
