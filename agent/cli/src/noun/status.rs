@@ -13,6 +13,7 @@ use landfall_api::shapes::vm::VmStatus;
 use landfall_api::web::Page;
 use landfall_proto::Refusal;
 use landfall_proto::display::format_duration;
+use landfall_proto::id::VmId;
 use landfall_proto::model::Action;
 use serde::Serialize;
 
@@ -68,15 +69,16 @@ impl Overview {
     /// Describes the worst RPO among the VMs: how much data would be lost if their site failed now.
     pub(super) fn describe_rpo(&self) -> String {
         let vms_at_risk = self.vms.iter().filter_map(|vm| Some((vm.rpo()?, vm)));
-        let is_forwarded = |vm: &&VmHops| vm.state == HopState::Active && vm.near.claims && !vm.far.claims;
+        let is_forwarded = |hops: &VmHops| hops.state == HopState::Active && hops.near.claims && !hops.far.claims;
         let is_failed_over = |vm: &&VmStatus| {
             matches!(vm.phase, Some(Phase::FailedOver | Phase::Reversing | Phase::Left | Phase::Branched))
         };
-        let (forwarded, failed_over) =
-            (self.hops.iter().filter(is_forwarded).count(), self.vms.iter().filter(is_failed_over).count());
+        let failed_over: Vec<VmId> = self.vms.iter().filter(is_failed_over).map(|vm| vm.uuid).collect();
+        let forwarded = self.hops.iter().filter(|hops| is_forwarded(hops) && failed_over.contains(&hops.uuid)).count();
         match vms_at_risk.max_by_key(|(age, vm)| (*age, &vm.name)) {
-            None if forwarded > 0 && forwarded < failed_over => {
-                format!("only {forwarded} of the {failed_over} failed-over VMs have a replica, at their third site")
+            None if forwarded > 0 && forwarded < failed_over.len() => {
+                let (count, verb) = (failed_over.len(), if forwarded == 1 { "has" } else { "have" });
+                format!("only {forwarded} of the {count} failed-over VMs {verb} a replica, at a third site")
             }
             None if forwarded > 0 => "the failed-over VMs are replicated only to their third site".to_owned(),
             None if self.host_loss().is_some() => "no VM is being replicated to another site".to_owned(),
@@ -197,4 +199,35 @@ pub(crate) async fn serve_web(port: u16, session: &mut Session<'_>) -> Result<()
          `{tunnel}`. Press Ctrl-C to stop."
     ));
     match page.serve().await {}
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_api::shapes::samples;
+    use landfall_api::shapes::third_site::{HopRole, ReplicaSiteStatus};
+    use landfall_api::shapes::vm::ReplicationState;
+
+    use super::*;
+
+    /// Returns the exposure at Near if the VMs 1 to 5 are failed over, and those in `extended` have a third site.
+    fn exposure(extended: &[u128]) -> String {
+        let id = |number| VmId(uuid::Uuid::from_u128(number));
+        let (state, phase) = (ReplicationState::FailedOver, Some(Phase::FailedOver));
+        let vms = (1..=5).map(|number| VmStatus { uuid: id(number), state, phase, ..samples::vm_status() }).collect();
+        let hops = extended.iter().map(|number| {
+            let [near, far] = ["near.test", "far.test"].map(|site| ReplicaSiteStatus::new(site.parse().unwrap()));
+            let near = ReplicaSiteStatus { claims: true, ..near };
+            VmHops::new(id(*number), HopRole::Near, "home.test".parse().unwrap(), near, far)
+        });
+        let (cluster, doctor) = (samples::cluster_status(), samples::doctor_report());
+        Overview { cluster, peers: Vec::new(), vms, doctor, site: None, hops: hops.collect() }.describe_rpo()
+    }
+
+    #[test]
+    fn exposure_counts_the_failed_over_vms_that_have_a_third_site() {
+        assert_eq!(exposure(&[]), "no VM is being replicated");
+        assert_eq!(exposure(&[1]), "only 1 of the 5 failed-over VMs has a replica, at a third site");
+        assert_eq!(exposure(&[1, 2, 3, 4, 9]), "only 4 of the 5 failed-over VMs have a replica, at a third site");
+        assert_eq!(exposure(&[1, 2, 3, 4, 5]), "the failed-over VMs are replicated only to their third site");
+    }
 }
