@@ -71,7 +71,7 @@ pub async fn probe_addresses(node: &Node, state: &State, deadline: Instant) -> V
         let target = Target { cap: found.cap.clone(), address, key: None };
         let agent_port = AgentPort { target, alpn: Alpn::Control };
         let why = match timeout_at(deadline, connectivity::test_connection(node, &agent_port)).await {
-            Ok(reached) => reached.err(),
+            Ok(reached) => reached.err().map(|error| error.to_string()),
             Err(_) => Some("there was no answer in time".to_owned()),
         };
         results.push((address.to_string(), why));

@@ -14,7 +14,7 @@ use landfall_proto::model::{Member, MemberList};
 use landfall_store::State;
 use tokio::time::{Instant, timeout_at};
 
-use crate::decide::operations::doctor::LinkFact;
+use crate::decide::operations::doctor::{LinkError, LinkFact};
 use crate::node::network::connectivity::{self, AgentPort, LinkInfo};
 use crate::node::{Node, network::rpc};
 
@@ -41,7 +41,7 @@ impl HostProbe {
         [from, to]: [&str; 2],
         port: &'static str,
         address: String,
-        outcome: Result<LinkInfo, String>,
+        outcome: Result<LinkInfo, LinkError>,
     ) {
         let (from, to) = (from.to_owned(), to.to_owned());
         if let Some(route) = outcome.as_ref().ok().map(|path| path.route).filter(|route| *route != Route::Listed) {
@@ -90,18 +90,24 @@ async fn probe_host(node: &Node, list: &MemberList, member: &Member, label: &str
         probe.clock = Some((label.to_owned(), *skew_ms));
         probe.round_trip = Some((doctor::Line::new(me, label), link.connection().rtt()));
     }
+    let data_result = data_result.map_err(|error| LinkError::from(CallError::Dial(error)));
+    // The other host reports its errors only as text. Each handshake checks both certificates, so a rejection of its
+    // connections also shows in the new one to its data port.
+    let remedy = data_result.as_ref().err().and_then(|error| error.remedy);
+    let reported = |message| LinkError { message, remedy };
     let [control, data] = preferred_addresses(member, is_peer);
     probe.record_link([me, label], "control", control, outbound.map(|(_, path, _)| path));
     probe.record_link([me, label], "data", data, data_result);
     let [control, data] =
         state.cluster.members.get(&node.me).map(|host| preferred_addresses(host, is_peer)).unwrap_or_default();
-    let outcome = |Reach { mtu, fault, route }| fault.map_or(Ok(LinkInfo { mtu, route: route.0 }), Err);
+    let outcome =
+        |Reach { mtu, fault, route }| fault.map_or(Ok(LinkInfo { mtu, route: route.0 }), Err).map_err(reported);
     match inbound {
         Some(Ok(reached)) => {
             probe.record_link([label, me], "control", control, outcome(reached.0));
             probe.record_link([label, me], "data", data, outcome(reached.1));
         }
-        Some(Err(why)) => probe.record_link([label, me], "control", control, Err(why)),
+        Some(Err(why)) => probe.record_link([label, me], "control", control, Err(reported(why))),
         // The host is unreachable, which was recorded above.
         None => {}
     }
@@ -110,19 +116,19 @@ async fn probe_host(node: &Node, list: &MemberList, member: &Member, label: &str
 
 /// Queries the clock of `target` over the cached control connection. Returns the connection, its MTU and route, and the
 /// number of milliseconds by which the remote clock is ahead.
-async fn probe_control_port(node: &Node, target: &Target) -> Result<(Link, LinkInfo, i64), String> {
+async fn probe_control_port(node: &Node, target: &Target) -> Result<(Link, LinkInfo, i64), LinkError> {
     let clock = &node.outside.clock;
     let ask = async || {
-        let link = node.calls.link(target, Alpn::Control).await.map_err(|error| error.to_string())?;
+        let link = node.calls.link(target, Alpn::Control).await?;
         let (sent_at, deadline) = (clock.now(), connectivity::deadline_with_rtt(&node.calls, target, CLOCK_DEADLINE));
-        Ok::<_, String>((link, sent_at, rpc::clock().ask(&node.calls, target, deadline).await))
+        Ok::<_, CallError>((link, sent_at, rpc::clock().ask(&node.calls, target, deadline).await))
     };
     let (link, sent_at, answer) = match ask().await? {
         // Retry once: the link may have become slower than the cached connection's round-trip estimate.
         (_, _, Err(CallError::Late(_))) => ask().await?,
         answered => answered,
     };
-    let remote_time = answer.map_err(|error| error.to_string())?.map_err(|refusal| refusal.message)?;
+    let remote_time = answer?.map_err(|refusal| LinkError { message: refusal.message, remedy: None })?;
     // Assume that the remote clock was read halfway between request and reply.
     let half_rtt_ms = u64::try_from(clock.now().since(sent_at).as_millis() / 2).unwrap_or(u64::MAX);
     let skew_ms = i128::from(remote_time.0) - i128::from(clock.wall().0.saturating_sub(half_rtt_ms));

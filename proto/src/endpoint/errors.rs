@@ -66,17 +66,22 @@ pub enum DialError {
 }
 
 impl DialError {
-    /// Returns the remedy for an error whose `text` says that one end has rejected the other's certificate. A retry or
-    /// a firewall rule cannot help then. Hosts report such errors to each other only as text.
-    pub fn certificate_remedy(text: &str) -> Option<&'static str> {
-        let says = |distrust: Distrust| text.contains(&distrust.to_string());
-        if says(Distrust::NotValidYet) || says(Distrust::Expired) || text.contains(&Alert::EXPIRED.to_string()) {
-            return Some("fix the clock that is wrong; `timedatectl status` shows it on each of the two hosts");
+    /// Returns the remedy if one end has rejected the other's certificate or version. A retry or a firewall rule cannot
+    /// help then.
+    pub fn rejection_remedy(&self) -> Option<&'static str> {
+        match self {
+            Self::Untrusted { distrust: Distrust::NotValidYet | Distrust::Expired, .. }
+            | Self::Unwanted { alert: Alert::EXPIRED, .. } => {
+                Some("fix the clock that is wrong; `timedatectl status` shows it on each of the two hosts")
+            }
+            Self::Untrusted { distrust: Distrust::UnknownIssuer, .. }
+            | Self::Unwanted { alert: Alert::UNKNOWN_CA, .. } => Some(
+                "compare `landfall peer list` at both sites; if one was reinstalled, remove it as a peer at the other, \
+                 and pair the sites again",
+            ),
+            Self::Outdated(_) => Some(Refusal::INSTALL),
+            _ => None,
         }
-        (says(Distrust::UnknownIssuer) || text.contains(&Alert::UNKNOWN_CA.to_string())).then_some(
-            "compare `landfall peer list` at both sites; if one was reinstalled, remove it as a peer at the other, and \
-             pair the sites again",
-        )
     }
 
     /// Classifies the `error` of a connection to `address`, using the peer's alert or close code if there is one.

@@ -6,9 +6,7 @@
 use std::time::Duration;
 
 use landfall_api::shapes::doctor::{Level, Line, Problem};
-use landfall_proto::Refusal;
 use landfall_proto::display::{format_duration, format_size, shell_word};
-use landfall_proto::endpoint::DialError;
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_store::State;
 
@@ -23,7 +21,7 @@ use crate::vms::hops;
 
 mod facts;
 
-pub use facts::{ClusterFact, HostFacts, LinkFact, NodeFact, StorageFact};
+pub use facts::{ClusterFact, HostFacts, LinkError, LinkFact, NodeFact, StorageFact};
 
 /// Remaining certificate lifetime that causes a warning. Renewal is half a day overdue by then.
 const CERTIFICATE_WARNING_TIME: Duration = Duration::from_secs(3 * 24 * 3600);
@@ -172,11 +170,9 @@ fn check_links(links: &[LinkFact], level_for: impl Fn(&str) -> Level, findings: 
     for LinkFact { from, to, port, address, outcome } in links {
         let about = Line::new(from, to);
         match outcome {
-            Err(why) => {
+            Err(LinkError { message: why, remedy }) => {
                 let message = format!("{from} cannot reach the {port} port of {to} at {address}: {why}");
-                // Other hosts report the outcome of their probes as text.
-                let is_outdated = address.parse().is_ok_and(|address| *why == DialError::Outdated(address).to_string());
-                let remedy = match DialError::certificate_remedy(why).or(is_outdated.then_some(Refusal::INSTALL)) {
+                let remedy = match *remedy {
                     Some(remedy) => remedy.to_owned(),
                     None => format!(
                         "allow UDP to {address} through firewalls and NAT in both directions; if the address is \
@@ -233,6 +229,8 @@ fn check_peer_list(cap: &Fqdn, confirmed: UnixMillis, now: UnixMillis, expired: 
 
 #[cfg(test)]
 mod tests {
+    use landfall_proto::calls::CallError;
+    use landfall_proto::endpoint::DialError;
     use landfall_proto::model::Family;
     use proptest::prelude::*;
 
@@ -254,9 +252,11 @@ mod tests {
         for (error, advice) in [
             (DialError::Untrusted { address, distrust: Distrust::NotValidYet }, "fix the clock"),
             (DialError::Untrusted { address, distrust: Distrust::UnknownIssuer }, "pair the sites again"),
+            (DialError::Outdated(address), landfall_proto::Refusal::INSTALL),
             (DialError::Silent(address), "allow UDP"),
+            (DialError::Failed { address, error: Distrust::Expired.to_string() }, "allow UDP"),
         ] {
-            let (from, to, outcome) = ("p1".to_owned(), "r1".to_owned(), Err(error.to_string()));
+            let (from, to, outcome) = ("p1".to_owned(), "r1".to_owned(), Err(CallError::Dial(error.clone()).into()));
             let link = LinkFact { from, to, port: "control", address: address.to_string(), outcome };
             let mut found = Vec::new();
             check_links(&[link], |_| Level::Critical, &mut found);
@@ -281,7 +281,7 @@ mod tests {
         }
     }
 
-    fn link_fact(outcome: Result<Option<u16>, String>) -> LinkFact {
+    fn link_fact(outcome: Result<Option<u16>, LinkError>) -> LinkFact {
         LinkFact { from: "p1".into(), to: "r1".into(), port: "data", address: "10.0.0.11:7444".into(), outcome }
     }
 
@@ -372,7 +372,7 @@ mod tests {
             (Critical, "storage_fault", Box::new(|f| f.nodes[0].locations[0].fault = Some("hung".into()))),
             (Critical, "storage_full", Box::new(|f| f.nodes[0].locations[0].promised = 1 << 40)),
             (Warning, "storage_low", Box::new(|f| f.nodes[0].locations[0].free = 99 << 30)),
-            (Critical, "unreachable_data", Box::new(|f| f.links[0].outcome = Err("silent".into()))),
+            (Critical, "unreachable_data", Box::new(|f| f.links[0].outcome = Err(CallError::Silent.into()))),
             (Warning, "small_mtu", Box::new(|f| f.links[0].outcome = Ok(Some(1200)))),
             (Warning, "certificate_expires", Box::new(|f| f.certificates[0].1.0 = NOW.0 + 2 * DAY)),
             (Critical, "certificate_expires", Box::new(|f| f.certificates[0].1.0 = NOW.0 - DAY)),

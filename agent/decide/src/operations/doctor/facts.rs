@@ -1,6 +1,7 @@
 //! The input data for `doctor`'s checks.
 
 use landfall_api::shapes::doctor::{Level as Severity, Problem};
+use landfall_proto::calls::CallError;
 use landfall_proto::id::{Fqdn, NodeName, StorageName, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::model::Family;
@@ -114,7 +115,22 @@ pub struct LinkFact {
     /// The destination address, if known.
     pub address: String,
     /// The path MTU if it was measured, or the connection error.
-    pub outcome: Result<Option<u16>, String>,
+    pub outcome: Result<Option<u16>, LinkError>,
+}
+
+/// Why a connection test has failed.
+#[derive(Clone, Debug)]
+pub struct LinkError {
+    /// The error, for display.
+    pub message: String,
+    /// The remedy, if one end has rejected the other.
+    pub remedy: Option<&'static str>,
+}
+
+impl From<CallError> for LinkError {
+    fn from(error: CallError) -> Self {
+        Self { message: error.to_string(), remedy: error.rejection_remedy() }
+    }
 }
 
 impl HostFacts {
