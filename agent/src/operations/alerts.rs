@@ -91,17 +91,16 @@ pub async fn watch_peers(agent: Agent) {
 
 /// Returns the problems of this host's installation.
 pub(super) fn findings(context: &AgentContext) -> Vec<Problem> {
-    let mut findings = Vec::from_iter(context.monitor.lock().deliveries.findings(context.node.name.as_str()));
-    let mut warn = |code: &str, message: &str, remedy: &str| {
-        let about = context.node.name.to_string();
-        findings.push(Problem::warning(code, about, message, remedy));
-    };
+    let host = context.node.name.as_str();
+    let mut findings = Vec::from_iter(context.monitor.lock().deliveries.findings(host));
     if context.node.state().resolved_settings().notify_mail.is_some() && sendmail().is_none() {
-        warn(codes::NO_SENDMAIL, "notify_mail is set, but this host cannot send mail", INSTALL_SENDMAIL);
+        let message = "notify_mail is set, but this host cannot send mail";
+        findings.push(Problem::warning(codes::NO_SENDMAIL, host, message, INSTALL_SENDMAIL));
     }
     if std::fs::read_link("/proc/self/exe").is_ok_and(|program| program.to_string_lossy().ends_with(" (deleted)")) {
+        let message = "the Landfall binary was replaced, but the agent is running the old one";
         let remedy = "run `systemctl restart landfall-vms landfall`; running VMs are not affected";
-        warn(codes::PROGRAM_REPLACED, "the Landfall binary was replaced, but the agent is running the old one", remedy);
+        findings.push(Problem::warning(codes::PROGRAM_REPLACED, host, message, remedy));
     }
     findings
 }

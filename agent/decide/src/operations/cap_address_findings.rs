@@ -1,6 +1,6 @@
 //! `doctor` checks for the floating IP address of the site's client access point (CAP).
 
-use landfall_api::shapes::doctor::{Level, Problem};
+use landfall_api::shapes::doctor::Problem;
 
 use crate::codes;
 
@@ -36,17 +36,13 @@ impl CapAddressFact {
 pub fn findings(fact: &CapAddressFact) -> Vec<Problem> {
     let CapAddressFact { cap, addresses, .. } = fact;
     let mut findings = Vec::new();
-    let mut add = |level, code: &str, about: &str, message: String, remedy: &str| {
-        let (code, about, remedy) = (code.to_owned(), about.to_owned(), remedy.to_owned());
-        findings.push(Problem::new(level, code, about, message, remedy));
-    };
     // A missing leader is reported by a separate finding.
     if let Some((leader, false)) = &fact.owner {
         let why = fact.fault.as_deref().unwrap_or("the host has only just become the leader, or has not reported yet");
         let message =
             format!("{leader} leads the site but does not have the site's floating address {addresses}: {why}");
         let remedy = "fix the problem on that host; until then, clients reach the site at the hosts' own addresses";
-        add(Level::Critical, codes::CAP_ADDRESS_UNHELD, cap, message, remedy);
+        findings.push(Problem::critical(codes::CAP_ADDRESS_UNHELD, cap, message, remedy));
     }
     if let Some(mac) = &fact.conflicting_mac {
         let message = format!(
@@ -54,7 +50,7 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Problem> {
         );
         let remedy = "find the machine with that MAC address (`ip neigh`, or the switch's table) and remove the IP \
              address from it";
-        add(Level::Critical, codes::CAP_ADDRESS_FOREIGN, cap, message, remedy);
+        findings.push(Problem::critical(codes::CAP_ADDRESS_FOREIGN, cap, message, remedy));
     }
     if let Some(why) = &fact.announce_error {
         let message = format!(
@@ -62,18 +58,18 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Problem> {
              subnet need 5 to 40 s to find a new leader"
         );
         let remedy = "let the agents open /dev/net/tun (systemd: no PrivateDevices=), or give them CAP_NET_RAW as well";
-        add(Level::Warning, codes::CAP_ADDRESS_UNANNOUNCED, cap, message, remedy);
+        findings.push(Problem::warning(codes::CAP_ADDRESS_UNANNOUNCED, cap, message, remedy));
     }
     for (node, why) in &fact.unfit_members {
         let message = format!("the host would be unable to take over the site's floating address: {why}");
         let remedy = "fix this now, so that the host can take over if the current leader fails";
-        add(Level::Warning, codes::CAP_ADDRESS_UNFIT, node, message, remedy);
+        findings.push(Problem::warning(codes::CAP_ADDRESS_UNFIT, node, message, remedy));
     }
     for (address, why) in &fact.connect_results {
         if let Some(why) = why {
             let message = format!("no agent answers at {address} from this host: {why}");
             let remedy = "check that this host has a route to that address, and that no firewall blocks UDP";
-            add(Level::Critical, codes::CAP_ADDRESS_UNREACHABLE, cap, message, remedy);
+            findings.push(Problem::critical(codes::CAP_ADDRESS_UNREACHABLE, cap, message, remedy));
         }
     }
     findings
@@ -81,6 +77,7 @@ pub fn findings(fact: &CapAddressFact) -> Vec<Problem> {
 
 #[cfg(test)]
 mod tests {
+    use landfall_api::shapes::doctor::Level;
     use proptest::prelude::*;
 
     use super::*;

@@ -29,8 +29,6 @@ pub fn findings(fact: &RotationFact, now: UnixMillis) -> Vec<Problem> {
     if u128::from(now.0.saturating_sub(fact.begun_at.0)) < GRACE_PERIOD.as_millis() {
         return Vec::new();
     }
-    let finding =
-        |code: &str, about: &str, message: String, remedy: String| Problem::warning(code, about, message, remedy);
     let end = format!("the CA rotation will wait until {}", fact.ends_by);
     let finish = "to finish the rotation without waiting, run `landfall cluster rotate-ca --finish`";
     let nodes = fact.nodes.iter().map(|(node, live)| {
@@ -41,7 +39,7 @@ pub fn findings(fact: &RotationFact, now: UnixMillis) -> Vec<Problem> {
             }
         };
         let message = format!("the host has no certificate from the new CA yet; {end}");
-        finding(codes::CA_ROTATION_NODE, node, message, format!("{remedy}; {finish}"))
+        Problem::warning(codes::CA_ROTATION_NODE, node, message, format!("{remedy}; {finish}"))
     });
     let peers = fact.peers.iter().map(|cap| {
         let message = format!("that site has not accepted the new CA yet; {end}");
@@ -49,7 +47,7 @@ pub fn findings(fact: &RotationFact, now: UnixMillis) -> Vec<Problem> {
             "check that the other site's agents are running and can reach this site, and search its events for \
              `peer_ca_refused`; if that site is permanently lost, run `landfall peer remove {cap}`; {finish}"
         );
-        finding(codes::CA_ROTATION_PEER, cap, message, remedy)
+        Problem::warning(codes::CA_ROTATION_PEER, cap, message, remedy)
     });
     nodes.chain(peers).collect()
 }

@@ -113,6 +113,11 @@ impl ReadinessInputs<'_> {
         self.facts.vms.iter().map(|vm| &vm.status)
     }
 
+    /// Returns true if a host has noted one of `codes` about `vm`.
+    fn is_noted(&self, vm: &VmStatus, codes: &[&str]) -> bool {
+        self.facts.notes.iter().any(|(_, note)| note.vm == vm.uuid && codes.contains(&note.code.as_str()))
+    }
+
     /// Returns the first of `codes` that is among the known problems.
     fn known(&self, codes: &[&'static str]) -> Option<&'static str> {
         codes.iter().copied().find(|code| self.problems.iter().any(|problem| problem.code == *code))
@@ -164,9 +169,7 @@ impl ReadinessInputs<'_> {
         let interval = replicas().map(|replica| u32::from(replica.frequency)).max()?;
         let here = self.state.cap()?;
         let reason = |code: &str, problem: &str| {
-            let is_noted =
-                |vm: &VmStatus| self.facts.notes.iter().any(|(_, note)| note.vm == vm.uuid && note.code == code);
-            let is_affected = |vm: &&&VmStatus| is_noted(vm) || vm.has_problem(code);
+            let is_affected = |vm: &&&VmStatus| self.is_noted(vm, &[code]) || vm.has_problem(code);
             let names: Vec<String> = vms.iter().filter(is_affected).map(|vm| vm.name.clone()).collect();
             let message = format!("{} {problem}", format_names_with_verb(&names));
             (!names.is_empty()).then(|| Problem::critical(code, here, message, ASK_DOCTOR))
@@ -230,17 +233,11 @@ impl ReadinessInputs<'_> {
         let mut reasons: Vec<Problem> = reasons.into_iter().map(|reason| reason.with_peer(&peer.cap)).collect();
         reasons.sort_by_key(|reason| std::cmp::Reverse(reason.level));
         let (here, name) = (self.state.cap()?.clone(), &peer.cluster);
-        let (verdict, sentence) = match (reasons.first().map(|worst| worst.level), receives) {
-            (None, true) => (Verdict::Ready, format!("This site could take over from {name} now")),
-            (None, false) => (Verdict::Ready, format!("{name} could take over from this site now")),
-            (Some(Level::Critical), true) => {
-                (Verdict::NotReady, format!("This site could not take over all of {name}"))
-            }
-            (Some(Level::Critical), false) => {
-                (Verdict::NotReady, format!("{name} could not take over all of this site"))
-            }
-            (_, true) => (Verdict::Unproven, format!("This site could take over from {name}, but that is not proven")),
-            (_, false) => (Verdict::Unproven, format!("{name} could take over from this site, but that is not proven")),
+        let (taker, giver) = if receives { ("This site", name.as_str()) } else { (name.as_str(), "this site") };
+        let (verdict, sentence) = match reasons.first().map(|worst| worst.level) {
+            None => (Verdict::Ready, format!("{taker} could take over from {giver} now")),
+            Some(Level::Critical) => (Verdict::NotReady, format!("{taker} could not take over all of {giver}")),
+            Some(_) => (Verdict::Unproven, format!("{taker} could take over from {giver}, but that is not proven")),
         };
         let (from, to) = if receives { (peer.cap.clone(), here) } else { (here, peer.cap.clone()) };
         Some(Readiness { from, to, verdict, sentence, reasons })
@@ -332,12 +329,8 @@ impl ReadinessInputs<'_> {
             let cause = self.known(&[codes::STORAGE_LOW, codes::STORAGE_FULL, codes::FAILOVER_ROOM_LOW]);
             reasons.push(Problem::critical(codes::ROOM_SHORT, cap, &short.message, &short.remedy).caused_by(cause));
         }
-        let names_with = |codes: &'static [&str]| {
-            let is_affected = move |vm: &&&VmStatus| {
-                self.facts.notes.iter().any(|(_, note)| note.vm == vm.uuid && codes.contains(&&*note.code))
-            };
-            vms.iter().filter(is_affected).map(|vm| &vm.name)
-        };
+        let names_with =
+            |codes: &'static [&str]| vms.iter().filter(move |vm| self.is_noted(vm, codes)).map(|vm| &vm.name);
         let remedy = "add what is missing; `landfall doctor` names it for each VM";
         let reason = Problem::critical(codes::MISSING_HERE, cap, "a network, device or file is missing for", remedy);
         reasons.extend(for_vms(reason, names_with(MISSING)));
