@@ -52,6 +52,13 @@ pub enum CallError {
     Full,
 }
 
+impl CallError {
+    /// Returns the [`DialError::rejection_remedy`] of a connection that could not be established.
+    pub fn rejection_remedy(&self) -> Option<&'static str> {
+        if let Self::Dial(error) = self { error.rejection_remedy() } else { None }
+    }
+}
+
 impl From<CallError> for Refusal {
     fn from(error: CallError) -> Self {
         let text = error.to_string();

@@ -7,12 +7,13 @@
 use std::time::Duration;
 
 use landfall_api::shapes::Utc;
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
 
 use crate::codes;
 use crate::vms::health_rules::known_age_ms;
-use crate::vms::reason::{Reasons, Verdict};
+use crate::vms::reason::Verdict;
 
 /// Returns true if a change set applied now is retained as a recovery point. `last_point_age` is the age of the last
 /// retained point, if any. The `interval` between retained points is rounded to the nearest multiple of `frequency`,
@@ -79,14 +80,10 @@ pub fn with_verification_warning(
     if !has_passed(interval.saturating_mul(2), read_at, now) {
         return verdict;
     }
-    let mut reasons = Reasons::new(vm);
-    reasons.extend(verdict.details);
     let message = format!("parts of the VM's replica have not been read back for verification since {}", Utc(read_at));
-    reasons.warning(codes::READ_BACK_OVERDUE, message, "landfall settings show");
     let remedy = "if Landfall was just upgraded, wait; otherwise raise scrub_rate or scrub_interval with `landfall \
          settings set`, and stop any test failovers, which pause verification";
-    reasons.set_remedy(Some(remedy.to_owned()));
-    reasons.into_verdict(verdict.state)
+    verdict.with([Problem::warning(codes::READ_BACK_OVERDUE, vm, message, remedy).try_first("landfall settings show")])
 }
 
 #[cfg(test)]
@@ -168,7 +165,7 @@ mod tests {
         let read = [(1, 9), (2, 5), (3, 10), (4, 99)].map(|(number, at)| (vm(number), hours(at)));
         assert_eq!(due_for_verification(read.into_iter(), hours(10), HOUR), [vm(2), vm(1)]);
         let codes = |at| {
-            let well = Reasons::new(vm(1)).into_verdict(landfall_api::shapes::vm::ReplicationState::Replicating);
+            let well = Verdict::new(landfall_api::shapes::vm::ReplicationState::Replicating, []);
             let details = with_verification_warning(vm(1), hours(at), hours(10), HOUR, well).details;
             details.into_iter().map(|detail| detail.code).collect::<Vec<_>>()
         };

@@ -4,12 +4,13 @@
 //! Two hosts may also have unrelated VMs of one name. A name is not an identity (invariant R23), so a site failover
 //! skips the old UUID only if it is also missing or late.
 
+use landfall_api::shapes::doctor::Problem;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::model::{Action, Replica, VmSpec};
 use landfall_store::State;
 use landfall_store::state::{Phase, VmRecord};
 
-use super::reason::{Reasons, Verdict};
+use super::reason::Verdict;
 use crate::codes;
 
 /// What this site knows about a VM's namesake.
@@ -96,13 +97,10 @@ pub(super) fn advice(state: &State, vm: &VmRecord<'_>, namesake: Namesake) -> St
 /// Adds the warning about a `namesake` to the `verdict` of a VM that seems to be down.
 pub(super) fn with_warning(state: &State, vm: &VmRecord<'_>, namesake: Option<Namesake>, verdict: Verdict) -> Verdict {
     let Some(namesake) = namesake else { return verdict };
-    let mut reasons = Reasons::new(vm.id);
-    reasons.extend(verdict.details);
     let fact = describe(namesake, &site_names(state, vm).0);
     let message = format!("{fact}, so a failover may start an outdated copy of a running VM");
-    reasons.warning(codes::VM_NAMESAKE, message, "landfall vm list");
-    reasons.advise(advice(state, vm, namesake));
-    reasons.into_verdict(verdict.state)
+    let problem = Problem::warning(codes::VM_NAMESAKE, vm.id, message, advice(state, vm, namesake));
+    verdict.with([problem.try_first("landfall vm list")])
 }
 
 /// Returns the warning for the plan of an unplanned failover of `vm`, if the VM has a namesake.
@@ -136,7 +134,7 @@ mod tests {
     const NEW: VmId = VmId(uuid::Uuid::from_u128(8));
 
     fn view(state: &State, vm: VmId, seen: Observed) -> View {
-        let healthy = Reasons::new(vm).into_verdict(ReplicationState::Replicating);
+        let healthy = Verdict::new(ReplicationState::Replicating, []);
         build_view(state, &state.vm(vm), &Reports { seen, ..Reports::default() }, healthy)
     }
 
@@ -190,7 +188,7 @@ mod tests {
         assert_eq!(view(&away, VM, down()).next.unwrap().action, None);
 
         let reports = Reports { seen: down(), silent_since: Some(UnixMillis(1)), ..Reports::default() };
-        let healthy = Reasons::new(VM).into_verdict(ReplicationState::Replicating);
+        let healthy = Verdict::new(ReplicationState::Replicating, []);
         let shown = build_view(&away, &away.vm(VM), &reports, healthy);
         assert!(warns(&shown));
         assert_eq!(shown.next.unwrap().action, Some(Action::Unplanned));

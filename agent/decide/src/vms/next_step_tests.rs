@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use landfall_api::shapes::doctor::Problem;
 use landfall_api::shapes::next::Phase as Shown;
 use landfall_api::shapes::vm::{Health, ReplicationState};
 use landfall_proto::message::control::InstanceFigures;
 use landfall_proto::model::Command;
 
 use super::*;
-use crate::vms::reason::{Reasons, Verdict};
+use crate::vms::reason::Verdict;
 use crate::vms::two_sites_tests::{Sites, VM, commit, name};
 use crate::vms::view::{self, Reports, build_view};
 
@@ -134,7 +135,7 @@ fn dead_ends(all: &[Sites]) -> BTreeMap<String, String> {
 }
 
 fn healthy_verdict() -> Verdict {
-    Reasons::new(VM).into_verdict(ReplicationState::Replicating)
+    Verdict::new(ReplicationState::Replicating, [])
 }
 
 /// Scripts depend on all but the first column.
@@ -250,11 +251,10 @@ fn outdated_disks_are_never_shown_as_protected_or_offered_for_failover() {
     assert_eq!(unsent.next(1, &Observed { may_be_down: true, ..Observed::default() }).unwrap().need, Need::Waiting);
     let home = &reversing.settled().states[0];
     for silent_since in [None, Some(UnixMillis(9))] {
-        let mut late = Reasons::new(VM);
-        late.warning("point_late", "it is old", "landfall vm show web");
+        let late = Problem::warning("point_late", VM, "it is old", "");
         let seen = Observed { old_disks_at: Some(UnixMillis(1)), ..Observed::default() };
         let reports = Reports { seen, silent_since, failover_loss: Some((Some(9_000), None)), ..Reports::default() };
-        let shown = build_view(home, &home.vm(VM), &reports, late.into_verdict(ReplicationState::Replicating));
+        let shown = build_view(home, &home.vm(VM), &reports, healthy_verdict().with([late]));
         assert_eq!((shown.phase, shown.verdict.state), (Shown::Returning, ReplicationState::Resynchronizing));
         assert!(!format!("{shown:?}").to_lowercase().contains("unplanned"), "{shown:?}");
     }
@@ -279,9 +279,7 @@ fn failed_over_vm_is_critical_if_stopped_or_host_is_unreachable() {
             .verdict;
     assert_eq!((damaged.health, damaged.details[0].code.as_str()), (Health::Critical, "point_damaged"));
     for code in ["holder_silent", "replica_fault"] {
-        let mut reasons = Reasons::new(VM);
-        reasons.critical(code, "why", "landfall node list");
-        let verdict = shown(None, reasons.into_verdict(ReplicationState::Error));
+        let verdict = shown(None, Verdict::new(ReplicationState::Error, [Problem::critical(code, VM, "why", "")]));
         assert_eq!((verdict.health, verdict.details[0].code.as_str()), (Health::Critical, code));
     }
 }

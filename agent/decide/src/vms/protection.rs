@@ -1,5 +1,6 @@
 //! Decides how a VM's data is protected in each phase, so that user interfaces can count protected VMs.
 
+use landfall_api::shapes::doctor::{Level, Problem};
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::vm::{ReplicationState, VmProtection, VmStatus};
 use landfall_proto::model::Action;
@@ -7,7 +8,7 @@ use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 use landfall_store::state::VmRecord;
 
-use super::reason::{Reasons, Verdict};
+use super::reason::Verdict;
 use crate::codes;
 
 /// Health codes which mean that no new recovery points arrive, whatever the replication state says.
@@ -50,17 +51,16 @@ pub fn protection(state: &State, vm: &VmStatus) -> VmProtection {
 
 /// Adjusts the `verdict` on a VM's replication for what an operator has done at the other site.
 pub fn with_peer_decisions(vm: VmRecord<'_>, mut verdict: Verdict) -> Verdict {
-    let mut reasons = Reasons::new(vm.id);
+    let mut note = None;
     if vm.ended_at().is_some() && !vm.is_pinned() {
         // No new point is expected, so a late one does not mean that the VM is down.
         verdict.details.retain(|detail| detail.code != codes::POINT_LATE);
         verdict.state = ReplicationState::Disabled;
     } else if let Some(site) = vm.peer().filter(|_| vm.is_paused_at_peer() && !vm.is_pinned()) {
-        reasons.note(codes::PAUSED, format!("replication is paused at {site}"), reasons.vm_command("show"));
-        reasons.advise(format!("to continue, run {}", Action::Resume.of(vm.id).at(site)));
+        let remedy = format!("to continue, run {}", Action::Resume.of(vm.id).at(site));
+        note = Some(Problem::new(Level::Ok, codes::PAUSED, vm.id, format!("replication is paused at {site}"), remedy));
     }
-    reasons.extend(verdict.details);
-    reasons.into_verdict(verdict.state)
+    Verdict::new(verdict.state, note).with(verdict.details)
 }
 
 fn lacks_new_points(vm: &VmStatus) -> bool {

@@ -8,7 +8,7 @@ use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::Calls;
 use landfall_proto::calls::routes::Route;
 use landfall_proto::endpoint::close::Close;
-use landfall_proto::endpoint::{Link, Target};
+use landfall_proto::endpoint::{DialError, Link, Target};
 use landfall_proto::id::{Fqdn, MemberId};
 use landfall_proto::level::Since;
 use landfall_proto::message::control::{ControlAnswer, FAULT_TEXT_MAX, Reach};
@@ -87,9 +87,9 @@ pub struct LinkInfo {
     pub route: Route,
 }
 
-/// Opens a connection to `port`, measures its MTU and closes it. Returns the error message on failure.
-pub async fn test_connection(node: &Node, port: &AgentPort) -> Result<LinkInfo, String> {
-    let (link, route) = node.calls.dial(&port.target, port.alpn).await.map_err(|error| error.to_string())?;
+/// Opens a connection to `port`, measures its MTU and closes it.
+pub async fn test_connection(node: &Node, port: &AgentPort) -> Result<LinkInfo, DialError> {
+    let (link, route) = node.calls.dial(&port.target, port.alpn).await?;
     let mtu = discover_mtu(&link).await;
     link.close(Close::Done, "this connection only tested whether the host is reachable");
     Ok(LinkInfo { mtu, route })
@@ -140,8 +140,8 @@ pub async fn handle_reverse_test(node: &Node, caller: &Caller) -> ControlAnswer 
     ControlAnswer::ReachedBack { control: to_reach(control), data: to_reach(data) }
 }
 
-fn to_reach(outcome: Result<LinkInfo, String>) -> Reach {
-    match outcome {
+fn to_reach(outcome: Result<LinkInfo, DialError>) -> Reach {
+    match outcome.map_err(|error| error.to_string()) {
         Ok(LinkInfo { mtu, route }) => Reach { mtu, fault: None, route: Since(route) },
         Err(why) => {
             Reach { fault: Some(why[..why.floor_char_boundary(FAULT_TEXT_MAX)].to_owned()), ..Reach::default() }

@@ -324,7 +324,10 @@ pub(crate) async fn try_ask_peer<A>(
         answer.map_err(|error| {
             let why = match &error {
                 CallError::Dial(DialError::Outdated(_)) => error.clone().into(),
-                _ => unreachable(format!("{}: {error}", target.address)),
+                _ => Refusal {
+                    remedy: error.rejection_remedy().map(str::to_owned),
+                    ..unreachable(format!("{}: {error}", target.address))
+                },
             };
             if is_rejection(&error) {
                 rejection.get_or_init(|| why.clone());

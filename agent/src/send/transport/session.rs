@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::{Calls, Session as Streams};
-use landfall_proto::endpoint::{DialError, Link, Target};
+use landfall_proto::endpoint::{Link, Target};
 use landfall_proto::id::DiskTarget;
 use landfall_proto::level::Level;
 use landfall_proto::message::broker::Location;
@@ -53,6 +53,8 @@ pub enum SessionError {
     Refused(Refusal),
     /// The host is unreachable: the session could not be opened, or has stalled.
     NoNode(String),
+    /// One end has rejected the other's certificate or version. Holds the error and its remedy.
+    Rejected(String, String),
     /// The connection was lost.
     Lost(String),
     /// The local spool file is unreadable.
@@ -70,13 +72,13 @@ impl From<Refusal> for SessionError {
 impl SessionError {
     /// Returns true if the host was unreachable or the connection was lost.
     pub fn is_network_error(&self) -> bool {
-        matches!(self, Self::NoNode(_) | Self::Lost(_))
+        matches!(self, Self::NoNode(_) | Self::Rejected(..) | Self::Lost(_))
     }
 
     /// Classifies the error for the retry policy.
     pub(crate) fn failure_kind(&self) -> Failure {
         match self {
-            Self::NoNode(_) => Failure::NoNode,
+            Self::NoNode(_) | Self::Rejected(..) => Failure::NoNode,
             Self::Here(_) => Failure::Here,
             _ => Failure::AtNode,
         }
@@ -94,8 +96,8 @@ impl SessionError {
                     .remedy("Landfall looks up the replica host again automatically")
             }
             Self::Refused(refusal) | Self::Spoilt(refusal) | Self::Here(refusal) => refusal.clone(),
-            Self::NoNode(why) | Self::Lost(why) if let Some(remedy) = DialError::certificate_remedy(why) => {
-                Refusal::new(Class::Unreachable, codes::UNREACHABLE, why.clone()).remedy(remedy)
+            Self::Rejected(why, remedy) => {
+                Refusal::new(Class::Unreachable, codes::UNREACHABLE, why.clone()).remedy(remedy.clone())
             }
             Self::NoNode(why) | Self::Lost(why) => {
                 Refusal::new(Class::Unreachable, codes::CONNECTION_LOST, why.clone()).remedy(
@@ -171,7 +173,10 @@ impl Session {
     ) -> Result<Self, SessionError> {
         let opened = calls.open(target, Alpn::Data, OPEN_DEADLINE).await;
         let Streams { send: mut stream, receive: mut recv, link } =
-            opened.map_err(|error| SessionError::NoNode(error.to_string()))?;
+            opened.map_err(|error| match error.rejection_remedy() {
+                Some(remedy) => SessionError::Rejected(error.to_string(), remedy.to_owned()),
+                None => SessionError::NoNode(error.to_string()),
+            })?;
         let max_bytes = Alpn::Data.frame_max();
         let hello = frame::encode(hello, max_bytes).map_err(|error| SessionError::Lost(error.to_string()))?;
         meter.counters.count_traffic(0, hello.len() as u64);

@@ -25,6 +25,9 @@ pub(crate) async fn ask_third_site(node: &Node, far: &Fqdn, request: ExtensionRe
     let question = rpc::site(SiteRequest::Extension(request));
     match peers::ask_peer_within(node, peer, &question, REQUEST_TIMEOUT).await {
         Ok(answer) => answer.map(drop).map_err(SessionError::Refused),
+        Err(Refusal { message, remedy: Some(remedy), .. }) => {
+            Err(SessionError::Rejected(format!("{far} cannot be asked: {message}"), remedy))
+        }
         Err(why) => Err(SessionError::Lost(format!("{far} does not answer: {}", why.message))),
     }
 }

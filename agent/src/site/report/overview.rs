@@ -113,11 +113,11 @@ async fn gather_here(context: &AgentContext, deadline: Option<Instant>) -> SiteF
         peers: peers.collect(),
         ..SiteStatus::default()
     };
-    let (selftests, vms): (Vec<_>, Vec<_>) =
-        known(vms, &mut unknown).into_iter().partition(|vm| is_selftest(vm.status.uuid));
+    let (vms, unlisted_hops) = known(vms, &mut unknown);
+    let (selftests, vms): (Vec<_>, Vec<_>) = vms.into_iter().partition(|vm| is_selftest(vm.status.uuid));
     SiteFacts {
         site,
-        third_sites: vms.iter().filter_map(|vm| vm.hops.clone()).collect(),
+        unlisted_hops,
         vms,
         selftests,
         notes: known(notes, &mut unknown),

@@ -206,7 +206,7 @@ async fn replica_status(
     }
     let settings = state.resolved_settings();
     let verdict = match read_back_at.filter(|_| settings.scrub_rate.is_some()) {
-        _ if state.vm(vm.id).is_expiring(context.node.retention_clock.now()) => health::expiring_health(vm.id),
+        _ if state.vm(vm.id).is_expiring(context.node.retention_clock.now()) => health::expiring_health(),
         Some(at) => with_verification_warning(vm.id, at, now, settings.scrub_interval, verdict),
         None => verdict,
     };
