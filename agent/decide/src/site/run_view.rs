@@ -17,8 +17,20 @@ use crate::codes;
 use crate::operations::unreachable_peer::loss_if_died;
 use crate::vms::health_rules::known_age_ms;
 
-/// The remedy that replaces the promise of a retry once a run is over.
-const REPEAT: &str = "repeat the command to try again";
+/// The codes whose remedy can be to wait for a retry, although they are not declared as transient.
+const RETRIED: [&str; 11] = [
+    codes::CONNECTION_LOST,
+    codes::DISK_VIEW,
+    codes::DISKS_CHANGED,
+    codes::MOVED,
+    codes::NOT_HERE,
+    codes::NOT_ONE_INSTANT,
+    codes::NOT_SENT,
+    codes::REPLICA_IN_USE,
+    codes::RETURNING,
+    codes::RUN_MOVED_ON,
+    codes::SESSION_ENDED,
+];
 
 /// Formats a count as "1 VM" or "N VMs".
 pub fn format_vm_count(count: usize) -> String {
@@ -54,6 +66,7 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
     let silent_since = silent_since.filter(|since| run.goal == Goal::Failover && *since <= run.begun_at);
     let unprotected =
         state.peers.unprotected.get(&run.peer).filter(|_| matches!(run.goal, Goal::Failover | Goal::Drill));
+    let failed_row = run.taking_part().find(|row| row.progress.fault.is_some());
     let mut status = RunStatus {
         id,
         // Both restore methods are shown as a restore, because Landfall chooses between them.
@@ -83,7 +96,7 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         warnings: Vec::new(),
         blockers: Vec::new(),
         confirm_with: None,
-        fault: run.fault.clone().map(|fault| shown_error(run, fault)),
+        fault: run.fault.clone().map(|fault| shown_error(state, run, failed_row, fault)),
         downtime_seconds: id.and_then(|id| state.runs.downtime_seconds(id)),
         cancellable: id.is_some() && can_cancel(state, run),
     };
@@ -163,16 +176,15 @@ fn tally(status: &RunStatus) -> String {
     }
 }
 
-/// Converts an error of `run`. Its remedy was written where the error arose, perhaps by another version, and may
-/// promise a retry, which a run that is over never makes. Replication does continue without a run.
-fn shown_error(run: &SiteRun, mut error: Refusal) -> ErrorBody {
-    if let Some(remedy) = error.remedy.as_mut().filter(|_| run.ended_at.is_some() || run.cancelled) {
-        let clauses = remedy.split("; ").filter(|clause| !clause.starts_with("no action is needed"));
-        let is_retry = |clause: &str| clause.contains("automatically") && !clause.starts_with("replication then");
-        let clauses: Vec<&str> = clauses.map(|clause| if is_retry(clause) { REPEAT } else { clause }).collect();
-        *remedy = if clauses.is_empty() { REPEAT.to_owned() } else { clauses.join("; ") };
+/// Converts an error of `run` that concerns the VM of `row`. Its remedy was written where the error arose, perhaps by
+/// another version. That of a retried error promises the retry, which a run that is over never makes.
+fn shown_error(state: &State, run: &SiteRun, row: Option<&RunVm>, error: Refusal) -> ErrorBody {
+    let is_retried = codes::is_transient(&error.code) || RETRIED.contains(&error.code.as_str());
+    if !(is_retried && error.is_retryable() && (run.ended_at.is_some() || run.cancelled)) {
+        return error.into();
     }
-    error.into()
+    let check = row.map_or("doctor".to_owned(), |row| format!("vm show {}", state.vm(row.vm).argument()));
+    error.remedy(format!("run `landfall {check}` to find the cause, then repeat the command")).into()
 }
 
 /// Returns true if a run is measured by its downtime, because it stops VMs in order to restart them. A failover or a
@@ -343,8 +355,8 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
         verify_seconds: progress.verified.map(|(_, millis)| millis.div_ceil(1000)),
         branch: progress.branch.map(|branch| branch.to_string()),
         notes: progress.note.iter().cloned().chain(damage_error.and_then(|fault| fault.remedy.clone())).collect(),
-        obstacle: obstacle.map(|obstacle| shown_error(run, obstacle)),
-        fault: progress.fault.clone().map(|fault| shown_error(run, fault)),
+        obstacle: obstacle.map(|obstacle| shown_error(state, run, Some(row), obstacle)),
+        fault: progress.fault.clone().map(|fault| shown_error(state, run, Some(row), fault)),
     }
 }
 
