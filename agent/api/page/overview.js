@@ -7,7 +7,7 @@ import { ago, clock, count, isolate, size, span, sum } from "./format.js";
 import { icon } from "./icons.js";
 import { hopsOf, runs, siteName } from "./known.js";
 import { problemsCard } from "./problems.js";
-import { outcome, tally } from "./run-table.js";
+import { outcome } from "./run-table.js";
 import { NO_RUNS, runItem } from "./runs.js";
 import { freeBytes } from "./storage.js";
 import { redraw, trouble, want } from "./store.js";
@@ -62,7 +62,7 @@ function drillTile(known) {
   if (drill) {
     const [tone, words] = outcome(drill);
     const took = drill.recovery_seconds === null || tone !== "good" ? "" : ` in ${span(drill.recovery_seconds)}`;
-    return tile("drill", "Last drill", `#runs/${drill.id}`, status(tone, words), `${ago(drill.begun_at)} · ${tally(drill)}${took}`);
+    return tile("drill", "Last drill", `#runs/${drill.id}`, status(tone, words), `${ago(drill.begun_at)} · ${drill.tally}${took}`);
   }
   // The site that runs the VMs learns only which of them have booted.
   const proven = known.vms.flatMap(vm => vm.proven_at ?? []).sort();

@@ -46,7 +46,7 @@ function start(offer, hasChanged = false) {
         );
       const isBlocked = plan.blockers.length > 0;
       const canChooseTime = plan.goal === "failover" || plan.goal === "drill";
-      const vms = count(takingPart(plan).length);
+      const vms = count(plan.counts.total);
       return sheet(
         `${title}: ${vms}`,
         [

@@ -28,29 +28,15 @@ export const goalNoun = ({ goal }) => (goal === "move" ? "planned failover" : go
 /** @param {Pick<RunStatus, "goal">} run */
 export const cancelLabel = run => (run.goal === "failover" ? "Cancel the failover and stop the VMs" : `Cancel the ${goalNoun(run)}`);
 
-/** @param {RunStatus | RunSummary} run */
-export const runTitle = run => run.title;
-
 /** @param {RunStatus} run */
 export const takingPart = run => run.vms.filter(vm => vm.result !== "left_out");
-
-/** @param {RunStatus} run @param {string} result */
-export const countOf = (run, result) => run.vms.filter(vm => vm.result === result).length;
 
 /** @param {RunStatus | RunSummary} run */
 export const outcome = run => OUTCOMES[run.outcome] ?? OUTCOMES[run.state];
 
-/** @param {RunStatus | RunSummary} run */
-export const tally = run => run.tally;
-
 /** @param {RunStatus} run */
-export function progressBar(run) {
-  const parts = Object.entries({ ...RESULTS, off: "idle" });
-  return bar(
-    parts.map(([result, tone]) => [tone, countOf(run, result)]),
-    takingPart(run).length,
-  );
-}
+export const progressBar = ({ counts: { booted, unproven, failed, off, total } }) =>
+  bar(Object.entries({ good: booted, warning: unproven, critical: failed, idle: off }), total);
 
 /** The reason for a wait or a failure, and the agent's notes. @param {RunVmStatus} vm */
 function notes({ obstacle, fault, result, notes, branch }) {
@@ -96,14 +82,11 @@ function exceptions(run) {
 
 /** Each VM's progress, in boot order. @param {RunStatus} run @param {string} place @returns {Child[]} */
 export function progressTable(run, place) {
-  const earliest = Math.min(...run.vms.filter(vm => vm.result === "pending").map(vm => vm.order));
   const hasLoss = run.goal === "failover" && run.state !== "cancelled";
   const point = pointColumns(run);
   const row = (/** @type {RunVmStatus} */ vm) => {
-    const isWaiting = vm.result === "pending" && vm.step === "waiting";
-    const tone = RESULTS[vm.result] ?? (vm.result === "pending" && !isWaiting ? "busy" : "idle");
-    const words = isWaiting && !vm.obstacle && vm.order > earliest ? `waiting for the VMs of boot order ${earliest}` : vm.words;
-    const state = make("div", "lines", status(tone, advice(words)), ...notes(vm));
+    const tone = RESULTS[vm.result] ?? (vm.result === "pending" && vm.step !== "waiting" ? "busy" : "idle");
+    const state = make("div", "lines", status(tone, advice(vm.words)), ...notes(vm));
     return [`${vm.order}`, vmLink(vm, place), state, ...(hasLoss ? point.cells(vm) : []), vm.node ?? "–"];
   };
   /** @type {Column[]} */

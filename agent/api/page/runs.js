@@ -5,25 +5,10 @@ import { make } from "./dom.js";
 import { clock, count, isolate, names, span, time } from "./format.js";
 import { runs, siteName } from "./known.js";
 import { cancel, downloadReport } from "./run-dialogs.js";
-import { cancelLabel, countOf, outcome, progressBar, progressTable } from "./run-table.js";
+import { cancelLabel, outcome, progressBar, progressTable } from "./run-table.js";
 import { drillAction } from "./situation.js";
 import { need, want } from "./store.js";
-import {
-  actionButton,
-  advice,
-  alert,
-  button,
-  card,
-  empty,
-  facts,
-  faint,
-  label,
-  named,
-  paged,
-  pending,
-  sentence,
-  status,
-} from "./widgets.js";
+import { actionButton, button, card, empty, explained, facts, faint, label, named, paged, pending, status } from "./widgets.js";
 
 /** @import {RunStatus, RunSummary, Screenshot} from "Api" */
 /** @import {Refusal} from "./agent.js" */
@@ -70,8 +55,8 @@ function runCards(known, id) {
     run.cancellable && button(`${cancelLabel(run)}…`, () => cancel(known, run), { id: "cancel" }),
   ];
   const downtime = run.downtime_seconds ?? null;
-  const isTimed = run.state !== "cancelled" && (run.goal !== "drill" || countOf(run, "booted") > 0);
-  const isUnproven = countOf(run, "unproven") > 0;
+  const isTimed = run.state !== "cancelled" && (run.goal !== "drill" || run.counts.booted > 0);
+  const isUnproven = run.counts.unproven > 0;
   const route = run.goal !== "restore" && `${siteName(known, run.from)} → ${siteName(known, run.to)}`;
   const summary = facts([
     ["Result", run.tally],
@@ -84,9 +69,7 @@ function runCards(known, id) {
       : [isUnproven ? "Time until started" : "Recovery time", isTimed && run.recovery_seconds !== null && span(run.recovery_seconds)],
   ]);
   const [tone, words] = outcome(run);
-  const problem =
-    run.fault &&
-    alert(tone === "warning" ? tone : "critical", sentence(run.fault.message), run.fault.remedy && make("p", "", advice(run.fault.remedy)));
+  const problem = run.fault && explained(tone === "warning" ? tone : "critical", run.fault);
   const title = make("span", "title", run.title, label(tone, words));
   return [
     card("run", title, tools, summary, problem, run.state === "running" && progressBar(run), ...progressTable(run, "run")),

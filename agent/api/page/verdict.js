@@ -4,7 +4,7 @@ import { make } from "./dom.js";
 import { clock, exactClock, lossBasis, span } from "./format.js";
 import { icon } from "./icons.js";
 import { failOverToTime } from "./run-dialogs.js";
-import { progressBar, progressTable, runTitle, tally } from "./run-table.js";
+import { progressBar, progressTable } from "./run-table.js";
 import { actionOf, adviceFor, headlines, titleOf } from "./situation.js";
 import { trouble } from "./store.js";
 import { rpoOf } from "./vm-state.js";
@@ -98,7 +98,7 @@ function peerHero(known, headline, peer) {
     ],
     ...(headline.is_outage ? losses(known, peer) : []),
     run?.fault && refused(run.fault),
-    run && make("h3", "", `${runTitle(run)} at ${clock(run.begun_at)} · ${tally(run)}`),
+    run && make("h3", "", `${run.title} at ${clock(run.begun_at)} · ${run.tally}`),
     run?.state === "running" && progressBar(run),
     ...(run ? progressTable(run, "hero") : []),
   );

@@ -47,11 +47,11 @@ export const advice = text => sentence(capital(text));
 export const alert = (tone, title, ...body) =>
   make("div", `alert ${tone}`, icon(tone), make("div", "", make("p", "alert-title", title), ...body));
 
+/** A message with its remedy. @param {Tone} tone @param {Refusal} error */
+export const explained = (tone, { message, remedy }) => alert(tone, sentence(message), remedy && make("p", "", advice(remedy)));
+
 /** @param {unknown} refusal what `ask` has thrown, or an error in a response */
-export function refused(refusal) {
-  const { message, remedy } = /** @type {Refusal} */ (refusal);
-  return alert("critical", sentence(message), remedy && make("p", "", advice(remedy)));
-}
+export const refused = refusal => explained("critical", /** @type {Refusal} */ (refusal));
 
 /** @param {string} id @param {Child} title @param {Child[]} tools shown beside the title @param {Child[]} body */
 export const card = (id, title, tools, ...body) =>

@@ -160,6 +160,9 @@ pub struct RunStatus {
     /// How many VMs have which result, such as `12 VMs: 11 booted, 1 failed`.
     #[serde(default)]
     pub tally: String,
+    /// The numbers behind `tally`.
+    #[serde(default)]
+    pub counts: RunCounts,
     /// The state in more detail.
     #[serde(default)]
     pub outcome: RunOutcome,
@@ -192,6 +195,39 @@ pub struct RunStatus {
     pub cancellable: bool,
 }
 
+/// How many VMs of a run have which result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RunCounts {
+    /// The VMs that are not left out, including those without a result yet.
+    pub total: usize,
+    /// The VMs whose guest responded.
+    pub booted: usize,
+    /// The VMs that run without evidence that their guest booted.
+    pub unproven: usize,
+    /// The VMs that failed.
+    pub failed: usize,
+    /// The VMs that stay off.
+    pub off: usize,
+    /// The VMs for which the run was cancelled.
+    pub cancelled: usize,
+}
+
+impl RunCounts {
+    /// Counts the results of `vms`.
+    pub fn of(vms: &[RunVmStatus]) -> Self {
+        let count = |result: RunResult| vms.iter().filter(|vm| vm.result == result).count();
+        Self {
+            total: vms.len() - count(RunResult::LeftOut),
+            booted: count(RunResult::Booted),
+            unproven: count(RunResult::Unproven),
+            failed: count(RunResult::Failed),
+            off: count(RunResult::Off),
+            cancelled: count(RunResult::Cancelled),
+        }
+    }
+}
+
 /// What to say about the VMs of a run. What several VMs share is one line that begins with their names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -203,7 +239,8 @@ pub struct RunOutline {
 }
 
 impl RunOutline {
-    /// Outlines `run`.
+    /// Outlines `run`. The command line calls this too: after a package upgrade, the agent that still runs sends no
+    /// outline, and a plan must not hide the VMs that it leaves out.
     pub fn of(run: &RunStatus) -> Self {
         let is_plan = run.state == RunState::Planned;
         let mut first = run.not_covered.clone();
@@ -271,9 +308,6 @@ pub struct RunSummary {
     /// The run's kind and number, such as `Planned failover 3`.
     #[serde(default)]
     pub title: String,
-    /// How many VMs have which result, such as `12 VMs: 11 booted, 1 failed`.
-    #[serde(default)]
-    pub tally: String,
     /// The state in more detail.
     #[serde(default)]
     pub outcome: RunOutcome,
@@ -302,7 +336,6 @@ impl RunSummary {
             ended_at: run.ended_at,
             summary: run.summary,
             title: run.title,
-            tally: run.tally,
             outcome: run.outcome,
             vm_count: run.vms.len(),
             vm_names: run.vms.into_iter().take(3).map(|vm| vm.name).collect(),

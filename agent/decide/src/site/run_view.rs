@@ -2,7 +2,7 @@
 
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::failure::ErrorBody;
-use landfall_api::shapes::run::{RunOutcome, RunResult, RunState, RunStatus, RunVmStatus};
+use landfall_api::shapes::run::{RunCounts, RunOutcome, RunResult, RunState, RunStatus, RunVmStatus};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::{Action, Goal, Progress, RunChoices, RunStep, RunVm, SiteRun, StepOutcome};
@@ -66,6 +66,7 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
     let silent_since = silent_since.filter(|since| run.goal == Goal::Failover && *since <= run.begun_at);
     let unprotected =
         state.peers.unprotected.get(&run.peer).filter(|_| matches!(run.goal, Goal::Failover | Goal::Drill));
+    let vms: Vec<RunVmStatus> = run.vms.iter().map(|row| vm_status(state, run, row, silent_since)).collect();
     let failed_row = run.taking_part().find(|row| row.progress.fault.is_some());
     let mut status = RunStatus {
         id,
@@ -88,7 +89,8 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         title: id.map_or_else(|| kind(run.goal).to_owned(), |id| format!("{} {id}", kind(run.goal))),
         tally: String::new(),
         outcome: RunOutcome::Plain,
-        vms: run.vms.iter().map(|row| vm_status(state, run, row, silent_since)).collect(),
+        counts: RunCounts::of(&vms),
+        vms,
         unprotected: unprotected.into_iter().flatten().map(ToString::to_string).collect(),
         not_covered: crate::plan::site::not_covered(state, run),
         outline: None,
@@ -104,6 +106,9 @@ pub fn run_status(state: &State, id: Option<u64>, run: &SiteRun, silent_since: O
         let nothing = Refusal::new(Class::Failed, codes::NOTHING_PROVEN, "no VM was confirmed to boot")
             .remedy("install the QEMU guest agent, or set a port to probe with `landfall vm set VM --port PORT`");
         status.fault = Some(unprotected_error(run).unwrap_or(nothing).into());
+    }
+    if status.state == RunState::Running && !run.cancelled && !run.goal.has_two_halves() {
+        explain_waits(&mut status.vms);
     }
     status.outcome = outcome(run, &status);
     status.tally = tally(&status);
@@ -138,12 +143,16 @@ pub(super) fn kind(goal: Goal) -> &'static str {
     }
 }
 
-fn count_of(status: &RunStatus, result: RunResult) -> usize {
-    status.vms.iter().filter(|vm| vm.result == result).count()
+/// Says for which boot order each VM waits, unless something else blocks it.
+fn explain_waits(vms: &mut [RunVmStatus]) {
+    let Some(first) = vms.iter().filter(|vm| vm.result == RunResult::Pending).map(|vm| vm.order).min() else { return };
+    for vm in vms.iter_mut().filter(|vm| vm.step == RunStep::Waiting && vm.obstacle.is_none() && vm.order > first) {
+        vm.words = format!("waiting for the VMs of boot order {first}");
+    }
 }
 
 fn outcome(run: &SiteRun, status: &RunStatus) -> RunOutcome {
-    let is_unproven = count_of(status, RunResult::Unproven) > 0;
+    let is_unproven = status.counts.unproven > 0;
     match (status.state, run.goal) {
         (RunState::Running, _) if run.cancelled => RunOutcome::Cancelling,
         (RunState::Succeeded, _) if is_unproven => RunOutcome::Unproven,
@@ -154,21 +163,20 @@ fn outcome(run: &SiteRun, status: &RunStatus) -> RunOutcome {
 }
 
 fn tally(status: &RunStatus) -> String {
-    let total = status.vms.len() - count_of(status, RunResult::LeftOut);
+    let RunCounts { total, booted, unproven, failed, off, cancelled } = status.counts;
     let vms = format_vm_count(total);
-    let results = [
-        (RunResult::Booted, "booted"),
-        (RunResult::Unproven, "started without proof of boot"),
-        (RunResult::Failed, "failed"),
-        (RunResult::Off, "left off"),
-        (RunResult::Cancelled, "cancelled"),
+    let counts = [
+        (booted, "booted"),
+        (unproven, "started without proof of boot"),
+        (failed, "failed"),
+        (off, "left off"),
+        (cancelled, "cancelled"),
     ];
-    let counts = results.map(|(result, words)| (count_of(status, result), words));
     let parts: Vec<String> =
         counts.iter().filter(|(count, _)| *count > 0).map(|(count, words)| format!("{count} {words}")).collect();
     match (status.state, counts.iter().find(|(count, _)| *count == total)) {
         _ if status.outcome == RunOutcome::Cancelling => format!("Being cancelled for {vms}"),
-        (RunState::Running, _) => format!("{} of {vms} done", total - count_of(status, RunResult::Pending)),
+        (RunState::Running, _) => format!("{} of {vms} done", booted + unproven + failed + off + cancelled),
         (RunState::Cancelled, _) => format!("Cancelled for {vms}"),
         _ if parts.is_empty() => format!("{vms}: none started"),
         (_, Some((_, words))) => format!("{vms} {words}"),
@@ -414,8 +422,7 @@ fn restore_summary(
 
 fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: bool) -> String {
     let (vm_count, operation, to) = (format_vm_count(run.taking_part().count()), run.goal.word(), &status.to);
-    let [booted, unproven, failed] =
-        [RunResult::Booted, RunResult::Unproven, RunResult::Failed].map(|result| count_of(status, result));
+    let RunCounts { booted, unproven, failed, .. } = status.counts;
     let started = run.taking_part().filter(|row| row.progress.started_at.is_some()).count();
     let succeeded = run.taking_part().count().saturating_sub(failed);
     let report = format!("`landfall site report {} > {operation}.html`", status.id.unwrap_or_default());

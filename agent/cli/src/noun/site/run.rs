@@ -9,7 +9,7 @@ use landfall_api::client::Answer;
 use landfall_api::shapes::WaitSeconds;
 use landfall_api::shapes::next::Phase;
 use landfall_api::shapes::run::{
-    FailbackStart, Goal, RunCancel, RunRequest, RunResult, RunSelector, RunState, RunStatus, RunStep,
+    FailbackStart, Goal, RunCancel, RunRequest, RunResult, RunSelector, RunState, RunStatus, RunStep, RunVmStatus,
 };
 use landfall_api::shapes::values::timed_out;
 use landfall_api::shapes::vm::{VmRole, VmStatus};
@@ -122,7 +122,7 @@ pub(super) async fn cancel(
         let start = Action::SiteStart.bare().at(&outcome.from);
         outcome.warnings.push(format!("A cancellation starts no VM. To start those that are now off, run {start}."));
     }
-    let errors = outcome.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(text::vm_error).collect();
+    let errors = outcome.vms.iter().filter(|vm| vm.step == RunStep::Cancelled).filter_map(vm_error).collect();
     report_result(&outcome, errors, session)
 }
 
@@ -155,7 +155,7 @@ pub(super) async fn wait_for_first_points(limit: WaitSeconds, session: &mut Sess
 /// Follows a run until it finishes and prints the result. The exit code is 1 unless the run succeeds.
 pub(crate) async fn watch(run: RunStatus, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let outcome = follow(run, session).await?;
-    let vm_errors = outcome.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(text::vm_error);
+    let vm_errors = outcome.vms.iter().filter(|vm| vm.result == RunResult::Failed).filter_map(vm_error);
     let errors = match (outcome.state, &outcome.fault) {
         (RunState::Cancelled, _) => {
             vec![Refusal::new(
@@ -177,6 +177,10 @@ pub(crate) async fn watch(run: RunStatus, session: &mut Session<'_>) -> Result<(
     report_result(&outcome, errors, session)
 }
 
+fn vm_error(vm: &RunVmStatus) -> Option<Refusal> {
+    vm.fault.as_ref().map(|fault| text::vm_error(&vm.name, fault))
+}
+
 fn report_result(outcome: &RunStatus, errors: Vec<Refusal>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     session.print_value(outcome)?;
     if errors.is_empty() { Ok(()) } else { Err(EarlyExit::Failed(errors)) }
@@ -193,19 +197,10 @@ async fn follow(run: RunStatus, session: &mut Session<'_>) -> Result<RunStatus, 
     let width = run.vms.iter().map(|vm| vm.name.width()).max().unwrap_or_default().min(24);
     let mut detail = run;
     while detail.state == RunState::Running {
-        let run = &detail;
-        for vm in
-            run.vms.iter().filter(|vm| !matches!(vm.step, RunStep::Waiting | RunStep::LeftOut) || vm.obstacle.is_some())
-        {
-            let obstacle_text =
-                vm.obstacle.as_ref().map(|obstacle| format!(", but {}", obstacle.message)).unwrap_or_default();
-            let remedy = vm
-                .obstacle
-                .as_ref()
-                .and_then(|obstacle| Some(format!("; {}", obstacle.remedy.as_ref()?)))
-                .unwrap_or_default();
-            let line =
-                printable(&format!("{}  {}{obstacle_text}{remedy}", crate::table::pad(&vm.name, width), vm.words));
+        let is_active = |vm: &&RunVmStatus| !matches!(vm.step, RunStep::Waiting | RunStep::LeftOut);
+        for vm in detail.vms.iter().filter(|vm| is_active(vm) || vm.obstacle.is_some()) {
+            let obstacle = vm.obstacle.as_ref().map(|why| format!(", but {}", why.with_remedy())).unwrap_or_default();
+            let line = printable(&format!("{}  {}{obstacle}", crate::table::pad(&vm.name, width), vm.words));
             if last_lines.insert(vm.uuid, line.clone()).as_ref() != Some(&line) {
                 session.console().hint(&format!("{}  {line}", jiff::ZonedDateTime::now().strftime("%T")));
             }

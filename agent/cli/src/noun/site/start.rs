@@ -4,13 +4,11 @@ use clap::Args;
 use hyper::Method;
 use landfall_api::shapes::run::{SiteStart, SiteStarted};
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::{Class, Refusal};
 
-use super::text::to_refusal;
+use super::text::vm_error;
 use crate::peer_name::{PeerName, resolve_peer};
 use crate::session::{EarlyExit, Session};
 use crate::summary::{Summary, vm_names};
-use crate::table::printable;
 
 const START_PATH: &str = "/v1/site/start";
 
@@ -34,11 +32,8 @@ pub(super) async fn run(
     Start { peer, except, dry_run, yes }: Start,
     session: &mut Session<'_>,
 ) -> Result<(), EarlyExit> {
-    let request = SiteStart {
-        peer: resolve_peer(peer, "peer", session).await?,
-        except: except.iter().map(ToString::to_string).collect(),
-        dry_run,
-    };
+    let peer = resolve_peer(peer, "peer", session).await?;
+    let request = SiteStart { peer, except: except.iter().map(ToString::to_string).collect(), dry_run };
     if !yes && !dry_run && session.console().can_prompt() {
         let preview = SiteStart { dry_run: true, ..request.clone() };
         let plan: SiteStarted =
@@ -56,11 +51,7 @@ pub(super) async fn run(
         false => answer.line(),
     };
     session.console().write_data(&text)?;
-    let errors = result.vms.iter().filter_map(|vm| {
-        let fault = to_refusal(vm.fault.as_ref()?);
-        Some(Refusal { class: Class::Failed, message: printable(&format!("{}: {}", vm.name, fault.message)), ..fault })
-    });
-    let errors: Vec<Refusal> = errors.collect();
+    let errors: Vec<_> = result.vms.iter().filter_map(|vm| Some(vm_error(&vm.name, vm.fault.as_ref()?))).collect();
     if errors.is_empty() { Ok(()) } else { Err(EarlyExit::Failed(errors)) }
 }
 

@@ -2,9 +2,7 @@
 
 use landfall_api::shapes::failure::{ErrorBody, Failure};
 use landfall_api::shapes::next::Need;
-use landfall_api::shapes::run::{
-    Goal, NodeMemory, RunOutcome, RunOutline, RunReport, RunResult, RunState, RunStatus, RunVmStatus,
-};
+use landfall_api::shapes::run::{Goal, NodeMemory, RunCounts, RunOutcome, RunOutline, RunReport, RunState, RunStatus};
 use landfall_api::shapes::site::SiteProtected;
 use landfall_api::shapes::site::{GuestFiles, SiteAction, SitePeer, SiteRule, SiteStatus, UnprotectedVm, VmBoot};
 use landfall_api::shapes::third_site::VmExtended;
@@ -19,15 +17,14 @@ pub(crate) fn to_refusal(error: &ErrorBody) -> Refusal {
     Failure { error: error.clone() }.into()
 }
 
-/// Returns the error of a VM in a run, prefixed with the VM's name.
-pub(super) fn vm_error(vm: &RunVmStatus) -> Option<Refusal> {
-    let fault = to_refusal(vm.fault.as_ref()?);
-    Some(Refusal {
+/// Returns the `fault` of the VM `name` as an error of the command, prefixed with that name.
+pub(super) fn vm_error(name: &str, fault: &ErrorBody) -> Refusal {
+    Refusal {
         class: Class::Failed,
-        message: printable(&format!("{}: {}", vm.name, fault.message)),
+        message: printable(&format!("{name}: {}", fault.message)),
         remedy: fault.remedy.as_deref().map(printable),
-        ..fault
-    })
+        ..to_refusal(fault)
+    }
 }
 
 fn format_rule(SiteRule { to, frequency_seconds, recovery_points }: &SiteRule) -> String {
@@ -193,8 +190,7 @@ fn peer_facts(peer: &SitePeer) -> Facts {
     };
     // Show the counts, because a drill can succeed without confirming that any VM booted.
     let drill = |drill: &RunStatus| {
-        let [booted, unproven, failed] = [RunResult::Booted, RunResult::Unproven, RunResult::Failed]
-            .map(|result| drill.vms.iter().filter(|vm| vm.result == result).count());
+        let RunCounts { booted, unproven, failed, .. } = RunCounts::of(&drill.vms);
         format!("{}; {booted} booted, {unproven} unproven, {failed} failed", run(drill))
     };
     let is_not_last_drill = |latest: &&RunStatus| peer.drill.as_ref().is_none_or(|drill| drill.id != latest.id);
