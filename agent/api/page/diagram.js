@@ -1,14 +1,14 @@
 // The sites with their hosts, and the direction and state of the links between them.
 
 import { make } from "./dom.js";
-import { capital, clock, count, names } from "./format.js";
+import { clock, count, names } from "./format.js";
 import { icon } from "./icons.js";
 import { groupBy, hopsOf, siteName, sitesOf } from "./known.js";
 import { trouble, want } from "./store.js";
 import { urgency } from "./vm-state.js";
 import { advice, card, faint, named, sentence, status } from "./widgets.js";
 
-/** @import {Badge, HopBadges, PeerStatus, Presence, ReplicaSiteStatus, SitePeer, VmHops} from "Api" */
+/** @import {Badge, HopBadges, PeerStatus, ReplicaSiteStatus, SitePeer, VmHops} from "Api" */
 /** @import {Child} from "./dom.js" */
 /** @import {Known} from "./known.js" */
 /** @import {Tone} from "./widgets.js" */
@@ -28,38 +28,20 @@ const host = (name, duty, state) => make("li", "", icon("host"), make("span", ""
 const box = (name, role, hosts, tag) =>
   make("div", "site", make("h3", "", icon("site"), named(name), tag), make("p", "faint", role), make("ul", "", ...hosts));
 
-/** @type {[Presence, (number: number) => string][]} */
-const PRESENCES = [
-  ["running", number => `runs ${count(number)}`],
-  ["off", number => `has ${count(number)} shut off`],
-  ["unobserved", number => `has ${count(number)}`],
-  ["version", number => `has its own version of ${count(number)}`],
-  ["old_copy", number => `has the old ${number > 1 ? "copies" : "copy"} of ${count(number)}`],
-  ["replica", number => `stores ${count(number, "replica")}`],
-];
 /** @type {Badge} */
 const UNKNOWN = { tone: "unknown", label: "Unknown" };
 
-/** What a site has, such as "Runs 3 VMs, stores 2 replicas". @param {Presence[]} all */
-function roleText(all) {
-  const parts = PRESENCES.flatMap(([presence, words]) => {
-    const { length } = all.filter(one => one === presence);
-    return length > 0 ? words(length) : [];
-  });
-  return capital(parts.join(", ")) || "No VMs or replicas";
-}
-
 /** @param {Known} known @param {SitePeer} peer */
-const conditionsWith = ({ vms }, { cap }) => vms.filter(vm => vm.connection_point === cap).map(vm => vm.condition);
+const headlineOf = ({ site }, { cap }) => site.headlines.find(({ peer }) => peer === cap);
 
 /** @param {Known} known */
-function ownBox({ cluster, vms }) {
+function ownBox({ cluster, site }) {
   const hosts = cluster.members.map(({ node, state, role }) =>
     host(node, node === cluster.owner ? "leader" : role === "witness" ? "witness" : "", HOST_STATES[state] ?? ["unknown", state]),
   );
   return box(
     cluster.cluster,
-    trouble() ? "State unknown" : roleText(vms.map(vm => vm.condition.here)),
+    trouble() ? "State unknown" : site.tallies.presence,
     [...hosts, !cluster.quorate && make("li", "", status("critical", "No quorum"))],
     make("span", "tag", "This site"),
   );
@@ -79,7 +61,7 @@ function peerBox(known, peer, paired, duty) {
       peer.silent_since ? ["critical", "Unreachable"] : doctor ? probed : ["unknown", "Checking"],
     );
   });
-  const role = duty ?? roleText(conditionsWith(known, peer).map(({ there }) => there));
+  const role = duty ?? headlineOf(known, peer)?.presence ?? "";
   return box(peer.cluster, trouble() || peer.silent_since ? "State unknown" : role, hosts);
 }
 
@@ -92,13 +74,11 @@ function wire(badge, detail, isForward, isBackward) {
 
 /** @param {Known} known @param {SitePeer} peer @param {boolean} isPeerFirst */
 function link(known, peer, isPeerFirst) {
-  const conditions = conditionsWith(known, peer);
-  const sent = conditions.filter(({ there }) => there === "replica").length;
-  const received = conditions.filter(({ here }) => here === "replica").length;
+  const { link: badge, sent, received } = headlineOf(known, peer) ?? { link: UNKNOWN, sent: 0, received: 0 };
   const [forward, backward] = isPeerFirst ? [received, sent] : [sent, received];
   const directions = [sent > 0 && `${count(sent)} to ${peer.cluster}`, received > 0 && `${count(received)} to ${known.cluster.cluster}`];
   const detail = peer.silent_since ? `since ${clock(peer.silent_since)}` : directions.filter(Boolean).join(", ") || "No replication";
-  return wire(known.site.headlines.find(one => one.peer === peer.cap)?.link ?? UNKNOWN, detail, forward > 0, backward > 0);
+  return wire(badge, detail, forward > 0, backward > 0);
 }
 
 /** The verdict about a replica site, which is that about its worst and oldest replica. @param {[ReplicaSiteStatus, Badge][]} replicas */

@@ -37,11 +37,8 @@ export const siteName = ({ cluster, site }, cap) =>
 export const vmArgument = ({ vms }, { name, uuid }) =>
   /^\w[\w.-]*$/.test(name) && !vms.some(other => other.name === name && other.uuid !== uuid) ? name : uuid;
 
-/** Whether this site only stores the VM. The role does not tell, because a failed-over VM keeps it. @param {Pick<VmSummary, "phase">} vm */
-export const isReplica = ({ phase }) => phase === "receiving" || phase === "returning";
-
-/** The actions that the agent offers for a VM at this site. @param {VmSummary} vm */
-export const offered = vm => vm.condition.actions;
+/** Whether this site only stores the VM. @param {VmSummary} vm */
+export const isReplica = vm => vm.condition.here === "replica";
 
 /** The hops of the VMs that have a third site. @param {VmSummary[]} vms @returns {VmHops[]} */
 export const hopsOf = vms => vms.flatMap(({ hops }) => (hops && hops.state !== "off" ? hops : []));

@@ -3,19 +3,19 @@
 import { recentEvents } from "./agent.js";
 import { sitesCard } from "./diagram.js";
 import { make } from "./dom.js";
-import { ago, clock, count, isolate, size, span, sum } from "./format.js";
+import { ago, clock, count, isolate, size, span } from "./format.js";
 import { icon } from "./icons.js";
-import { hopsOf, runs, siteName } from "./known.js";
+import { hopsOf, runs } from "./known.js";
 import { problemsCard } from "./problems.js";
 import { outcome } from "./run-table.js";
 import { NO_RUNS, runItem } from "./runs.js";
 import { freeBytes } from "./storage.js";
 import { redraw, trouble, want } from "./store.js";
 import { heroes } from "./verdict.js";
-import { census, isReplicated, rpoOf, rpoText, sparkline, stateOf } from "./vm-state.js";
+import { rpoText, sparkline, stateOf } from "./vm-state.js";
 import { button, card, empty, faint, named, paged, pending, sentence, status, table, vmLink } from "./widgets.js";
 
-/** @import {NodeStatus, VmSummary} from "Api" */
+/** @import {Figure, NodeStatus} from "Api" */
 /** @import {Child} from "./dom.js" */
 /** @import {Icon} from "./icons.js" */
 /** @import {Known} from "./known.js" */
@@ -35,52 +35,17 @@ const tile = (symbol, title, href, value, ...detail) =>
     make("small", "", ...detail),
   );
 
-/** @param {VmSummary[]} vms */
-const byRpo = vms => [...vms].sort((a, b) => (rpoOf(b) ?? -1) - (rpoOf(a) ?? -1));
+/** @param {Icon} symbol @param {string} title @param {string} href @param {Figure} figure */
+const figureTile = (symbol, title, href, { value, at, detail }) =>
+  trouble() ? tile(symbol, title, href, "Unknown") : tile(symbol, title, href, at ? ago(at) : value, named(detail));
 
 /** @param {Known} known */
-function vmsTile({ vms, site }) {
-  const missing = sum(site.peers.map(peer => peer.unprotected.length));
-  const parts = [...census(vms), ...(missing > 0 ? [`${missing} at the other site without a replica`] : [])];
-  return tile("vm", "Virtual machines", "#vms", (vms.length + missing).toLocaleString(), parts.join(", ") || "None yet");
-}
-
-/** @param {Known} known */
-function rpoTile({ vms }) {
-  const replicated = vms.filter(isReplicated);
-  const [worst] = byRpo(replicated);
-  const without = replicated.filter(vm => rpoOf(vm) === null).length;
-  if (!worst) return tile("clock", "Worst RPO", "#vms", "–", "No VM replicates between the sites");
-  if (trouble() || replicated.some(vm => vm.age_unknown)) return tile("clock", "Worst RPO", "#vms", "Unknown");
-  const detail = without > 0 ? [`${count(without)} without a known recovery point`] : ["What VM “", named(worst.name), "” would lose now"];
-  return tile("clock", "Worst RPO", "#vms", rpoText(worst), ...detail);
-}
-
-/** @param {Known} known */
-function drillTile(known) {
-  const [drill] = known.site.peers.flatMap(peer => peer.drill ?? []).sort((a, b) => b.begun_at.localeCompare(a.begun_at));
-  if (drill) {
-    const [tone, words] = outcome(drill);
-    const took = drill.recovery_seconds === null || tone !== "good" ? "" : ` in ${span(drill.recovery_seconds)}`;
-    return tile("drill", "Last drill", `#runs/${drill.id}`, status(tone, words), `${ago(drill.begun_at)} · ${drill.tally}${took}`);
-  }
-  // The site that runs the VMs learns only which of them have booted.
-  const proven = known.vms.flatMap(vm => vm.proven_at ?? []).sort();
-  const at = known.vms.find(vm => vm.phase === "sending")?.connection_point;
-  if (proven.length === 0) {
-    const isDrilledHere = known.site.peers.some(peer => peer.received > 0);
-    const where = `Drills and their results are at ${at ? siteName(known, at) : "the replica site"}`;
-    return isDrilledHere
-      ? tile("drill", "Last drill", "#runs", "Never run", "A drill proves that the VMs boot")
-      : tile("drill", "Last drill", "#runs", "No boot proven", where);
-  }
-  return tile(
-    "drill",
-    "Last drill",
-    "#vms",
-    ago(proven[proven.length - 1]),
-    `${proven.length} of ${count(known.vms.length)} have booted in a drill`,
-  );
+function drillTile({ site }) {
+  const [drill] = site.peers.flatMap(peer => peer.drill ?? []).sort((a, b) => b.begun_at.localeCompare(a.begun_at));
+  if (!drill) return figureTile("drill", "Last drill", site.tallies.proof.at ? "#vms" : "#runs", site.tallies.proof);
+  const [tone, words] = outcome(drill);
+  const took = drill.recovery_seconds === null || tone !== "good" ? "" : ` in ${span(drill.recovery_seconds)}`;
+  return tile("drill", "Last drill", `#runs/${drill.id}`, status(tone, words), `${ago(drill.begun_at)} · ${drill.tally}${took}`);
 }
 
 function spaceTile() {
@@ -109,7 +74,7 @@ function spaceTile() {
 
 /** @param {Known} known */
 function vmsCard(known) {
-  const rows = byRpo(known.vms).slice(0, ROWS);
+  const rows = [...known.vms].sort((a, b) => (b.condition.rpo_seconds ?? -1) - (a.condition.rpo_seconds ?? -1)).slice(0, ROWS);
   return card(
     "riskiest",
     known.vms.length > ROWS ? "VMs with the highest RPO" : "Virtual machines",
@@ -156,16 +121,18 @@ export function overview(known) {
   const listsVms = isOutage || all.some(headline => headline.shows_run);
   // Three sites in a row need the whole width.
   const isChain = hopsOf(known.vms).length > 0;
+  const { vms, rpo } = known.site.tallies;
+  const figures = [figureTile("vm", "Virtual machines", "#vms", vms), figureTile("clock", "Worst RPO", "#vms", rpo)];
   return [
     ...heroes(known),
-    !isOutage && make("div", "tiles", vmsTile(known), rpoTile(known), drillTile(known), spaceTile()),
+    !isOutage && make("div", "tiles", ...figures, drillTile(known), spaceTile()),
     isChain && sitesCard(known),
     make(
       "div",
       isChain ? "columns even" : "columns",
       !isChain && sitesCard(known),
       problemsCard(known),
-      !listsVms && known.vms.some(isReplicated) && vmsCard(known),
+      !listsVms && known.vms.some(vm => vm.condition.is_replicated) && vmsCard(known),
       !listsVms && runsCard(),
     ),
     eventsCard(known),

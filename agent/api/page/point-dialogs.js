@@ -5,9 +5,8 @@ import { confirmation, howTo, sheet, show, warnings, work } from "./dialog.js";
 import { make } from "./dom.js";
 import { field } from "./form.js";
 import { isolate, time, uncapital } from "./format.js";
-import { isReplica, offered, siteName, vmArgument } from "./known.js";
+import { isReplica, siteName, vmArgument } from "./known.js";
 import { takeStep } from "./vm-dialogs.js";
-import { isReplicated } from "./vm-state.js";
 import { alert, button, refused, sentence } from "./widgets.js";
 
 /** @import {GuestFiles, RunStatus, TrailStatus, VmSummary} from "Api" */
@@ -102,7 +101,7 @@ export function pointActions(known, vm, moment, { site, advice }) {
       `landfall vm restore ${target}`,
     ),
     // A VM that is already failed over returns to a point with Restore.
-    ...(isReplicated(vm) || offered(vm).includes("unplanned")
+    ...(vm.condition.is_replicated || vm.condition.actions.includes("unplanned")
       ? [action("Fail over", isStoredHere, () => takeStep(vm, "unplanned", { point }), stored, advised("unplanned"))]
       : []),
   ];

@@ -8,7 +8,7 @@ import { count, isolate, names, size, span, sum } from "./format.js";
 import { hopsOf, isReplica, siteName, vmArgument } from "./known.js";
 import { advice, alert, named, sentence } from "./widgets.js";
 
-/** @import {SitePeer, SiteProtected, UnprotectedVm, VmDisabled, VmExtended, VmStatus} from "Api" */
+/** @import {SitePeer, SiteProtected, UnprotectedVm, VmDisabled, VmExtended, VmStatus, VmSummary} from "Api" */
 /** @import {Known} from "./known.js" */
 
 /** @type {[string, string][]} */
@@ -126,7 +126,7 @@ export function protect(known, vms) {
   show(sheet(title, [make("p", "", says), fields], ...confirmation("Protect", null, act)));
 }
 
-/** @param {Known} known @param {VmStatus} vm */
+/** @param {Known} known @param {VmSummary} vm */
 export function disable(known, vm) {
   const title = `Disable replication of ${isolate(vm.name)}`;
   const other = siteName(known, vm.connection_point);

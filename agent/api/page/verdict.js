@@ -7,7 +7,6 @@ import { failOverToTime } from "./run-dialogs.js";
 import { progressBar, progressTable } from "./run-table.js";
 import { actionOf, adviceFor, headlines, titleOf } from "./situation.js";
 import { trouble } from "./store.js";
-import { rpoOf } from "./vm-state.js";
 import { actionButton, advice, faint, menu, paged, refused, sentence, status, table, vmLink } from "./widgets.js";
 
 /** @import {Headline, Readiness, SitePeer} from "Api" */
@@ -36,12 +35,12 @@ const hero = (id, tone, title, text, buttons, ...body) =>
 /** What each VM would lose in a failover now. @param {Known} known @param {SitePeer} peer */
 function losses({ vms }, peer) {
   const replicas = vms
-    .filter(vm => vm.connection_point === peer.cap && vm.phase === "receiving")
+    .filter(vm => vm.connection_point === peer.cap && vm.condition.is_replicated && vm.condition.here === "replica")
     .sort((a, b) => (a.order ?? 0) - (b.order ?? 0));
   const [dead] = replicas.flatMap(vm => vm.loss_if_died ?? []);
   const [shown, pager] = paged(`losses-${peer.cap}`, replicas, 20);
   const rows = shown.map(vm => {
-    const loss = rpoOf(vm);
+    const loss = vm.condition.rpo_seconds;
     return [
       `${vm.order ?? ""}`,
       vmLink(vm, "loss"),

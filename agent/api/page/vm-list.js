@@ -9,8 +9,8 @@ import { hopsOf, isReplica, siteName, vmArgument } from "./known.js";
 import { pause, protect, resume } from "./protect-dialogs.js";
 import { drill, failOver, move } from "./run-dialogs.js";
 import { adviceFor } from "./situation.js";
-import { redraw } from "./store.js";
-import { ageText, census, rpoOf, rpoText, sparkline, stateOf, urgency } from "./vm-state.js";
+import { redraw, trouble } from "./store.js";
+import { ageText, rpoText, sparkline, stateOf, urgency } from "./vm-state.js";
 import { button, empty, faint, firstPage, paged, sentence, status, vmLink } from "./widgets.js";
 
 /** @import {SitePeer, VmCondition, VmSummary} from "Api" */
@@ -24,7 +24,7 @@ const collator = new Intl.Collator(undefined, { numeric: true });
 const COLUMNS = [
   ["Name", "", vm => vm.name],
   ["State", "", vm => urgency(vm.condition.badge)],
-  ["RPO", "number", vm => rpoOf(vm) ?? Number.MAX_SAFE_INTEGER],
+  ["RPO", "number", vm => vm.condition.rpo_seconds ?? Number.MAX_SAFE_INTEGER],
   ["Size", "number wide", vm => vm.bytes ?? 0],
   ["Host", "wide", vm => vm.host ?? ""],
   ["Boot order", "number wide", vm => vm.order ?? 10],
@@ -35,11 +35,11 @@ const THIRD_SITE = ["Third site", "wide", vm => (vm.hops ? (vm.hops.far.age_seco
 /** @type {Record<string, [string, (vm: VmSummary) => boolean]>} */
 const FILTERS = {
   all: ["All VMs", () => true],
-  attention: ["Need attention", vm => urgency(vm.condition.badge) < 3 || Boolean(vm.hops?.problems.length)],
+  attention: ["Need attention", vm => vm.condition.needs_attention],
   unprotected: ["Without a replica", vm => vm.protection === "unprotected"],
   primary: ["Of this site", vm => vm.role === "primary"],
   replica: ["Replicas", vm => isReplica(vm)],
-  failedOver: ["Failed over", vm => vm.phase === "failed_over" || vm.protection === "elsewhere"],
+  failedOver: ["Failed over", vm => vm.condition.is_failed_over],
 };
 
 const view = { text: "", filter: "all", column: "Name", direction: 1 };
@@ -187,6 +187,8 @@ export function vmList(known) {
   const chosen = found.filter(vm => selected.has(vm.uuid));
   const valueOf = (/** @type {Event} */ { target }) => /** @type {HTMLInputElement} */ (target).value;
   const filters = options(Object.entries(FILTERS).map(([key, [title]]) => [key, title]));
+  const hasTally = found.length === known.vms.length && !trouble();
+  const total = hasTally ? `${count(found.length)} · ${known.site.tallies.vms.detail}` : count(found.length);
   const toolbar = make(
     "div",
     "toolbar",
@@ -203,13 +205,7 @@ export function vmList(known) {
       { id: "show", ariaLabel: "Show", value: view.filter, onchange: event => arrange({ filter: valueOf(event) }) },
       ...filters,
     ),
-    make(
-      "span",
-      "faint",
-      chosen.length > 0
-        ? `${chosen.length.toLocaleString()} selected`
-        : [count(found.length), census(found).join(", ")].filter(Boolean).join(": "),
-    ),
+    make("span", "faint", chosen.length > 0 ? `${chosen.length.toLocaleString()} selected` : total),
     pager,
   );
   const hasThirdSite = hopsOf(known.vms).length > 0;

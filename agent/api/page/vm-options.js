@@ -3,7 +3,7 @@
 import { ask } from "./agent.js";
 import { make } from "./dom.js";
 import { field, form } from "./form.js";
-import { isReplica, siteName } from "./known.js";
+import { siteName } from "./known.js";
 import { FREQUENCIES } from "./protect-dialogs.js";
 import { confirmRetention } from "./retention.js";
 import { want } from "./store.js";
@@ -19,8 +19,8 @@ const ADDRESS_FIELDS = /** @type {const} */ ([
   ["dns", "DNS servers", ""],
 ]);
 
-/** @param {Known} known @param {VmDetail} vm */
-export function optionsCard(known, vm) {
+/** @param {Known} known @param {VmDetail} vm @param {boolean} disabled whether only the other site can change the replication */
+export function optionsCard(known, vm, disabled) {
   const number = (/** @type {string | undefined} */ text) => (text === undefined ? undefined : Number(text));
   const { control, element } = form(`options-${vm.uuid}`, async ({ frequency, points, limit, order, port }) => {
     const replication = {
@@ -32,7 +32,6 @@ export function optionsCard(known, vm) {
     if ((frequency ?? points ?? limit) !== undefined) await ask(`vms/${vm.uuid}/replication`, "PATCH", replication);
     if ((order ?? port) !== undefined) await ask(`vms/${vm.uuid}/boot`, "PATCH", { order: number(order), port: number(port) });
   });
-  const disabled = isReplica(vm);
   const there = disabled && `Set at ${siteName(known, vm.connection_point)}`;
   /** @type {(key: string, value: number?, more: Partial<HTMLInputElement>) => HTMLElement} */
   const integer = (key, value, more) => control(key, `${value ?? ""}`, { type: "number", more });

@@ -7,16 +7,6 @@ import { faint, status } from "./widgets.js";
 
 /** @import {Badge, HistorySample, ReplicaSiteStatus, VmSummary} from "Api" */
 
-const CENSUS = {
-  protected: "protected",
-  stale: "not replicating on time",
-  local: "protected at this site only",
-  elsewhere: "failed over to the other site",
-  pending: "not yet protected",
-  moving: "moving",
-  unprotected: "without a replica",
-  unknown: "unknown",
-};
 const URGENCY = ["critical", "warning", "unknown", "busy", "info", "good", "idle"];
 const SPARKLINE_STEPS = 48;
 
@@ -29,29 +19,16 @@ export const stateOf = ({ condition: { badge } }) => status(badge.tone, badge.la
 /** The age of a replica site's newest point. @param {ReplicaSiteStatus} replica */
 export const ageText = ({ age_seconds: age }) => (trouble() ? faint("unknown") : age === null ? faint("–") : `${span(age)} old`);
 
-/** The number of VMs with each kind of protection, such as "3 protected". @param {VmSummary[]} vms */
-export const census = vms =>
-  Object.entries(CENSUS).flatMap(([protection, words]) => {
-    const { length } = vms.filter(vm => (trouble() ? "unknown" : vm.protection) === protection);
-    return length > 0 ? `${length.toLocaleString()} ${words}` : [];
-  });
-
-/** Whether the VM replicates between the sites. @param {VmSummary} vm */
-export const isReplicated = vm => vm.phase === "sending" || vm.phase === "receiving";
-
-/** The seconds of changes that a failover would lose now, or null if unknown. @param {VmSummary} vm */
-export const rpoOf = vm => (isReplicated(vm) ? (vm.loss_if_died?.seconds ?? vm.recoverable_rpo_seconds) : null);
-
 /** @param {VmSummary} vm */
 export function rpoText(vm) {
-  const seconds = rpoOf(vm);
+  const seconds = vm.condition.rpo_seconds;
   return trouble() || vm.age_unknown ? faint("unknown") : seconds === null ? faint("–") : span(seconds);
 }
 
 /** The replication lag of up to 24 hours, as a small line. Drawing it requests the history. @param {VmSummary} vm */
 export function sparkline(vm) {
   /** @type {HistorySample[]} */
-  const samples = (isReplicated(vm) && want(`vms/${vm.uuid}/history`, 60).value) || [];
+  const samples = (vm.condition.is_replicated && want(`vms/${vm.uuid}/history`, 60).value) || [];
   if (samples.length < 2) return make("span", "sparkline");
   const [first, last] = [Date.parse(samples[0].at), Date.parse(samples[samples.length - 1].at)];
   /** The highest lag in each step. @type {Map<number, number>} */

@@ -2,7 +2,7 @@
 
 import { make } from "./dom.js";
 import { clock, exactClock, lossBasis, size, span, sum, time } from "./format.js";
-import { isReplica, offered, siteName } from "./known.js";
+import { isReplica, siteName } from "./known.js";
 import { disable, pause, protect, resume } from "./protect-dialogs.js";
 import { screenshot } from "./runs.js";
 import { actionOf } from "./situation.js";
@@ -10,7 +10,7 @@ import { need, trouble, want } from "./store.js";
 import { timeline } from "./timeline.js";
 import { STEPS, acknowledge, startVm, stopVm, takeStep, toggleDisk } from "./vm-dialogs.js";
 import { addressesCard, optionsCard } from "./vm-options.js";
-import { ageText, isReplicated, rpoText, sparkline } from "./vm-state.js";
+import { ageText, rpoText, sparkline } from "./vm-state.js";
 import {
   actionButton,
   advice,
@@ -37,7 +37,7 @@ import {
 
 /** The failover steps that the agent offers for the VM. @param {VmSummary} vm @returns {(Action & {name: string})[]} */
 const stepActions = vm =>
-  offered(vm).flatMap(name => (STEPS[name] ? { name, label: `${STEPS[name].label}…`, act: () => takeStep(vm, name) } : []));
+  vm.condition.actions.flatMap(name => (STEPS[name] ? { name, label: `${STEPS[name].label}…`, act: () => takeStep(vm, name) } : []));
 
 /** The harmless actions have buttons. Those that cannot be undone are in the menu. @param {Known} known @param {VmSummary} vm */
 function actions(known, vm) {
@@ -94,17 +94,15 @@ function problems(known, vm, detail) {
 function summary(known, vm, detail) {
   const other = siteName(known, vm.connection_point);
   const power = detail.vm_state === "running" ? "Running" : detail.vm_state === "stopped" ? "Off" : "State unknown";
-  const { copy } = vm;
+  const [copy, isReplicated] = [vm.copy, vm.condition.is_replicated];
+  const hosts = vm.in_sync.length > 0 ? `, on ${vm.in_sync.join(" and ")}` : "";
   const left = copy?.bytes_per_second ? `, about ${span((copy.total_bytes - copy.done_bytes) / copy.bytes_per_second)} left` : "";
   return facts([
     ["VM", vm.condition.at ? `At ${siteName(known, vm.condition.at)}` : `${power} on ${vm.host ?? "an unknown host"}`],
-    [
-      "Replica",
-      isReplicated(vm) && `At ${isReplica(vm) ? "this site" : other}${vm.in_sync.length > 0 ? `, on ${vm.in_sync.join(" and ")}` : ""}`,
-    ],
-    ["Recovery point", isReplicated(vm) && vm.last_point_at && exactClock(vm.last_point_at)],
-    [vm.loss_if_died ? "Data loss" : "RPO", isReplicated(vm) && rpoText(vm)],
-    ["Lag, up to 24 h", isReplicated(vm) && sparkline(vm)],
+    ["Replica", isReplicated && `At ${isReplica(vm) ? "this site" : other}${hosts}`],
+    ["Recovery point", isReplicated && vm.last_point_at && exactClock(vm.last_point_at)],
+    [vm.loss_if_died ? "Data loss" : "RPO", isReplicated && rpoText(vm)],
+    ["Lag, up to 24 h", isReplicated && sparkline(vm)],
     ["Copied", copy && `${size(copy.done_bytes)} of ${size(copy.total_bytes)}${left}`],
     ["Size", detail.disks.length > 0 && size(sum(detail.disks.map(disk => disk.bytes)))],
     ["Last booted in a drill", vm.proven_at ? time(vm.proven_at) : "Never"],
@@ -152,7 +150,7 @@ function disksCard(vm, { disks, excluded_disks: excluded }) {
         "div",
         "tools",
         isExcluded ? status("idle", "Excluded") : vm.connection_point ? "Included" : faint("No replica"),
-        vm.phase === "sending" && targets.length > 1 && toggle,
+        vm.condition.is_replicated && !isReplica(vm) && targets.length > 1 && toggle,
       ),
     ];
   };
@@ -196,7 +194,7 @@ function branchesCard(vm) {
 /** @param {VmSummary} vm */
 function testAlert(vm) {
   /** @type {FailoverStatus | undefined} */
-  const failover = offered(vm).includes("stop_test") ? want(`vms/${vm.uuid}/failover`, 5).value : undefined;
+  const failover = vm.condition.actions.includes("stop_test") ? want(`vms/${vm.uuid}/failover`, 5).value : undefined;
   return (
     failover?.test &&
     alert(
@@ -224,7 +222,7 @@ export function vmView(known, uuid) {
       title,
       actions(known, vm),
       summary(known, vm, detail),
-      isReplicated(vm) && vm.loss_if_died && make("p", "faint", lossBasis(vm.loss_if_died)),
+      vm.condition.is_replicated && vm.loss_if_died && make("p", "faint", lossBasis(vm.loss_if_died)),
       testAlert(vm),
       ...problems(known, vm, detail),
     ),
@@ -234,7 +232,7 @@ export function vmView(known, uuid) {
       "div",
       "columns even",
       disksCard(vm, detail),
-      isPaired && optionsCard(known, detail),
+      isPaired && optionsCard(known, detail, isReplica(vm)),
       isPaired && branchesCard(vm),
       isPaired && addressesCard(vm),
       screen && card("screen", "Latest screenshot", [], screen),

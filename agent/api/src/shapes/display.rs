@@ -75,10 +75,42 @@ pub struct Headline {
     pub verdicts: Vec<Readiness>,
     /// The state of the replication between the two sites.
     pub link: Badge,
+    /// The number of VMs whose replicas the peer stores.
+    pub sent: usize,
+    /// The number of the peer's VMs whose replicas this site stores.
+    pub received: usize,
+    /// What the peer has of the VMs that the two sites share, such as "Stores 3 replicas".
+    pub presence: String,
     /// Whether the peer is unreachable, and a failover is the next step.
     pub is_outage: bool,
     /// Whether the sites only replicate: there is no outage, run or failover.
     pub is_normal: bool,
+}
+
+/// The figures of an overview of this site. They omit test copies and the VM of a self-test.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Tallies {
+    /// What this site has, such as "Runs 3 VMs, stores 2 replicas".
+    pub presence: String,
+    /// The number of VMs, and how they are protected.
+    pub vms: Figure,
+    /// The worst RPO.
+    pub rpo: Figure,
+    /// Which VMs have booted in a drill.
+    pub proof: Figure,
+}
+
+/// A statistic with its explanation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Figure {
+    /// The value, in a few words. Empty if `at` is the value.
+    pub value: String,
+    /// The value, if it is a time.
+    pub at: Option<Utc>,
+    /// What the value consists of, or what it means. May be empty.
+    pub detail: String,
 }
 
 /// What one site has of a VM.
@@ -118,6 +150,14 @@ pub struct VmCondition {
     pub there: Presence,
     /// The site that has the VM in production, or null if that is this site.
     pub at: Option<Fqdn>,
+    /// Whether the VM replicates between the sites.
+    pub is_replicated: bool,
+    /// The seconds of changes that a failover would lose now. Null if that is unknown, or the VM does not replicate.
+    pub rpo_seconds: Option<u64>,
+    /// Whether the VM's state or its third site needs an operator's attention.
+    pub needs_attention: bool,
+    /// Whether the VM is failed over, to or from this site.
+    pub is_failed_over: bool,
     /// Whether several sites have a version that may be in production (split brain).
     pub is_split: bool,
     /// The sites among whose versions an operator can choose. Empty if there is no choice.

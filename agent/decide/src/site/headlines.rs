@@ -20,14 +20,16 @@ use super::summarize_names;
 use crate::codes;
 use crate::vms::condition::site_name;
 
+mod tallies;
 #[cfg(test)]
 mod tests;
+
+pub use tallies::tallies;
 
 /// Returns the headlines of `site`, worst first. `problems` are its root causes, worst first.
 pub fn headlines(state: &State, site: &SiteStatus, vms: &[VmSummary], problems: &[Problem]) -> Vec<Headline> {
     let Some(here) = state.cap() else { return Vec::new() };
-    // Test copies and the VM of a self-test say nothing about the data at risk.
-    let all: Vec<&VmSummary> = vms.iter().filter(|vm| vm.protection != VmProtection::NotApplicable).collect();
+    let all = real_vms(vms);
     let mut headlines = Vec::new();
     for peer in &site.peers {
         let vms = all.iter().copied().filter(|vm| vm.status.connection_point.as_ref() == Some(&peer.cap)).collect();
@@ -44,6 +46,11 @@ pub fn headlines(state: &State, site: &SiteStatus, vms: &[VmSummary], problems: 
         headlines.push(says(Tone::Info, "This site is not paired with another", text));
     }
     headlines
+}
+
+/// Omits test copies and the VM of a self-test, which say nothing about the data at risk.
+fn real_vms(vms: &[VmSummary]) -> Vec<&VmSummary> {
+    vms.iter().filter(|vm| vm.protection != VmProtection::NotApplicable).collect()
 }
 
 fn says(tone: Tone, title: impl Into<String>, text: impl Into<String>) -> Headline {
@@ -120,7 +127,11 @@ impl<'a> Pair<'a> {
         // An outage leaves room for nothing but the decision to fail over.
         let (cancel, in_menu) = if headline.is_outage { (None, cancel) } else { (cancel, None) };
         let actions = self.actions().chain(in_menu).filter(|action| headline.next.as_ref() != Some(action)).collect();
-        Headline { peer: Some(self.peer.cap.clone()), cancel, actions, link: self.link(), ..headline }
+        let sent = self.those(|vm| vm.condition.there == Presence::Replica).len();
+        let received = self.those(|vm| vm.condition.here == Presence::Replica).len();
+        let (peer, presence) =
+            (Some(self.peer.cap.clone()), tallies::describe_presence(&self.vms, |vm| vm.condition.there));
+        Headline { peer, cancel, actions, link: self.link(), sent, received, presence, ..headline }
     }
 
     fn those(&self, is_wanted: impl Fn(&VmSummary) -> bool) -> Vec<&'a VmSummary> {
@@ -193,7 +204,7 @@ impl<'a> Pair<'a> {
     }
 
     fn link(&self) -> Badge {
-        let replicated = self.those(|vm| matches!(vm.status.phase, Some(Phase::Sending | Phase::Receiving)));
+        let replicated = self.those(|vm| vm.condition.is_replicated);
         let is_flowing = |vm: &&VmSummary| matches!(vm.protection, VmProtection::Protected | VmProtection::Pending);
         match replicated.iter().any(is_flowing) {
             _ if self.is_silent() => Tone::Critical.badge("No contact"),

@@ -39,12 +39,18 @@ pub fn condition(state: &State, vm: &VmSummary, silent: &[&Fqdn]) -> VmCondition
     let mut actions = facts.steps();
     actions.extend((vm.status.phase == Some(Phase::Unprotected)).then_some(Action::Enable));
     actions.extend(facts.is_paused_here().then_some(Action::Resume));
+    let (badge, loss) = (facts.badge(), vm.status.loss_if_died.map(|loss| loss.seconds));
+    let has_hop_problem = vm.hops.as_ref().is_some_and(|hops| !hops.problems.is_empty());
     VmCondition {
-        badge: facts.badge(),
+        needs_attention: matches!(badge.tone, Tone::Critical | Tone::Warning | Tone::Unknown) || has_hop_problem,
+        badge,
         tags: tags.into_iter().flatten().map(str::to_owned).collect(),
         here,
         there,
         at: facts.other_claimant().or(record.peer()).filter(|_| is_elsewhere).cloned(),
+        is_replicated,
+        rpo_seconds: loss.or(vm.status.recoverable_rpo_seconds).filter(|_| is_replicated),
+        is_failed_over: vm.status.phase == Some(Phase::FailedOver) || vm.protection == VmProtection::Elsewhere,
         is_split: facts.is_split(),
         versions: facts.versions(),
         actions,

@@ -123,6 +123,7 @@ fn split_brain_shows_the_version_at_the_other_site() {
     site.add_detail(codes::RUNS_TWICE);
     assert_eq!(site.first().title, "Split brain: both sites have a version of 1 VM");
     assert_eq!(site.summary().condition.there, Presence::Version);
+    assert_eq!(site.first().presence, "Has its own version of 1 VM");
 }
 
 #[test]
@@ -201,4 +202,26 @@ fn outage_offers_the_failover_at_the_site_that_the_hops_advise() {
         site.status.peers[0].next = Some(SiteStep { need: Need::Due, action, sentence: String::new(), advice: None });
         assert_eq!(site.first().next.unwrap().to_string(), format!("`landfall site failover home.test`{place}"));
     }
+}
+
+#[test]
+fn tallies_count_what_was_observed_and_omit_test_copies() {
+    let mut site = Site::ready();
+    let (headline, running) = (site.first(), site.summary());
+    assert_eq!((headline.presence.as_str(), headline.sent, headline.received), ("Stores 1 replica", 1, 0));
+    (site.power, site.vm.recoverable_rpo_seconds, site.vm.loss_if_died) = (Some(VmState::Stopped), None, None);
+    site.vm.proven_at = Some(samples::at());
+    let vms = [
+        VmSummary { protection: VmProtection::NotApplicable, ..running.clone() },
+        VmSummary { protection: VmProtection::Protected, ..running },
+        VmSummary { protection: VmProtection::Pending, ..site.summary() },
+    ];
+    let shown = tallies(&site.state, &site.status, &vms);
+    assert_eq!(shown.presence, "Runs 1 VM, has 1 VM shut off");
+    let protection = "1 protected, 1 not yet protected, 1 at the other site without a replica";
+    assert_eq!([shown.vms.value, shown.vms.detail], ["3", protection]);
+    assert_eq!([shown.rpo.value, shown.rpo.detail], ["14s", "1 VM without a known recovery point"]);
+    assert_eq!(shown.proof.detail, "1 of 2 VMs have booted in a drill");
+    let unproven = tallies(&site.state, &site.status, &vms[..2]).proof;
+    assert_eq!([unproven.value, unproven.detail], ["No boot proven", "Drills and their results are at away"]);
 }
