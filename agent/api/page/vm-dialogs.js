@@ -126,35 +126,34 @@ export function takeStep(vm, name, choice) {
 /** @param {VmStatus} vm */
 export const startVm = vm => work(`Start ${isolate(vm.name)}`, WORKING, async () => void (await ask(`vms/${vm.uuid}/start`, "POST")));
 
+/**
+ * Explains a change that has no plan, and sends it once it is confirmed.
+ * @param {string} title @param {string} says @param {string} label @param {string?} name @param {() => Promise<unknown>} send
+ */
+function confirmChange(title, says, label, name, send) {
+  const act = () => work(title, WORKING, async () => void (await send()));
+  show(sheet(title, [make("p", "", says)], ...confirmation(label, name, act)));
+}
+
 /** @param {VmStatus} vm */
 export function stopVm(vm) {
-  const title = `Shut down ${isolate(vm.name)}`;
-  const act = () => work(title, WORKING, async () => void (await ask(`vms/${vm.uuid}/stop`, "POST")));
-  show(
-    sheet(
-      title,
-      [make("p", "", "The guest is asked to shut down, and has two minutes to do so.")],
-      ...confirmation("Shut down", null, act),
-    ),
-  );
+  const says = "The guest is asked to shut down, and has two minutes to do so.";
+  confirmChange(`Shut down ${isolate(vm.name)}`, says, "Shut down", null, () => ask(`vms/${vm.uuid}/stop`, "POST"));
 }
 
 /** @param {VmStatus} vm */
 export function acknowledge(vm) {
-  const title = `Accept the change of ${isolate(vm.name)}`;
-  const act = () => work(title, WORKING, async () => void (await ask(`vms/${vm.uuid}/acknowledge`, "POST")));
   const says = "Do this only if you know what changed the data. The warning ends, and the point from before the change may be pruned.";
-  show(sheet(title, [make("p", "", says)], ...confirmation("Accept the change", vm.name, act)));
+  const send = () => ask(`vms/${vm.uuid}/acknowledge`, "POST");
+  confirmChange(`Accept the change of ${isolate(vm.name)}`, says, "Accept the change", vm.name, send);
 }
 
 /** @param {VmStatus} vm @param {string} target @param {boolean} isExcluded whether the disk is excluded now */
 export function toggleDisk(vm, target, isExcluded) {
   const verb = isExcluded ? "Include" : "Exclude";
-  const title = `${verb} disk ${target} of ${isolate(vm.name)}`;
-  const act = () =>
-    work(title, WORKING, async () => void (await ask(`vms/${vm.uuid}/disks`, "PATCH", { [isExcluded ? "include" : "exclude"]: [target] })));
   const says = isExcluded
     ? "The disk is copied to the replica, and new recovery points contain it."
     : "New recovery points will not contain this disk, so its data is missing after a failover.";
-  show(sheet(title, [make("p", "", says)], ...confirmation(verb, isExcluded ? null : vm.name, act)));
+  const send = () => ask(`vms/${vm.uuid}/disks`, "PATCH", { [isExcluded ? "include" : "exclude"]: [target] });
+  confirmChange(`${verb} disk ${target} of ${isolate(vm.name)}`, says, verb, isExcluded ? null : vm.name, send);
 }
