@@ -28,7 +28,6 @@ landfall_proto::declare_codes! {
     HOLDER_REMOVED = "holder_removed", Stays, "The replica's host is no longer a member.";
     HOLDER_UNREACHABLE = "holder_unreachable", Stays, "The replica host is unreachable.";
     IN_USE = "in_use", Stays, "The files are still needed.";
-    MOVED = "moved", Stays, "Another host receives the replica now.";
     NO_AUTHORITY = "no_authority", Stays, "This host does not have the CA's key.";
     NO_CONNECTION_POINT = "no_connection_point", Stays, "Neither a client access point (CAP) nor the host's `fqdn` is set.";
     NO_COPY = "no_copy", Stays, "The host has no copy of the replica, or no other host has one.";
@@ -72,7 +71,6 @@ landfall_proto::declare_codes! {
     SCAN = "scan", Stays, "Reading the VM's disks stopped unexpectedly.";
     SENDER_UNREACHABLE = "sender_unreachable", Stays, "The VM's source host is unreachable.";
     SENDS_VMS = "sends_vms", Stays, "VMs are still being replicated from the host.";
-    SESSION_ENDED = "session_ended", Stays, "A replication session has ended.";
     STILL_COUNTED = "still_counted", Passes, "The recovery points were removed, but the count of retained points is not updated yet.";
     STORAGE_MOVE_FAILED = "storage_move_failed", Stays, "Moving the replica to another storage location has failed or was cancelled.";
     STORE_FAILED = "store_failed", Stays, "The host's database failed, so the host no longer votes.";

@@ -77,6 +77,7 @@ landfall_proto::declare_codes! {
     LEVEL_KEPT_DOWN = "level_kept_down", Stays, "A host with an older version prevents the site from using new features.";
     LINE_TOO_SLOW = "line_too_slow", Stays, "The guest writes data faster than the link can transfer it.";
     MISSING_HERE = "missing_here", Stays, "The replica site lacks a network, device or file that VMs need.", Alerts;
+    MOVED = "moved", Stays, "Another host receives the replica now.";
     NO_ANSWER = "no_answer", Stays, "A check timed out with no answer.";
     NO_APPLICATION_POINT = "no_application_point", Stays, "Application-consistent recovery points are missing.", Alerts;
     NO_HALF = "no_half", Stays, "The other site has no record of this move or failback.";
@@ -151,6 +152,7 @@ landfall_proto::declare_codes! {
     RUNS_TWICE = "runs_twice", Stays, "The VM is running at both sites (split brain).", AlertsAtOnce;
     SELFTEST_LEFT = "selftest_left", Stays, "The temporary VM of a self-test exists. If no self-test is running, run `landfall site selftest --clean`.";
     SENDER_SILENT = "sender_silent", Stays, "The host that sends the VM's changes is unreachable.";
+    SESSION_ENDED = "session_ended", Stays, "A replication session has ended.";
     SETTINGS_BEHIND = "settings_behind", Stays, "A host's VM service has not applied the newest settings.";
     SHORT_HISTORY = "short_history", Stays, "Neither `keep_days` nor `rewind` is set, so no recovery point is retained over a weekend.";
     SINGLE_COPY = "single_copy", Stays, "A failed-over VM's data is on only one host, although a second host could hold a copy.", Alerts;

@@ -9,7 +9,7 @@ use landfall_proto::id::{ClusterName, Fqdn, NodeName, VmId};
 use landfall_proto::model::{Advice, Frequency};
 use serde::{Deserialize, Serialize};
 
-use super::display::Headline;
+use super::display::{Headline, Tallies};
 use super::doctor::Problem;
 use super::failover::{
     BranchExport, BranchExported, BranchStatus, FailbackAllow, FailbackAllowed, LostHost, Restart, RestartedVm,
@@ -70,6 +70,9 @@ pub struct SiteStatus {
     /// What a user interface says first about this site and each peer, worst first.
     #[serde(default)]
     pub headlines: Vec<Headline>,
+    /// The figures that a user interface shows beside the headlines.
+    #[serde(default)]
+    pub tallies: Tallies,
 }
 
 /// The protection rule that `site protect` sets, which replicates all current and future VMs.

@@ -23,7 +23,7 @@ use crate::codes;
 use crate::operations::doctor::{self, HostFacts};
 use crate::operations::unreachable_peer::{refusing_peer_finding, unreachable_peer_finding};
 use crate::site;
-use crate::site::headlines::headlines;
+use crate::site::headlines::{headlines, tallies};
 use crate::site::next_step::{next_site_step, next_step_for_peer};
 use crate::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::vms::hops;
@@ -104,6 +104,7 @@ pub fn assess(state: &State, facts: &SiteFacts, hosts: &HostFacts) -> Assessment
     let causes = causes::explain(state, &mut problems);
     let summary = causes::summarize(&site, &causes);
     site.headlines = headlines(state, &site, &facts.vms, &summary);
+    site.tallies = tallies(state, &site, &facts.vms);
     Assessment { site, problems, causes, summary, advice }
 }
 

@@ -53,6 +53,7 @@ pub fn run_status() -> RunStatus {
         summary: "1 of 1 VM booted, 0 unproven, 0 failed.".to_owned(),
         title: "Drill 7".to_owned(),
         tally: "1 VM booted".to_owned(),
+        counts: RunCounts { total: 1, booted: 1, ..RunCounts::default() },
         outcome: RunOutcome::Passed,
         vms: vec![vm],
         unprotected: Vec::new(),
@@ -104,5 +105,6 @@ pub fn site_status() -> SiteStatus {
         readiness: Vec::new(),
         host_loss: None,
         headlines: Vec::new(),
+        tallies: Default::default(),
     }
 }

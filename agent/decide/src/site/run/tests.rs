@@ -344,21 +344,32 @@ fn drill_without_a_confirmed_boot_is_unproven_unless_a_vm_failed() {
 
 #[test]
 fn run_that_has_ended_promises_no_retry() {
-    let shown = |remedy: &'static str, ended_at| {
+    let shown = |code: &str, remedy: &str, ended_at| {
         let mut failback = run(Goal::Failback, vec![row(1, 5, RunStep::Failed)]);
-        let fault = Some(run_error(codes::PEER_SILENT, "it failed", remedy));
+        let fault = Some(run_error(code, "it failed", remedy));
         failback.vms[0].progress.fault.clone_from(&fault);
         let status = run_status(&State::default(), Some(1), &SiteRun { fault, ended_at, ..failback }, None);
         assert_eq!(status.vms[0].fault, status.fault);
         status.fault.unwrap().remedy.unwrap()
     };
-    let (ended, repeat) = (Some(UnixMillis(MINUTE)), "repeat the command to try again");
-    assert_eq!(shown("Landfall retries automatically", None), "Landfall retries automatically");
-    assert_eq!(shown("fix it; Landfall retries automatically", ended), format!("fix it; {repeat}"));
-    assert_eq!(shown("no action is needed; the failback continues automatically", ended), repeat);
-    assert_eq!(shown("no action is needed: the point is copied again automatically", ended), repeat);
+    let (ended, vm) = (Some(UnixMillis(MINUTE)), row(1, 5, RunStep::Failed).vm);
+    let repeat = format!("run `landfall vm show {vm}` to find the cause, then repeat the command");
+    for code in [codes::DISK_VIEW, codes::FREEZE_EXPIRED, codes::RUN_MOVED_ON, codes::SESSION_ENDED] {
+        assert_eq!(shown(code, "wait for the next attempt", None), "wait for the next attempt");
+        assert_eq!(shown(code, "wait for the next attempt", ended), repeat);
+    }
     let resumes = "free space; replication then resumes automatically";
-    assert_eq!(shown(resumes, ended), resumes);
+    assert_eq!(shown(codes::DISK_FULL, resumes, ended), resumes);
+}
+
+#[test]
+fn vm_waits_for_an_earlier_boot_order_only_in_a_run_that_starts_vms_in_turn() {
+    let words = |goal, id| {
+        let vms = vec![row(1, 1, RunStep::Booted), row(2, 3, RunStep::Booting), row(3, 5, RunStep::Waiting)];
+        run_status(&State::default(), id, &run(goal, vms), None).vms.remove(2).words
+    };
+    assert_eq!(words(Goal::Failover, Some(1)), "waiting for the VMs of boot order 3");
+    assert_eq!([words(Goal::Failback, Some(1)), words(Goal::Failover, None)], ["waiting"; 2]);
 }
 
 #[test]
