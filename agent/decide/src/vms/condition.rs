@@ -112,11 +112,8 @@ impl VmFacts<'_> {
         self.record.paused_since().is_some() && (self.record.sending().is_some() || !self.record.is_failed_over())
     }
 
-    /// Returns a site that has failed the VM over, and is neither this site nor the VM's peer.
     fn other_claimant(&self) -> Option<&Fqdn> {
-        let (hops, known) = (self.vm.hops.as_ref()?, [self.state.cap(), self.record.peer()]);
-        let mut claimants = [&hops.near, &hops.far].into_iter().filter(|one| one.claims).map(|one| &one.site);
-        claimants.find(|site| !known.contains(&Some(*site)))
+        super::hops::other_claimant(self.state, self.vm.hops.as_ref()?)
     }
 
     /// Returns the failover steps that the VM's next step allows at this site.
@@ -145,15 +142,18 @@ impl VmFacts<'_> {
     }
 
     fn versions(&self) -> Vec<Fqdn> {
-        let is_among_three = |hops: &&VmHops| match (self.other_claimant(), hops.role) {
-            (Some(_), role) => role == HopRole::Home || self.is_split(),
+        // An outdated failover is not in production, but it is a version until an operator gives it up.
+        let known = [self.state.cap(), self.record.peer()];
+        let is_third = |one: &ReplicaSiteStatus| one.claims && !known.contains(&Some(&one.site));
+        let is_among_three = |hops: &&VmHops| match (is_third(&hops.near) || is_third(&hops.far), hops.role) {
+            (true, role) => role == HopRole::Home || self.is_split(),
             // The version at an unreachable site still bars the VM at its home site.
-            (None, HopRole::Home) => {
+            (false, HopRole::Home) => {
                 let is_lost = |one: &ReplicaSiteStatus| !one.answers && Some(&one.site) != self.record.peer();
                 self.is_split() && (is_lost(&hops.near) || is_lost(&hops.far))
             }
             // The third site protects the points of a failover at the replica site until it is told otherwise.
-            (None, role) => role == HopRole::Far && hops.marked && !hops.far.claims,
+            (false, role) => role == HopRole::Far && hops.marked && !hops.far.claims,
         };
         if let Some(hops) = self.vm.hops.as_ref().filter(is_among_three) {
             return vec![hops.home.clone(), hops.near.site.clone(), hops.far.site.clone()];
