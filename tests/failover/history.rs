@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use crate::site::{sites, until};
 use crate::stage::{
-    LONG, P_CAP, WORK, at_step, enable, failover, goes_on, guests, is, points, records_of_point, refused, run_images,
-    runs, status, workload,
+    LONG, P_CAP, R_CAP, WORK, at_step, enable, failover, goes_on, guests, is, points, records_of_point, refused,
+    run_images, runs, status, workload,
 };
 
 /// Both sites with the workload replicated, and its first point, which is kept.
@@ -69,6 +69,10 @@ fn recovery_point_from_before_a_planned_failover_can_be_exported_tested_and_fail
     eventually(LONG, "home to be refused", || {
         p1.try_cli(["site", "failback", "--yes"]).unwrap_err().code == "only_from_away"
     });
+    // Home advises only what it is allowed to do.
+    let step = until(p1, &["site", "status"], "advice for the other site", |is| is["next"]["advice"]["site"] == R_CAP);
+    assert!(step["next"]["sentence"].as_str().unwrap().contains(&format!("` at {R_CAP}")), "{step}");
+    assert_eq!(step["headlines"][0]["next"], step["next"]["advice"]);
     r1.cli(["site", "failback", "--yes"]);
     is(p1, "primary");
     goes_on(r1);
@@ -85,6 +89,9 @@ fn untrusted_site_cannot_stop_the_failed_over_vm_before_or_after_replication_is_
     at_step(p1, "branched");
     let guest = r1.family().with_argument("write");
     refused(p1, &keep_here, "only_from_away");
+    until(p1, &["failover", "status", WORK], "advice that works", |is| {
+        is["next"]["sentence"].as_str().is_some_and(|text| text.ends_with(&format!("--keep there --wait` at {R_CAP}")))
+    });
 
     // The old site decides while it cannot receive the refusal, and its agent sends the request later.
     r1.kill_agent();

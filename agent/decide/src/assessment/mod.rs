@@ -24,7 +24,7 @@ use crate::operations::doctor::{self, HostFacts};
 use crate::operations::unreachable_peer::{refusing_peer_finding, unreachable_peer_finding};
 use crate::site;
 use crate::site::headlines::{headlines, tallies};
-use crate::site::next_step::{next_site_step, next_step_for_peer};
+use crate::site::next_step::{Standing, next_site_step, next_step_for_peer};
 use crate::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::vms::hops;
 
@@ -109,6 +109,17 @@ pub fn assess(state: &State, facts: &SiteFacts, hosts: &HostFacts) -> Assessment
 }
 
 impl SiteFacts {
+    fn standing_with(&self, state: &State, peer: &Fqdn) -> Standing {
+        let mut shared = self.vms.iter().map(|vm| &vm.status).filter(|vm| state.vm(vm.uuid).peer() == Some(peer));
+        if self.refusing.contains_key(peer) {
+            Standing::Refused
+        } else if shared.any(|vm| vm.has_problem(codes::ONLY_FROM_AWAY)) {
+            Standing::Suspected
+        } else {
+            Standing::Trusted
+        }
+    }
+
     /// Returns the next step for the site `peer`.
     fn step_for(&self, state: &State, peer: &SitePeer) -> Option<SiteStep> {
         // A failback is refused while a failed-over VM has two versions.
@@ -116,7 +127,7 @@ impl SiteFacts {
             let record = state.vm(vm.uuid);
             vm.has_problem(codes::BRANCHED) && record.is_failed_over() && record.peer() == Some(&peer.cap)
         });
-        let usual = next_step_for_peer(state, peer, self.refusing.contains_key(&peer.cap))
+        let usual = next_step_for_peer(state, peer, self.standing_with(state, &peer.cap))
             .filter(|step| !(is_disputed && step.action == SiteAction::Failback && step.need == Need::Due));
         if state.vm_records().active_real_runs().any(|(_, run)| run.peer == peer.cap) {
             return usual;

@@ -176,8 +176,10 @@ impl<'a> Pair<'a> {
             let has_left = record.is_home() && vm.status.phase != Some(Phase::Sending);
             !self.is_back(vm) && (has_left || record.home().is_some())
         };
-        self.step(SiteAction::Failback).filter(|step| step.need != Need::Waiting && self.vms.iter().any(is_away))?;
-        Some(Action::SiteFailback.bare().peer(&self.peer.cap))
+        let step = self.step(SiteAction::Failback).filter(|step| step.need != Need::Waiting)?;
+        let elsewhere = step.advice.clone().filter(|advice| advice.site.is_some());
+        let advice = elsewhere.unwrap_or_else(|| Action::SiteFailback.bare().peer(&self.peer.cap));
+        self.vms.iter().any(is_away).then_some(advice)
     }
 
     fn actions(&self) -> impl Iterator<Item = Advice> {

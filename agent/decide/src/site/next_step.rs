@@ -30,8 +30,19 @@ pub fn for_peer(state: &State, action: Action, cap: &Fqdn) -> Advice {
     if state.peers.len() > 1 { action.bare().peer(cap) } else { action.bare() }
 }
 
-/// Returns the suggested next step for one paired site. `is_refusing` is true if that site refuses this one.
-pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> Option<SiteStep> {
+/// How a paired site treats this one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// It accepts this site's requests.
+    Trusted,
+    /// It has failed VMs over in a way that suggests an attack, and stops none at this site's request.
+    Suspected,
+    /// It refuses all requests.
+    Refused,
+}
+
+/// Returns the suggested next step for one paired site.
+pub fn next_step_for_peer(state: &State, peer: &SitePeer, standing: Standing) -> Option<SiteStep> {
     let (vms, cap) = (state.vm_records(), &peer.cap);
     let active_run = vms.active_real_runs().find(|(_, run)| run.peer == *cap);
     let import = import_step(state, cap);
@@ -49,15 +60,17 @@ pub fn next_step_for_peer(state: &State, peer: &SitePeer, is_refusing: bool) -> 
             let sentence = format!("a {goal} is {doing}; run `landfall site status` to see its progress");
             Some(step(Need::Waiting, SiteAction::Status, sentence))
         }
-        None if is_refusing => {
+        None if standing == Standing::Refused => {
             let is_outdated = state.level_with(cap) < Level::OLDEST_LIVE;
             Some(step(Need::Due, SiteAction::Status, refusing_peer_remedy(cap, is_outdated)))
         }
-        None => super::left_off::next_step(state, peer).or_else(|| failback_step(state, peer)).or_else(|| {
-            let (drill, goal) =
-                (for_peer(state, Action::SiteDrill, cap), "to test that the other site's VMs boot here");
-            (peer.received > 0).then(|| advised(Need::Optional, SiteAction::Drill, "", drill, goal))
-        }),
+        None => {
+            super::left_off::next_step(state, peer).or_else(|| failback_step(state, peer, standing)).or_else(|| {
+                let (drill, goal) =
+                    (for_peer(state, Action::SiteDrill, cap), "to test that the other site's VMs boot here");
+                (peer.received > 0).then(|| advised(Need::Optional, SiteAction::Drill, "", drill, goal))
+            })
+        }
     }
 }
 
@@ -81,19 +94,17 @@ fn import_step(state: &State, cap: &Fqdn) -> Option<SiteStep> {
 }
 
 /// Returns the step for the VMs of `peer` that are failed over, or not at their home site.
-fn failback_step(state: &State, peer: &SitePeer) -> Option<SiteStep> {
-    let (cap, is_unreachable) = (&peer.cap, peer.silent_since.is_some());
+fn failback_step(state: &State, peer: &SitePeer, standing: Standing) -> Option<SiteStep> {
+    let (cap, is_unreachable, is_suspected) = (&peer.cap, peer.silent_since.is_some(), standing == Standing::Suspected);
     let records = || state.vms.primaries.keys().chain(state.vms.replicas.keys()).map(|vm| state.vm(*vm));
     let related = || records().filter(|vm| vm.peer() == Some(cap) && !is_selftest(vm.id));
     let guests = || state.vm_records().guests().filter(|(_, home)| *home == cap).map(|(vm, _)| state.vm(vm));
     let undecided: Vec<VmId> = related().filter(|vm| vm.awaits_choice()).map(|vm| vm.id).collect();
     if let Some(first) = undecided.first() {
         let (count, choice) = (format_vm_count(undecided.len()), choice_advice(state, *first)?);
-        return Some(step(
-            Need::Due,
-            SiteAction::Status,
-            format!("both sites have a version of {count} (split brain); {choice}"),
-        ));
+        let place = if is_suspected { format!("at {cap}, ") } else { String::new() };
+        let sentence = format!("both sites have a version of {count} (split brain); {place}{choice}");
+        return Some(step(Need::Due, SiteAction::Status, sentence));
     }
     // These VMs run at their home site again, and only that site can start a failback.
     let has_departed =
@@ -133,13 +144,8 @@ fn failback_step(state: &State, peer: &SitePeer) -> Option<SiteStep> {
         }
         _ => return None,
     };
-    let step = advised(need, SiteAction::Failback, before, failback, after);
-    // After a forced failover only the site that runs the VMs accepts a failback, and their home site cannot tell.
-    let there = state
-        .cap()
-        .filter(|_| !is_back && related().any(has_left))
-        .map(|here| Action::SiteFailback.bare().peer(here).at(cap));
-    Some(SiteStep { advice: there.or(step.advice.clone()), ..step })
+    let there = state.cap().filter(|_| is_suspected).map(|here| Action::SiteFailback.bare().peer(here).at(cap));
+    Some(advised(need, SiteAction::Failback, before, there.unwrap_or(failback), after))
 }
 
 /// Returns the most urgent suggested step for the whole site.

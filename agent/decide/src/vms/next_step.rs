@@ -58,6 +58,8 @@ pub struct Observed {
     pub hops: Option<VmHops>,
     /// After a failover: whether a failback must begin with `site resolve` at the VM's home site.
     pub needs_choice: bool,
+    /// At the site that a VM was failed over from: why the other site will not stop the VM at this site's request.
+    pub suspicion: Option<Refusal>,
 }
 
 /// Returns the suggested next step for `vm`, or `None` if nothing can be done now.
@@ -205,12 +207,17 @@ impl StepAdvisor<'_> {
                 waiting_step("the VM's planned failover is being cancelled".to_owned())
             }
             (_, None) => {
-                let (keep_there, keep_here) = (self.command(Action::KeepThere), self.command(Action::KeepHere));
+                let keep_there = self.command(Action::KeepThere);
+                let keep_here = match self.seen.suspicion {
+                    Some(_) => advice(self.vm, Action::KeepThere).at(peer),
+                    None => advice(self.vm, Action::KeepHere),
+                };
                 let sentence = format!(
                     "to keep what the VM has written at {peer} since the failover, run {keep_there}; to keep this \
                      site's old copy instead, run {keep_here}"
                 );
-                with_alternatives(due_step(Side::Here, Some(Action::KeepThere), sentence), [Action::KeepHere])
+                let alternative = keep_here.site.is_none().then_some(Action::KeepHere);
+                with_alternatives(due_step(Side::Here, Some(Action::KeepThere), sentence), alternative)
             }
             (_, Some(Side::Here)) => {
                 waiting_step(format!("waiting for {peer} to accept the choice and stop its version of the VM"))

@@ -60,6 +60,10 @@ impl StepAdvisor<'_> {
             Side::There => [Action::KeepThere, Action::KeepHere],
         };
         let sentence = choice_advice(self.state, self.vm.id).unwrap_or_default();
+        if self.seen.suspicion.is_some() {
+            let step = due_step(Side::There, None, format!("at {}, {sentence}", self.peer));
+            return super::with_alternatives(step, [Action::KeepThere]);
+        }
         super::with_alternatives(due_step(Side::Here, None, sentence), choices)
     }
 

@@ -123,6 +123,10 @@ fn leading_problems(state: &State, vm: &VmRecord<'_>, reports: &Reports) -> Vec<
             problems.push(note.try_first("landfall status"));
         }
     }
+    if let Some(why) = &reports.seen.suspicion {
+        let note = Problem::new(Level::Ok, codes::ONLY_FROM_AWAY, vm.id, &why.message, "");
+        problems.push(note.try_first("landfall status"));
+    }
     if reports.runs_twice {
         let name = vm.spec().map_or("the VM", |spec| spec.name.as_str());
         let message = format!("{name} is running at both sites (split brain)");

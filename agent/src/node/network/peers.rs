@@ -12,6 +12,7 @@ use landfall_proto::endpoint::{DialError, Target};
 use landfall_proto::id::{Epoch, Fingerprint, Fqdn, Position, VmId};
 use landfall_proto::level::Level;
 use landfall_proto::message::control::{ControlAnswer, News};
+use landfall_proto::message::site::SiteRequest;
 use landfall_proto::model::{CaLine, Command, External, MemberList, Peer};
 use landfall_proto::seam::Time;
 use landfall_proto::{Class, Refusal};
@@ -287,6 +288,16 @@ pub async fn query_vm_state(node: &Node, site: &Fqdn, vm: VmId) -> PeerVmState {
         Ok(reply) => reply.into(),
         Err(NoAnswer::Rejected(why)) => PeerVmState::Refused(why),
         Err(NoAnswer::Unreachable(_)) => PeerVmState::Unreachable,
+    }
+}
+
+/// Fails if `site` answers that it suspects this one of being compromised, and so would not give up `vm`.
+pub async fn refuse_if_suspected(node: &Node, site: &Fqdn, vm: VmId) -> Result<(), Refusal> {
+    let state = node.state();
+    let Some(peer) = state.peers.get(site) else { return Ok(()) };
+    match ask_peer(node, peer, &rpc::site_done(SiteRequest::Obeys(vm))).await {
+        Ok(Err(refusal)) if refusal.code == codes::ONLY_FROM_AWAY => Err(refusal),
+        _ => Ok(()),
     }
 }
 

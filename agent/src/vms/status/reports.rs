@@ -56,9 +56,14 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
         let Some(rival) = vm.rival().filter(|rival| !rival.yielded) else { return false };
         answer_is_running(context, &rival.from, vm.id).await == ControlAnswer::Runs(Some(true))
     };
+    let suspicion = async {
+        let is_away = vm.rival().is_some() || (vm.is_home() && vm.phase() == Phase::Receiving);
+        let peer = peer.filter(|_| is_away && silent_since.is_none())?;
+        timeout(FAILBACK_CHECK_TIMEOUT / 3, peers::refuse_if_suspected(&context.node, peer, vm.id)).await.ok()?.err()
+    };
     let namesake = unreplicated_namesake(&context.node, state, vm);
-    let (run, reversal, runs_at_home, verified_percent, runs_here, namesake) =
-        tokio::join!(run, reversal, runs_at_home, background_percent(context, vm), old_copy_runs, namesake);
+    let (run, reversal, runs_at_home, verified_percent, runs_here, namesake, suspicion) =
+        tokio::join!(run, reversal, runs_at_home, background_percent(context, vm), old_copy_runs, namesake, suspicion);
     let is_accepted = vm.peer().is_some_and(|peer| context.monitor.refusal_of(peer).is_none());
     let dispute = reversal.as_ref().filter(|_| is_accepted && vm.failover().is_some_and(Failover::is_active_branch));
     let needs_choice = needs_choice(state, vm.id, reversal.as_ref());
@@ -68,7 +73,8 @@ pub(super) async fn collect(context: &AgentContext, state: &State, vm: &VmRecord
         Some(Err(refusal)) if refusal.class != Class::Unreachable => ReversalStatus::Blocked(refusal),
         _ => ReversalStatus::Silent,
     };
-    let observed = Observed { reversal, dispute, verified_percent, namesake, needs_choice, ..Observed::default() };
+    let observed =
+        Observed { reversal, dispute, verified_percent, namesake, needs_choice, suspicion, ..Observed::default() };
     let runs_twice = runs_here || runs_at_home == Some(PeerVmState::Running);
     Reports { seen: observed, run, silent_since, runs_twice, ..Reports::default() }
 }

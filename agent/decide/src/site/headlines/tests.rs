@@ -7,7 +7,7 @@ use landfall_proto::Code;
 use landfall_proto::model::Command;
 
 use super::*;
-use crate::site::next_step::next_step_for_peer;
+use crate::site::next_step::{Standing, next_step_for_peer};
 use crate::vms::condition::condition;
 use crate::vms::next_step::{Observed, next_step};
 use crate::vms::protection::protection;
@@ -34,7 +34,7 @@ impl Site {
         let peer = &mut status.peers[0];
         (peer.cluster, peer.cap) = (name(other), name(&format!("{other}.test")));
         (peer.received, peer.failed_over) = ((phase == Phase::Receiving).into(), (phase == Phase::FailedOver).into());
-        peer.next = next_step_for_peer(&state, peer, false);
+        peer.next = next_step_for_peer(&state, peer, Standing::Trusted);
         let vm = VmStatus {
             uuid: VM,
             name: "web".to_owned(),

@@ -9,7 +9,7 @@ use landfall_store::state::{Phase, VmRecord};
 
 use super::world_tests::{VMS, World};
 use super::*;
-use crate::site::next_step::next_step_for_peer;
+use crate::site::next_step::{Standing, next_step_for_peer};
 use crate::site::vms_failed_over_home;
 use crate::vms::next_step::{Observed, next_step};
 use crate::vms::reversal_status::ReversalStatus;
@@ -141,7 +141,9 @@ impl World {
             drill_overdue_since: None,
             next: None,
         };
-        next_step_for_peer(state, &peer, false).filter(|step| step.need == Need::Due).map(|step| step.action)
+        next_step_for_peer(state, &peer, Standing::Trusted)
+            .filter(|step| step.need == Need::Due)
+            .map(|step| step.action)
     }
 
     /// Runs the command that `failover status` advises for a VM, if there is one.

@@ -1,8 +1,7 @@
 //! Plans `failover reverse` and `failover resolve`, which chooses one version of a VM after a split brain.
 
 use landfall_api::shapes::failover::{FailoverAction, FailoverPlan, FailoverRequest};
-use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::message::site::SiteRequest;
+use landfall_proto::id::VmId;
 use landfall_proto::model::{Action, FailoverId, FailoverState, FailoverStep, Peer, PointName, Side};
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
@@ -118,7 +117,8 @@ pub(crate) async fn prepare_resolve(
             (Some(rival), _) => {
                 plan.point = Some(rival.point.sequence);
                 if keep == Side::Here && !state.vm(vm).is_recovered() {
-                    refuse_if_suspected(context, state, vm, &rival.from).await?;
+                    // A site that is unreachable now rejects the choice later, and the operator must choose again.
+                    peers::refuse_if_suspected(&context.node, &rival.from, vm).await?;
                 }
                 match keep {
                     Side::Here => &[
@@ -172,16 +172,6 @@ fn with_way_to_follow(state: &State, vm: VmId, why: Refusal) -> Refusal {
             why.remedy(format!("to follow that choice, run {} here", Action::SiteResolve.bare().keep(peer).only(vm)))
         }
         None => why,
-    }
-}
-
-/// Fails if the other site suspects that this one is compromised, and would not give up its version. If that site is
-/// unreachable now, it rejects the choice later, and the operator must choose again.
-async fn refuse_if_suspected(context: &AgentContext, state: &State, vm: VmId, other: &Fqdn) -> Result<(), Refusal> {
-    let Some(peer) = state.peers.get(other) else { return Ok(()) };
-    match peers::ask_peer(&context.node, peer, &rpc::site_done(SiteRequest::Obeys(vm))).await {
-        Ok(Err(refusal)) if refusal.code == ONLY_FROM_AWAY => Err(refusal),
-        _ => Ok(()),
     }
 }
 
