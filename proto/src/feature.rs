@@ -15,5 +15,7 @@ pub const SAFE_DEFAULTS: Level = Level(10);
 pub const RUN_TIMES: Level = Level(10);
 /// Sites tell each other why a VM is idle: its failover was cancelled, or its replication is paused.
 pub const IDLE_VMS: Level = Level(10);
+/// A failback records how much it has copied.
+pub const COPIED_BYTES: Level = Level(10);
 /// A site that has imported a failover forwards its points once the VM's home site has confirmed the cascade.
 pub const IMPORTED_FORWARDING: Level = Level(10);

@@ -141,6 +141,9 @@ fn whole_site_goes_through_replication_dr_drill_failover_and_failback_to_its_ori
 
     until(p1, &["site", "failback", "--dry-run"], "a failback to be possible", |plan| plan["blockers"] == json!([]));
     let home = p1.cli(["site", "failback", "--name", "Home"]);
+    for run in [&home, &r1.cli(["site", "status", "last"])] {
+        assert!(column(run, "words").to_string().contains("iB copied"), "{run}");
+    }
     started_in_order(&home);
     assert_eq!(column(&home, "notes"), json!([[], [], []]), "{home}");
     assert_eq!(VMS.map(|(_, pause)| (running(&p, pause), running(&r, pause))), [(1, 0); 3]);

@@ -400,6 +400,8 @@ pub struct Signs {
     pub branch: Option<FailoverId>,
     /// The result of probing the guest.
     pub guest: GuestSigns,
+    /// How much the node has fetched in all rounds of a failback.
+    pub copied_bytes: Since<10, u64>,
 }
 
 /// Whether a guest has booted.

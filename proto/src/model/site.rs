@@ -145,6 +145,8 @@ pub struct Progress {
     pub obstacle: Option<(Refusal, UnixMillis)>,
     /// Why the VM failed or was excluded.
     pub fault: Option<Refusal>,
+    /// How much a failback had copied to the home site when `step` or `percent` last changed.
+    pub copied_bytes: Since<10, u64>,
 }
 
 impl Progress {

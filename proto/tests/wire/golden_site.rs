@@ -52,6 +52,7 @@ fn progress() -> Progress {
         branch: Some(failover_id()),
         obstacle: Some((refusal(), UnixMillis(37))),
         fault: Some(refusal()),
+        copied_bytes: Default::default(),
     }
 }
 
@@ -420,6 +421,7 @@ fn job_answers() -> Vec<MemberAnswer> {
         note: Some("a note".into()),
         branch: Some(failover_id()),
         guest: GuestSigns::Silent("port 80".into()),
+        copied_bytes: Default::default(),
     };
     let files = vec!["/srv/vda.qcow2".into()];
     let branch = KeptBranch {

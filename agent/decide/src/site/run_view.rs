@@ -3,7 +3,7 @@
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::failure::ErrorBody;
 use landfall_api::shapes::run::{RunCounts, RunOutcome, RunResult, RunState, RunStatus, RunVmStatus};
-use landfall_proto::display::format_duration;
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::{Action, Goal, Progress, RunChoices, RunStep, RunVm, SiteRun, StepOutcome};
 use landfall_proto::{Class, Refusal};
@@ -308,6 +308,10 @@ fn describe_progress(run: &SiteRun, progress: &Progress, ready_seconds: Option<u
             RunStep::Booting => "booting".to_owned(),
             _ => "waiting".to_owned(),
         },
+    };
+    let description = match progress.copied_bytes.0 {
+        0 => description,
+        bytes => format!("{description}; {} copied", format_size(bytes)),
     };
     match progress.step {
         RunStep::Finishing if run.goal == Goal::Drill => format!("{description}; being verified"),

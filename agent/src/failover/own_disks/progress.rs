@@ -22,6 +22,8 @@ pub(in crate::failover) type WriteStates = Arc<Mutex<BTreeMap<VmId, WriteState>>
 #[derive(Default)]
 pub(in crate::failover) struct WriteState {
     pub(in crate::failover) status: Signs,
+    /// The total size of the logs that a failback has fetched completely.
+    pub(super) fetched_bytes: u64,
     /// When the images were last updated from a replica or, in a direct failback, the preflight check last passed.
     pub(super) written_at: Option<Time>,
     /// The recovery point that the images match. Pinning it lets the next pass find changes without reading them.

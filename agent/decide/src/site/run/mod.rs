@@ -18,9 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use landfall_api::shapes::values::Step;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
+use landfall_proto::level::Since;
 use landfall_proto::message::site::{GuestSigns, Signs};
 use landfall_proto::model::{FailoverState, FailoverStep, Goal, Moment, Progress, RunStep, RunVm, SiteRun};
-use landfall_proto::{Class, Refusal};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_store::State;
 use landfall_store::state::departure_in;
 use landfall_vm::site::ADDRESSES_NOT_SET;
@@ -239,7 +240,22 @@ impl RunContext<'_> {
     }
 
     fn progress_at(&self, row: &RunVm, step: RunStep) -> Progress {
-        row.progress.at(step, self.now)
+        Progress { copied_bytes: self.copied_bytes(row), ..row.progress.at(step, self.now) }
+    }
+
+    /// Returns the progress of `row` at `percent`. The amount is updated only with that, or it would fill the log.
+    fn progress_by(&self, row: &RunVm, percent: Option<u8>) -> Progress {
+        let copied_bytes =
+            if percent == row.progress.percent { row.progress.copied_bytes } else { self.copied_bytes(row) };
+        Progress { percent, obstacle: None, copied_bytes, ..row.progress.clone() }
+    }
+
+    /// Returns the largest amount that has been reported, since a host forgets its count when it restarts.
+    fn copied_bytes(&self, row: &RunVm) -> Since<10, u64> {
+        let here = self.signs.get(&row.vm).map(|signs| signs.copied_bytes);
+        let reported = here.max(self.peer_progress(row).map(|remote| remote.copied_bytes));
+        let is_recorded = self.state.level_with(&self.run.peer) >= feature::COPIED_BYTES;
+        reported.filter(|_| is_recorded).unwrap_or_default().max(row.progress.copied_bytes)
     }
 
     fn fail(&self, row: &RunVm, fault: Refusal) -> Option<RunAction> {

@@ -187,7 +187,7 @@ impl RunContext<'_> {
                     return self.block_on(row, &obstacle, NO_TIMEOUT);
                 }
                 let percent = self.peer_progress(row).and_then(|remote| remote.percent);
-                advance(row, Progress { percent, obstacle: None, ..row.progress.clone() }, None)
+                advance(row, self.progress_by(row, percent), None)
             }
             // The VM was started externally just before its starts were blocked.
             RunStep::Stopping if row.progress.stays_off && signs.running == Some(true) => {

@@ -121,13 +121,12 @@ impl RunContext<'_> {
         }
         let signs = self.signs.get(&row.vm)?;
         let percent = Some(signs.written_percent.unwrap_or(0)).filter(|percent| *percent < 100);
+        let percent = percent.map(|percent| percent - percent % PERCENT_STEP);
         let is_ready = percent.is_none() && row.progress.step == RunStep::Writing;
         let progress = Progress {
-            percent: percent.map(|percent| percent - percent % PERCENT_STEP),
-            obstacle: None,
             branch: signs.branch.or(row.progress.branch),
             note: if is_ready { signs.note.clone() } else { row.progress.note.clone() },
-            ..if is_ready { self.progress_at(row, RunStep::Prepared) } else { row.progress.clone() }
+            ..if is_ready { self.progress_at(row, RunStep::Prepared) } else { self.progress_by(row, percent) }
         };
         advance(row, progress, None)
     }

@@ -284,11 +284,14 @@ impl Failbacks {
             disks.begin_round(active_round.point.clone(), scope, self.disks.reset_log(vm, &location)?)?;
         }
         let mut logged_bytes = 0;
-        let fetched = self.disks.fill_round_log(vm, disks, &mut active_round.session.clone(), &mut |length| {
+        let is_whole = self.disks.fill_round_log(vm, disks, &mut active_round.session.clone(), &mut |length| {
             logged_bytes = length;
+            self.disks.update_state(vm, |state| state.status.copied_bytes.0 = state.fetched_bytes + length);
             self.report_progress(active_round, length, bytes)
-        });
-        Ok(StagedChanges { is_whole: fetched?, left_bytes: bytes.saturating_sub(logged_bytes) })
+        })?;
+        // An interrupted log is resumed, so it must not be counted yet.
+        self.disks.update_state(vm, |state| state.fetched_bytes += logged_bytes);
+        Ok(StagedChanges { is_whole, left_bytes: bytes.saturating_sub(logged_bytes) })
     }
 
     /// Returns true if an interrupted transfer left a log for another VM, which will resume automatically. Performs
