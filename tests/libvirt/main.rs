@@ -27,6 +27,7 @@ mod guest;
 mod guest_agents;
 mod histories;
 mod hosts;
+mod hub;
 mod idle;
 mod image_pool;
 mod images;

@@ -58,6 +58,7 @@ landfall_proto::declare_codes! {
     EXCLUDED_NAME_REUSED = "excluded_name_reused", Stays, "Another disk has the name of an excluded disk, and is replicated.";
     FAILED_OVER_STOPPED = "failed_over_stopped", Stays, "The VM is failed over to this site, but is not running.";
     FAILOVER_ROOM_LOW = "failover_room_low", Stays, "The VMs that are failed over will soon run out of disk space.";
+    NETWORKS_NOT_SET = "networks_not_set", Stays, "VMs of several primary sites use a network of the same name, and this site's authorization has no `--networks`.";
     NOT_IMPORTED = "not_imported", Stays, "A host has replicas from an earlier installation. Run `landfall storage import`.";
     FILES_LEFT = "files_left", Stays, "A host still has files of a replica whose replication has ended.";
     FORWARDING_LATE = "forwarding_late", Stays, "Forwarding to the third site fails, or is behind schedule.", Alerts;

@@ -7,10 +7,10 @@ use landfall_api::shapes::authorization::{
 };
 use landfall_api::shapes::settings::SettingsSet;
 use landfall_api::shapes::vm::NamedVm;
-use landfall_proto::Refusal;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
-use landfall_proto::model::{Allowance, Command, Outcome, Proposal};
+use landfall_proto::model::{Allowance, Command, Networks, Outcome, Proposal};
+use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 
 use crate::decide::operations::storage_name::{self, HostStorage, UnknownStorage};
@@ -26,7 +26,9 @@ pub fn list(node: &Node) -> Vec<AuthorizationStatus> {
 
 fn entry_status(state: &State, entry: Authorization) -> AuthorizationStatus {
     let (trusted, Allowance { quota, networks }) = state.trust.present_terms(&entry.primary);
-    AuthorizationStatus { entry, trusted, quota_bytes: quota.0, networks: networks.0 }
+    let shares_networks = networks == Networks::all();
+    let networks = networks.0.filter(|_| !shares_networks);
+    AuthorizationStatus { entry, trusted, quota_bytes: quota.0, networks, shares_networks }
 }
 
 /// Adds an entry, or replaces the entry for the same primary site. Fails if no host has the storage location.
@@ -55,12 +57,16 @@ pub async fn allow_peer(node: &Node, cap: &Fqdn, caller: Caller) -> Result<(), R
 pub async fn change(
     node: &Node,
     primary: PrimaryPattern,
-    update: AuthorizationChange,
+    mut update: AuthorizationChange,
 ) -> Result<AuthorizationStatus, Refusal> {
     let state = node.state();
     // Check only a new storage location, so that trust can be withdrawn even if the old location is gone.
     if update.storage.is_some() || !state.trust.authorization.contains(&primary) {
         check_storage(node, update.storage.as_ref().unwrap_or(&state.site().present_entry(&primary)?.storage))?;
+    }
+    // Below that level, no network is withheld from a site whose entry names none.
+    if update.networks == Some(Networks(None)) && state.cluster.level >= feature::SEPARATE_NETWORKS {
+        update.networks = Some(Networks::all());
     }
     let (outcome, _) = node.proposer.commit(Command::Amend(primary.clone(), Box::new(update.into()))).await?;
     let state = node.state();
@@ -82,7 +88,7 @@ pub fn check_storage_exists(node: &Node, storage: &StorageName) -> Result<(), Re
 }
 
 fn record_authorized(node: &Node, status: &AuthorizationStatus, outcome: &Outcome) {
-    let AuthorizationStatus { entry, trusted, quota_bytes, networks } = status;
+    let AuthorizationStatus { entry, trusted, quota_bytes, networks, .. } = status;
     let quota = quota_bytes.map(|bytes| format!(", up to {} per host", format_size(bytes))).unwrap_or_default();
     let networks =
         networks.as_ref().map(|names| format!(", with the networks {:?}", Vec::from_iter(names))).unwrap_or_default();

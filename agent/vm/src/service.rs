@@ -4,7 +4,7 @@
 //! [`VmService`], and a program that embeds an agent may provide its own implementation. The agent never accesses a VM
 //! in any other way.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -492,6 +492,8 @@ pub struct Terms {
     pub trusted: bool,
     /// The networks of this host that the sending site's VMs may join.
     pub networks: landfall_proto::model::Networks,
+    /// The networks that other sites have, before this host's mapping. The VM may join none of them.
+    pub taken_networks: BTreeSet<String>,
     /// The VM's definition from before its failover, if this is the VM's original site.
     pub retired: Option<String>,
     /// Whether the VM failed over from this host, so that the devices in `retired` exist here.

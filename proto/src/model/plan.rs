@@ -54,10 +54,17 @@ pub struct Profile {
 pub struct Attachment {
     /// The MAC address, in lower case.
     pub mac: String,
-    /// The bridge or network, with its VLAN. Only compared for equality.
+    /// The bridge or network, preceded by any VLAN or port group as in `20@br0`.
     pub network: String,
     /// The guest's addresses on this network.
     pub addresses: Vec<Ipv4Addr>,
+}
+
+impl Attachment {
+    /// Returns the bridge or network without its VLAN. Empty if the adapter has none.
+    pub fn network_name(&self) -> &str {
+        self.network.split_once('@').map_or(&self.network, |(_, name)| name)
+    }
 }
 
 impl Profile {

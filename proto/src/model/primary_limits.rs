@@ -13,6 +13,7 @@ const QUOTA_MIN: u64 = 1 << 20;
 /// Limits on an entry's network count and name length, because the table can have a thousand entries.
 const NETWORKS_MAX: usize = 64;
 const NETWORK_NAME_MAX: usize = 64;
+const ALL_NETWORKS: &str = "*";
 
 const QUOTA_FORMAT_HINT: &str = "give a size of at least 1M with its unit, such as 500G or 1.5TiB, or unlimited";
 
@@ -75,16 +76,35 @@ fn parse_size(text: &str) -> Option<u64> {
     (u128::from(scaled) * unit / divisor).try_into().ok()
 }
 
-/// The local names of the bridges and networks that a primary's VMs may use, or `None` to allow all.
+/// The bridges and networks that a primary's VMs may use. An entry is a local name, a mapping such as `br0=br10` from
+/// the primary's name to a local one, or `*` for all. `None` allows those that no other primary has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct Networks(pub Option<BTreeSet<String>>);
 
 impl Networks {
-    /// Returns true if a VM may use the network `name`.
+    /// Allows every network, also those of other primaries. Hosts below level 10 would allow none.
+    pub fn all() -> Self {
+        Self(Some([ALL_NETWORKS.to_owned()].into()))
+    }
+
+    /// Returns true unless the entries exclude the local network `name`.
     pub fn allows(&self, name: &str) -> bool {
-        self.0.as_ref().is_none_or(|names| names.contains(name))
+        self.0.as_ref().is_none_or(|entries| entries.contains(name) || entries.contains(ALL_NETWORKS))
+    }
+
+    /// Returns each of the primary's names that is mapped, with its local name.
+    pub fn mapping(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().flatten().filter_map(|entry| entry.split_once('='))
+    }
+
+    /// Returns the local names in the entries, or `None` if these set no limit.
+    pub fn local_names(&self) -> Option<BTreeSet<String>> {
+        let entries = self.0.as_ref().filter(|entries| !entries.contains(ALL_NETWORKS))?;
+        Some(
+            entries.iter().map(|entry| entry.split_once('=').map_or(&**entry, |(_, local)| local).to_owned()).collect(),
+        )
     }
 
     /// Fails if there are too many names, or a name is invalid.
@@ -110,14 +130,22 @@ impl FromStr for Networks {
             "none" => return Ok(Self(Some(BTreeSet::new()))),
             _ => {}
         }
+        let text = &Vec::from_iter(text.split('=').map(str::trim)).join("=");
         // libvirt network names can contain spaces, so only split on spaces if there is no comma.
         let separator = if text.contains(',') { ',' } else { ' ' };
         let names = text.split(separator).map(str::trim).filter(|name| !name.is_empty());
         let names: BTreeSet<String> = names.map(str::to_owned).collect();
         if names.is_empty() {
-            return Err(Refusal::invalid("networks", text, "give names such as br10,br11, or any, or none"));
+            return Err(Refusal::invalid("networks", text, "give br0=br10, names such as br10,br11, any or none"));
         }
         let networks = Self(Some(names));
+        let mut mapped = BTreeSet::new();
+        for (from, to) in networks.mapping() {
+            if from.is_empty() || to.is_empty() || to.contains('=') || !mapped.insert(from) {
+                let remedy = "map each of the primary's networks once, to one network of this site, as in br0=br10";
+                return Err(Refusal::invalid("networks", &format!("{from}={to}"), remedy));
+            }
+        }
         networks.check().map(|()| networks)
     }
 }
@@ -153,7 +181,14 @@ mod tests {
         assert_eq!(read("Shop net,br0").unwrap().unwrap(), ["Shop net", "br0"]);
         assert_eq!((read("ANY"), read("none")), (Ok(None), Ok(Some(Vec::new()))));
         let many = (0..=NETWORKS_MAX).map(|number| format!("br{number},")).collect::<String>();
-        for text in ["", " , ", "a\nb", &"x".repeat(NETWORK_NAME_MAX + 1), &many] {
+        for text in ["br0=br10,br1", "br0 = br10 br1", "br1, br0 =br10"] {
+            let networks: Networks = text.parse().unwrap();
+            assert_eq!(Vec::from_iter(networks.mapping()), [("br0", "br10")], "{text}");
+            assert_eq!(Vec::from_iter(networks.local_names().unwrap()), ["br1", "br10"], "{text}");
+        }
+        for text in
+            ["", " , ", "a\nb", "br0=", "=br1", "a=b=c", "br0=br1,br0=br2", &"x".repeat(NETWORK_NAME_MAX + 1), &many]
+        {
             assert!(read(text).is_err(), "{text}");
         }
     }

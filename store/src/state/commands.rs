@@ -53,7 +53,9 @@ impl State {
                 Ok(self.follow_authorization(entry))
             }
             Command::Deauthorize(pattern) => {
+                let before = self.trust.clone();
                 self.trust.deauthorize(pattern)?;
+                self.edit(entry).reassign_networks(&before);
                 Ok(Outcome::Stopped(self.edit(entry).reconcile_stops()))
             }
             Command::Pair { peer, ticket } => self.pair(entry, peer, *ticket),

@@ -61,6 +61,7 @@ pub use vms::outgoing::pause::check_start;
 pub use vms::phase::Phase;
 pub use vms::record::{VmRecord, VmRecords, Vms};
 pub use vms::replica::imports::UNKNOWN_HOME;
+pub use vms::replica::networks::SiteNetworks;
 pub use vms::third_site::cascade::CascadeRole;
 pub use vms::values::*;
 

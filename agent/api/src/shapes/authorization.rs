@@ -37,14 +37,18 @@ pub struct AuthorizationStatus {
     /// The disk space that the primary's replicas may use on each host. Omitted if unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
-    /// The networks to which the primary's VMs may connect. Omitted if all are allowed.
+    /// The networks to which the primary's VMs may connect, each a local name or a mapping such as `br0=br10`. Omitted
+    /// if the entry names none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub networks: Option<BTreeSet<String>>,
+    /// Whether the primary's VMs may connect to any network, even to one of another site. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shares_networks: bool,
 }
 
 impl From<Authorization> for AuthorizationStatus {
     fn from(entry: Authorization) -> Self {
-        Self { entry, trusted: false, quota_bytes: None, networks: None }
+        Self { entry, trusted: false, quota_bytes: None, networks: None, shares_networks: false }
     }
 }
 
@@ -62,7 +66,7 @@ pub struct AuthorizationChange {
     /// The new quota, or `null` to remove the quota.
     #[serde(deserialize_with = "deserialize_some", skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<Quota>,
-    /// The new list of allowed networks, or `null` to allow all.
+    /// The new list of networks and mappings, or `null` to allow all, even those of other sites.
     #[serde(deserialize_with = "deserialize_some", skip_serializing_if = "Option::is_none")]
     pub networks: Option<Networks>,
 }

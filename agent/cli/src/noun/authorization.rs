@@ -51,8 +51,9 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "SIZE")]
         quota: Option<Quota>,
         /// Bridges and libvirt networks at this site that the primary's VMs may connect to, or `any` or `none`.
-        /// Adapters on other networks are left disconnected. The entry's other options are unchanged unless specified.
-        /// Default: unchanged (initially any). Example: --networks br10,br11
+        /// THEIRS=OURS maps one of the primary's networks. Adapters on other networks are left disconnected. The
+        /// entry's other options are unchanged unless specified. Default: unchanged (initially those that no other site
+        /// uses). Example: --networks br0=br10,br11
         #[arg(long, value_name = "NAMES")]
         networks: Option<Networks>,
     },
@@ -92,7 +93,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
                 let quota = status
                     .quota_bytes
                     .map(|quota| format!("This primary's replicas may use up to {} on each host.", format_size(quota)));
-                let networks_notice = status.networks.as_ref().map(|_| {
+                let networks_notice = (status.networks.is_some() || status.shares_networks).then(|| {
                     format!("This primary's VMs may connect to these networks: {}.", format_networks(&status))
                 });
                 Summary::new(format!("{primary} may replicate to this site (storage: {storage})."))
@@ -174,6 +175,7 @@ fn trust_notice(trusted: bool) -> &'static str {
 /// Formats the allowed networks in the syntax of `--networks`.
 fn format_networks(status: &AuthorizationStatus) -> String {
     match &status.networks {
+        None if status.shares_networks => "any (shared)".to_owned(),
         None => "any".to_owned(),
         Some(names) if names.is_empty() => "none".to_owned(),
         Some(names) => names.iter().map(String::as_str).collect::<Vec<_>>().join(","),

@@ -5,6 +5,7 @@ pub mod estimate;
 pub mod headlines;
 pub mod hook_scripts;
 pub mod left_off;
+mod networks;
 pub mod next_step;
 pub mod readiness;
 pub mod replacement;
@@ -120,7 +121,7 @@ pub fn summarize_names(names: &[String]) -> String {
 
 /// Returns the site-wide `doctor` findings.
 pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Problem> {
-    let mut findings = Vec::new();
+    let mut findings = networks::findings(state);
     for vm in site.unprotected.iter().filter(|vm| site.protection.is_some() && !vm.is_exempt) {
         let why = vm.fault.as_ref().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
         let first_remedy = vm.fault.as_ref().and_then(|fault| fault.remedy.as_deref());

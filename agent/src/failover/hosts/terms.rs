@@ -22,6 +22,7 @@ impl LocalVms {
             || is_program && state.vm_records().untrusted_sender(replica).is_none();
         terms.left_by = state.vm(replica.vm.id).left_by().map(|id| id.to_string());
         terms.networks = state.trust.allowance(&replica.primary).networks;
+        terms.taken_networks = state.vm(replica.vm.id).taken_networks();
         if let Some(definition) = archived.as_ref().or(state.vm(replica.vm.id).home_definition()) {
             terms.retired = Some(definition.xml.clone());
             terms.left_from_here = definition.node == self.node.name;

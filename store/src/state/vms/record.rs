@@ -91,6 +91,8 @@ facts! {
         Replication: rebuilds: Table<VmId, Rebuild> = 157 => rebuild: Option<&'a Rebuild>;
         /// The replicas that were imported from the storage of another installation.
         Replication: imports: Table<VmId, Imported> = 155 => imported: Option<&'a Imported>;
+        /// The networks in each VM's definition that another site had first.
+        Replication: withheld_networks: Table<VmId, BTreeSet<String>> = 168 level 10 => withheld_networks: Option<&'a BTreeSet<String>>;
         /// The storage location to which each replica was last moved. The row outlasts the replica, as its files do.
         Pruned: chosen_locations: Table<VmId, StorageName> = 158 => chosen_location: Option<&'a StorageName>;
     }

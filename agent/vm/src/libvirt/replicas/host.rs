@@ -326,6 +326,18 @@ impl Host {
     pub fn name_of<'a>(&'a self, network: &'a str) -> &'a str {
         self.renamed.get(network).map_or(network, String::as_str)
     }
+
+    /// Returns the local names of `network`, and of those of its VLANs and port groups that are mapped separately.
+    pub fn names_of<'a>(&'a self, network: &'a str) -> impl Iterator<Item = &'a str> {
+        let parts =
+            self.renamed.iter().filter(move |(key, _)| key.split_once('/').is_some_and(|(of, _)| of == network));
+        parts.map(|(_, name)| name.as_str()).chain([self.name_of(network)])
+    }
+
+    /// Returns the bridge of the libvirt network `name`, or else `name`.
+    pub fn bridge_of<'a>(&'a self, name: &'a str) -> &'a str {
+        self.described.get(name).and_then(|network| network.bridge.as_deref()).unwrap_or(name)
+    }
 }
 
 fn trimmed_text(element: Node<'_, '_>) -> String {

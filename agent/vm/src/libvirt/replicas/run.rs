@@ -124,6 +124,12 @@ impl Replicas {
             let retired = Element::domain(retired)?;
             domain.ensure("devices").children.extend(retired.all("devices/interface").into_iter().cloned());
         }
+        // These networks must be described too, although no adapter names them.
+        for name in terms.networks.mapping().map(|(_, to)| to).chain(terms.taken_networks.iter().map(String::as_str)) {
+            let mut adapter = Element::new("interface");
+            adapter.children.push(Element::new("source").with("network", name));
+            domain.ensure("devices").children.push(adapter);
+        }
         let host = Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await?;
         let inactive_networks = list_inactive_networks(&self.domains.virsh, &domain).await;
         let trusted_xml = terms.retired.as_ref().or(terms.trusted.then_some(&machine.xml));

@@ -63,11 +63,13 @@ impl VmEditor<'_> {
     }
 
     pub(crate) fn record_peer_plans(&mut self, from: &Fqdn, plans: &[(VmId, VmPlan)]) {
-        for (vm, VmPlan { boot, profile }) in plans {
-            if self.vms.replicas.get(vm).is_some_and(|replica| replica.primary == *from) && boot.check().is_ok() {
-                self.vms.plans.put(*vm, VmPlan { boot: *boot, profile: profile.clone().bounded() });
-            }
-        }
+        let is_valid = |(vm, plan): &&(VmId, VmPlan)| {
+            self.vms.replicas.get(vm).is_some_and(|replica| replica.primary == *from) && plan.boot.check().is_ok()
+        };
+        let bounded =
+            |(vm, plan): &(VmId, VmPlan)| (*vm, VmPlan { boot: plan.boot, profile: plan.profile.clone().bounded() });
+        let plans = plans.iter().filter(is_valid).map(bounded).collect();
+        self.store_peer_plans(from, plans);
     }
 
     pub(crate) fn record_drill_results(&mut self, from: &Fqdn, proofs: &[(VmId, Proven)]) {

@@ -242,7 +242,7 @@ impl VmEditor<'_> {
         replica.in_sync.insert(*host);
         self.vms.replicas.put(vm, replica);
         self.choose_location(vm, import.storage.clone());
-        self.import_start(vm, &record.start)?;
+        self.import_start(vm, &record.home, &record.start)?;
         self.import_points(*host, &record.vm, &record.points);
         self.import_lineage(vm, &record.home, &record.lineage)?;
         self.import_extension(vm, record.extension.as_ref());
@@ -301,9 +301,9 @@ impl VmEditor<'_> {
         Ok(())
     }
 
-    fn import_start(&mut self, vm: VmId, start: &StartRecord) -> Result<(), Refusal> {
+    fn import_start(&mut self, vm: VmId, home: &Fqdn, start: &StartRecord) -> Result<(), Refusal> {
         if let Some(VmPlan { boot, profile }) = &start.plan {
-            self.vms.plans.put(vm, VmPlan { boot: *boot, profile: profile.clone().bounded() });
+            self.store_peer_plans(home, vec![(vm, VmPlan { boot: *boot, profile: profile.clone().bounded() })]);
         }
         for (adapter, addresses) in start.addresses.iter().filter(|(name, _)| name.len() <= limits::ADAPTER_NAME) {
             check_limit(self.vms.failover_addresses.len(), limits::FAILOVER_ADDRESSES, "failover addresses")?;

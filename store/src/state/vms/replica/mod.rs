@@ -3,10 +3,13 @@
 pub(crate) mod folder_record;
 pub(crate) mod hosts;
 pub(crate) mod imports;
+pub(crate) mod networks;
 pub(crate) mod placement;
 
 #[cfg(test)]
 mod imports_tests;
+#[cfg(test)]
+mod networks_tests;
 #[cfg(test)]
 mod placement_tests;
 #[cfg(test)]

@@ -30,6 +30,9 @@ pub(super) const ATTACHMENT_ELEMENTS: [&str; 15] = [
 /// The first libvirt version that supports VLAN tags on Linux bridges.
 const BRIDGE_VLANS_SINCE: (u32, u32) = (11, 0);
 
+/// A taken network's name of this length may be only the beginning of it: a VM's profile has 32 bytes for name and VLAN.
+const TRUNCATED_NAME_MIN: usize = 24;
+
 /// Returns the adapter's single VLAN tag, or else its port group.
 fn vlan_or_port_group(adapter: &Element) -> Option<String> {
     let tag = match adapter.all("vlan/tag")[..] {
@@ -37,6 +40,30 @@ fn vlan_or_port_group(adapter: &Element) -> Option<String> {
         _ => None,
     };
     tag.or(adapter.of_child("source", "portgroup")).map(str::to_owned)
+}
+
+fn remove_vlan(adapter: &mut Element) {
+    adapter.remove(&["vlan"]);
+    adapter.ensure("source").unset(&["portgroup"]);
+}
+
+/// Plugs `adapter` into the network `name`. `attachment` is its new type, and the attribute that names the network.
+fn attach(adapter: &mut Element, (kind, key): (&str, &str), name: &str, is_ovs: bool) {
+    let was_ovs = adapter.of_child("virtualport", "type") == Some("openvswitch");
+    // If the type is unchanged, keep source settings such as the mode and port group.
+    if adapter.get("type") != Some(kind) {
+        adapter.remove(&["source"]);
+        adapter.set("type", kind);
+    }
+    let source = adapter.ensure("source");
+    source.unset(&["bridge", "network", "dev"]);
+    source.set(key, name);
+    // Open vSwitch bridges need a `virtualport` element, and Linux bridges must not have one. A direct adapter
+    // keeps its port profile, by which the switch restricts it.
+    if kind != "direct" && !(was_ovs && is_ovs) {
+        adapter.remove(&["virtualport"]);
+        adapter.children.extend(is_ovs.then(|| Element::new("virtualport").with("type", "openvswitch")));
+    }
 }
 
 pub(super) fn mac_address(adapter: &Element) -> String {
@@ -54,8 +81,7 @@ pub(super) fn unplug(adapter: &mut Element) {
     adapter.children.push(Element::new("link").with("state", "down"));
 }
 
-/// Connects an unplugged adapter to the test network, whose frames never reach a host interface.
-impl Derivation<'_> {
+impl<'a> Derivation<'a> {
     /// Isolates a test VM's adapter, and connects it to the agent's test network if that has a port for it.
     fn connect_test(&self, adapter: &mut Element, mac: &str) {
         unplug(adapter);
@@ -95,20 +121,21 @@ impl Derivation<'_> {
         if is_local && self.resolve_network(&kind, &name, was_ovs).is_some_and(|(local_kind, _)| local_kind == kind) {
             return;
         }
+        let assigned = if is_local { None } else { self.apply_site_mapping(adapter, &name) };
+        let name = assigned.map_or(name, str::to_owned);
         // The configuration can map this VLAN or port group to a separate network.
         let vlan = vlan_or_port_group(adapter).map(|vlan| format!("{name}/{vlan}"));
         let vlan_network = vlan.as_ref().and_then(|vlan| self.host.renamed.get(vlan));
         if vlan_network.is_some() {
-            adapter.remove(&["vlan"]);
-            adapter.ensure("source").unset(&["portgroup"]);
+            remove_vlan(adapter);
         }
         let local_name = vlan_network.map_or(self.host.name_of(&name), String::as_str);
-        if !is_local && !self.terms.networks.allows(local_name) {
-            self.note_forbidden(&mac, local_name);
+        if let Some(why) = self.forbids(local_name).filter(|_| !is_local && assigned.is_none()) {
+            self.note_forbidden(&mac, &why);
             return unplug(adapter);
         }
         // An explicitly mapped interface that is not a Linux bridge is assumed to be an Open vSwitch bridge.
-        let is_mapped = vlan_network.is_some() || self.host.renamed.contains_key(&name);
+        let is_mapped = assigned.is_some() || vlan_network.is_some() || self.host.renamed.contains_key(&name);
         let attachment = self.resolve_network(&kind, local_name, was_ovs || is_mapped);
         let mismatch = attachment.and_then(|(new_kind, _)| self.vlan_mismatch(adapter, new_kind, local_name));
         // At the home site, a bridge with the same name is no substitute for an inactive network.
@@ -130,21 +157,28 @@ impl Derivation<'_> {
             self.note_unconnected(&mac, &why, vlan.as_deref());
             return unplug(adapter);
         }
-        // If the type is unchanged, keep source settings such as the mode and port group.
-        if kind != new_kind {
-            adapter.remove(&["source"]);
-            adapter.set("type", new_kind);
+        attach(adapter, (new_kind, key), local_name, new_kind == "bridge" && self.host.interfaces.contains(local_name));
+    }
+
+    /// Returns the network to which the site's authorization maps `name`, or the adapter's VLAN or port group on it.
+    fn apply_site_mapping(&self, adapter: &mut Element, name: &str) -> Option<&'a str> {
+        let terms = self.terms;
+        let find = |name: &str| terms.networks.mapping().find(|(from, _)| *from == name).map(|(_, to)| to);
+        let of_vlan = vlan_or_port_group(adapter).and_then(|vlan| find(&format!("{name}/{vlan}")));
+        of_vlan.inspect(|_| remove_vlan(adapter)).or_else(|| find(name))
+    }
+
+    /// Returns why the VM may not join this host's network `local_name`, if so.
+    fn forbids(&self, local_name: &str) -> Option<String> {
+        let (host, networks, network) = (self.host, &self.terms.networks, quoted(local_name));
+        // A failed-over VM that moves to another host already has the mapped name in its definition.
+        if !networks.allows(local_name) && networks.mapping().all(|(_, to)| host.name_of(to) != local_name) {
+            return Some(format!("VMs from {} are not authorized to use network {network}", self.primary_name()));
         }
-        let source = adapter.ensure("source");
-        source.unset(&["bridge", "network", "dev"]);
-        source.set(key, local_name);
-        // Open vSwitch bridges need a `virtualport` element, and Linux bridges must not have one. A direct adapter
-        // keeps its port profile, by which the switch restricts it.
-        let is_ovs = new_kind == "bridge" && self.host.interfaces.contains(local_name);
-        if new_kind != "direct" && !(was_ovs && is_ovs) {
-            adapter.remove(&["virtualport"]);
-            adapter.children.extend(is_ovs.then(|| Element::new("virtualport").with("type", "openvswitch")));
-        }
+        let mut taken = self.terms.taken_networks.iter().flat_map(|name| host.names_of(name));
+        let is_start = |name: &str| name.len() >= TRUNCATED_NAME_MIN && local_name.starts_with(name);
+        let is_taken = taken.any(|name| host.bridge_of(name) == host.bridge_of(local_name) || is_start(name));
+        is_taken.then(|| format!("another site's VMs use network {network}"))
     }
 
     /// Returns the reason, if any, why `adapter` would lose its VLAN or port group on the network `name`.
@@ -225,12 +259,15 @@ impl Derivation<'_> {
         self.add_note(codes::ADAPTER_UNCONNECTED, message, &remedy);
     }
 
-    fn note_forbidden(&mut self, mac: &str, network: &str) {
-        let primary = self.terms.primary.as_ref().map_or("PRIMARY", |primary| primary.as_str());
-        let why = format!("VMs from {primary} are not authorized to use network {}", quoted(network));
+    fn primary_name(&self) -> &str {
+        self.terms.primary.as_ref().map_or("PRIMARY", |primary| primary.as_str())
+    }
+
+    fn note_forbidden(&mut self, mac: &str, why: &str) {
+        let primary = self.primary_name();
         let remedy = format!(
             "at the replica site, run `landfall authorization list` to see the allowed networks, and `landfall \
-             authorization add {primary} --networks NAMES` to change them for future failovers"
+             authorization add {primary} --networks THEIRS=OURS` to change them for future failovers"
         );
         self.add_note(codes::ADAPTER_UNCONNECTED, format!("adapter {} is not connected: {why}", quoted(mac)), &remedy);
     }

@@ -374,3 +374,25 @@ fn failed_over_nic_joins_only_host_networks_that_the_primary_site_is_allowed_to_
         }
     }
 }
+
+#[test]
+fn adapter_follows_its_sites_mapping_before_the_hosts_and_stays_off_other_sites_networks() {
+    let adapter = "<interface type='bridge'><mac address='52:54:00:00:00:01'/><source bridge='br0'/></interface>";
+    let mut case = Case::of(&vm("", adapter));
+    let joins = |case: &Case| case.derive().xml.contains("<source bridge");
+    case.host.renamed.insert("br10".to_owned(), "br-dr".to_owned());
+    case.terms.networks = "br0=br10".parse().unwrap();
+    assert!(joins(&case) && case.derive().xml.contains("br-dr"), "{}", case.derive().xml);
+
+    case.terms.networks = Default::default();
+    case.host.renamed.insert("br0".to_owned(), "br-dr".to_owned());
+    case.host.renamed.insert("trunk/20".to_owned(), "br-dr".to_owned());
+    case.host.described.entry("alias".to_owned()).or_default().bridge = Some("br-dr".to_owned());
+    for taken in ["br0", "br10", "br-dr", "trunk", "alias"] {
+        case.terms.taken_networks = [taken.to_owned()].into();
+        assert!(!joins(&case), "{taken}");
+        assert!(case.derive().notes.iter().any(|note| note.message.contains("another site's VMs use")), "{taken}");
+    }
+    case.terms.taken_networks = ["br1".to_owned()].into();
+    assert!(joins(&case));
+}
