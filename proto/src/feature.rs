@@ -17,6 +17,8 @@ pub const RUN_TIMES: Level = Level(10);
 pub const IDLE_VMS: Level = Level(10);
 /// A network that one primary site uses is withheld from the others, unless their authorization names it.
 pub const SEPARATE_NETWORKS: Level = Level(10);
+/// Alerts can be silenced for a while.
+pub const SILENCE: Level = Level(10);
 /// A failback records how much it has copied.
 pub const COPIED_BYTES: Level = Level(10);
 /// A site that has imported a failover forwards its points once the VM's home site has confirmed the cascade.

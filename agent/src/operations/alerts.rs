@@ -10,17 +10,20 @@ use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::doctor::{DoctorReport, Problem};
 use landfall_api::shapes::notice::{
-    Channel, DeliveryReport, DeliveryStatus, HeartbeatDue, INSTALL_SENDMAIL, NoticeDue, NoticePoll, sendmail,
+    Channel, DeliveryReport, DeliveryStatus, HeartbeatDue, INSTALL_SENDMAIL, NoticeDue, NoticePoll, Silence,
+    SilenceRequest, sendmail,
 };
-use landfall_proto::Refusal;
-use landfall_proto::model::Command;
+use landfall_proto::level::Form;
 use landfall_proto::model::notified::Notified;
+use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::selftest::is_selftest;
+use landfall_proto::{Class, Refusal, feature};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::{clusters, doctor};
 use crate::agent::Agent;
 use crate::codes;
+use crate::decide::operations::notice::{is_silenced, silences};
 use crate::decide::operations::notice_text;
 use crate::decide::operations::unreachable_peer::{self, PING_INTERVAL, UnresponsivePeer};
 use crate::node::network::peer_contact;
@@ -149,6 +152,18 @@ pub(super) async fn record_deliveries(context: &AgentContext, report: DeliveryRe
     Ok(notice_text::heartbeat(&origin, &Box::pin(doctor::site_status(context)).await?.readiness))
 }
 
+/// Starts, replaces or ends a silence, and returns those that are in force.
+pub(super) async fn silence(context: &AgentContext, request: SilenceRequest) -> Result<Vec<Silence>, Refusal> {
+    let node = &context.node;
+    if node.state().cluster.level < feature::SILENCE {
+        let message = "--silence needs Landfall 0.8.0 on every host of this site";
+        return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
+            .remedy("upgrade the older hosts; run `landfall node list` to see the versions"));
+    }
+    node.proposer.commit_change(SiteChange::Silence(Form, request.peer, request.seconds)).await?;
+    Ok(silences(&node.state(), node.retention_clock.now()))
+}
+
 /// Returns the names of the VMs that this site sends or receives.
 fn vm_names(context: &AgentContext) -> BTreeSet<String> {
     let state = context.node.state();
@@ -199,7 +214,10 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
     let report = doctor::run_checks(context, None).await?;
     let (now, after) = (node.outside.clock.wall(), settings.notify_after);
     let is_leaderless = |finding: &Problem| matches!(finding.code.as_str(), codes::NO_QUORUM | codes::NO_OWNER);
-    let (leaderless_causes, causes): (Vec<_>, Vec<_>) = report.causes.into_iter().partition(is_leaderless);
+    let (leaderless_causes, causes): (Vec<_>, Vec<_>) = {
+        let silences = silences(&node.state(), node.retention_clock.now());
+        report.causes.into_iter().filter(|cause| !is_silenced(cause, &silences)).partition(is_leaderless)
+    };
     let mut alerts = monitor.lock();
     let news = alerts.leaderless_alert.check(&leaderless_causes, &leaderless_causes, after, now);
     let news = news.or_else(|| is_leader.then(|| alerts.site_alerts.check(&report.findings, &causes, after, now))?);

@@ -40,7 +40,7 @@ use landfall_api::shapes::network::{
     NetworkClear, NetworkMapCreate, NetworkMapRemove, NetworkMapRule, NetworkMapStatus, NetworkSet, NetworkStatus,
 };
 use landfall_api::shapes::node::{NodeDetail, NodeDrained, NodeRemoved, NodeStatus};
-use landfall_api::shapes::notice::{NoticeDue, NoticePoll};
+use landfall_api::shapes::notice::{NoticeDue, NoticePoll, Silence, SilenceRequest};
 use landfall_api::shapes::operations::{Caller, Operations, Stream};
 use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerRemoved, PeerStatus};
 use landfall_api::shapes::point::{
@@ -281,6 +281,10 @@ impl Operations for Agent {
 
     async fn notice_poll(&self, request: NoticePoll) -> Result<NoticeDue, Refusal> {
         alerts::poll_notice(&self.context()?, request).await
+    }
+
+    async fn notice_silence(&self, request: SilenceRequest) -> Result<Vec<Silence>, Refusal> {
+        alerts::silence(&self.context()?, request).await
     }
 
     fn certificate_expiry(&self) -> Option<landfall_api::shapes::Utc> {

@@ -541,6 +541,8 @@ pub enum SiteChange {
     RetentionExpired(Form<10>, VmId),
     /// Records whether the other site has paused a VM's replication.
     PausedAtPeer(Form<10>, VmId, bool),
+    /// Holds back the alerts about a peer, or else all, for some seconds from now. Zero ends that.
+    Silence(Form<10>, Option<Fqdn>, u64),
 }
 
 /// A failback action that requires the consent of an operator at the VM's home site.

@@ -80,9 +80,11 @@ fn disks() -> Vec<DiskSpec> {
 
 fn changes() -> Vec<SiteChange> {
     let imports = golden_import::steps().map(|step| SiteChange::Import(vm(), step));
-    let later = golden_extension::changes()
-        .into_iter()
-        .chain([SiteChange::RetentionExpired(Form, vm()), SiteChange::PausedAtPeer(Form, vm(), true)]);
+    let later = golden_extension::changes().into_iter().chain([
+        SiteChange::RetentionExpired(Form, vm()),
+        SiteChange::PausedAtPeer(Form, vm(), true),
+        SiteChange::Silence(Form, None, 3600),
+    ]);
     other_changes().into_iter().chain(imports).chain(unusual_changes()).chain(later).collect()
 }
 

@@ -226,6 +226,7 @@ impl State {
                 self.vms.paused_at_peer.put(*vm, ())
             }
             SiteChange::PausedAtPeer(_, vm, _) => _ = self.vms.paused_at_peer.take(vm),
+            SiteChange::Silence(_, peer, seconds) => self.peers.silence(entry, peer.as_ref(), *seconds)?,
             SiteChange::Allow(vm, consent) => self.edit(entry).grant_consent(*vm, *consent)?,
             SiteChange::InPlace(run) => self.runs.allow_in_place(*run)?,
             SiteChange::PauseFor(vm, millis) => return self.edit(entry).pause_for(*vm, *millis),

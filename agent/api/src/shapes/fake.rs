@@ -142,6 +142,7 @@ answers! { fake, asked;
     VmDisabled => samples::disabled();
     Vec<VmPower> => Vec::new();
     NoticeDue => Self::default();
+    Vec<Silence> => Vec::new();
     DeliveryStatus => Self::default();
     HeartbeatDue => Self::default();
     Seeded => samples::seeded();

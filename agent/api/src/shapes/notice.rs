@@ -1,9 +1,42 @@
 //! Types for alerts (notices) and heartbeats. The agent decides when to send one. `landfall notify` polls for it,
 //! delivers it, and reports the result.
 
+use landfall_proto::id::Fqdn;
 use serde::{Deserialize, Serialize};
 
+use crate::shapes::Utc;
 use crate::shapes::doctor::{Level, Problem};
+
+/// The request of `notify --silence`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SilenceRequest {
+    /// For how long from now, up to a week. Zero ends the silence.
+    pub seconds: u64,
+    /// The paired site whose alerts are held back. Null means all alerts.
+    #[serde(default)]
+    pub peer: Option<Fqdn>,
+}
+
+/// A time during which alerts are held back, except for split brain, corruption and unusual change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Silence {
+    /// The paired site whose alerts are held back. Null means all alerts.
+    pub peer: Option<Fqdn>,
+    /// When the silence ends. What is still open alerts then.
+    pub until: Utc,
+}
+
+impl std::fmt::Display for Silence {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.peer {
+            Some(peer) => write!(out, "alerts about {peer} are silenced until {}", self.until),
+            None => write!(out, "alerts are silenced until {}", self.until),
+        }
+    }
+}
 
 /// A poll for a pending alert.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use super::failover::{
 };
 use super::failure::ErrorBody;
 use super::next::Need;
-use super::notice::{DeliveryReport, DeliveryStatus, HeartbeatDue};
+use super::notice::{DeliveryReport, DeliveryStatus, HeartbeatDue, Silence};
 use super::peer::PeerLevel;
 use super::point::{
     JournalQuery, JournalStatus, PointChoice, PointCreate, PointHolds, PointRemove, PointStatus, PointsRemoved,
@@ -73,6 +73,9 @@ pub struct SiteStatus {
     /// The figures that a user interface shows beside the headlines.
     #[serde(default)]
     pub tallies: Tallies,
+    /// The alerts that are held back. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub silences: Vec<Silence>,
 }
 
 /// The protection rule that `site protect` sets, which replicates all current and future VMs.

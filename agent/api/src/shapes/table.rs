@@ -207,6 +207,9 @@ macro_rules! operations {
             /// Returns the alert that this host should deliver, if any.
             POST "/v1/notices" => "notify"
             call notice_poll(body request: NoticePoll) -> Result<NoticeDue, Refusal>;
+            /// Holds alerts back for a while, and returns all silences that are in force.
+            POST "/v1/notices/silence" => "notify"
+            call notice_silence(body request: SilenceRequest) -> Result<Vec<Silence>, Refusal>;
             /// Streams past events, oldest first, and then new ones. A slow client sees gaps in the IDs.
             GET "/v1/events" => "event tail"
             feed event_tail(query query: EventQuery) -> Result<Stream<Event>, Refusal>;

@@ -12,7 +12,8 @@ use futures_util::future::join_all;
 use hyper::Method;
 use landfall_api::client::Patience;
 use landfall_api::shapes::notice::{
-    Channel, DeliveryAttempt, DeliveryReport, HeartbeatDue, INSTALL_SENDMAIL, Notice, NoticeDue, NoticePoll, sendmail,
+    Channel, DeliveryAttempt, DeliveryReport, HeartbeatDue, INSTALL_SENDMAIL, Notice, NoticeDue, NoticePoll, Silence,
+    SilenceRequest, sendmail,
 };
 use landfall_proto::display::format_duration;
 use landfall_proto::{Class, Refusal};
@@ -20,9 +21,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::amount::parse_duration;
 use crate::codes;
+use crate::peer_name::{PeerName, resolve_peer};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
+use crate::summary::Summary;
 use crate::table::printable;
 
 /// The timeout for sendmail or the hook program.
@@ -43,6 +47,27 @@ pub(crate) struct Notify {
     /// input, and both as JSON in LANDFALL_NOTICE. Example: --hook /usr/local/bin/page-me
     #[arg(long, value_name = "PROGRAM", default_value = "/etc/landfall/notify")]
     hook: PathBuf,
+    /// Hold the site's alerts back for up to a week, or end that with `off`, and exit. Split brain, corruption and
+    /// unusual change still alert. Default: none. Example: --silence 4h
+    #[arg(long, value_name = "DURATION", value_parser = parse_silence, conflicts_with = "test")]
+    silence: Option<Duration>,
+    /// Hold back only the alerts about this paired site. Default: all alerts. Example: --peer Acme
+    #[arg(long, value_name = "SITE", requires = "silence")]
+    peer: Option<PeerName>,
+}
+
+fn parse_silence(text: &str) -> Result<Duration, Refusal> {
+    if text.trim().eq_ignore_ascii_case("off") { Ok(Duration::ZERO) } else { parse_duration(text) }
+}
+
+async fn silence(length: Duration, peer: Option<PeerName>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let request = SilenceRequest { seconds: length.as_secs(), peer: resolve_peer(peer, "peer", session).await? };
+    let answer = session.request(Method::POST, "/v1/notices/silence", Some(&request), None, "silencing").await?;
+    session.report(&answer, |silences: Vec<Silence>| match silences.is_empty() {
+        true => Summary::new("No alert is silenced.".to_owned()),
+        false => Summary::new("Split brain, corruption and unusual change still alert.".to_owned())
+            .each("Now: ", silences.iter().map(ToString::to_string)),
+    })
 }
 
 /// Where notifications go.
@@ -103,6 +128,9 @@ impl Retries {
 }
 
 pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    if let Some(length) = args.silence {
+        return silence(length, args.peer.clone(), session).await;
+    }
     let (mut delivered, mut last_failure) = (false, None);
     let mut retries = Retries::default();
     let mut attempts = Vec::new();

@@ -134,7 +134,8 @@ impl ToText for Overview {
             .each("moving", vms.iter().filter_map(describe_restart))
             .fact("exposure", self.describe_rpo())
             .each("host loss", self.host_loss())
-            .each("takeover", self.takeover_verdicts());
+            .each("takeover", self.takeover_verdicts())
+            .each("silence", site.iter().flat_map(|site| &site.silences).map(ToString::to_string));
         let facts = with_hops(facts, hops);
         let next = site.iter().flat_map(|site| &site.next).find(|next| next.action != SiteAction::Drill);
         let Some((top_finding, other_findings)) = doctor.shown().split_first() else {

@@ -5,13 +5,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use landfall_api::shapes::doctor::{Level, Problem};
-use landfall_proto::id::UnixMillis;
+use landfall_api::shapes::notice::Silence;
+use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::notified::Notified;
 use landfall_proto::refusal::Alert;
+use landfall_store::State;
 
 use crate::codes;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
+
+/// The problems that alert during a silence, because waiting could lose data: split brain, corruption and unusual change.
+const NEVER_SILENCED: [&str; 9] = [
+    codes::BRANCHED,
+    codes::CLAIMED_ELSEWHERE,
+    codes::RUNS_TWICE,
+    codes::COPY_DAMAGED,
+    codes::DISK_DAMAGED,
+    codes::POINT_DAMAGED,
+    codes::POINTS_OVERWRITTEN,
+    codes::TRAIL_DAMAGED,
+    codes::UNUSUAL_CHANGE,
+];
+
+/// Returns the silences that are in force at the retention time `now`.
+pub fn silences(state: &State, now: UnixMillis) -> Vec<Silence> {
+    let current = state.peers.silences.iter().filter(|(_, until)| now < **until);
+    current.map(|(peer, until)| Silence { peer: peer.clone(), until: (*until).into() }).collect()
+}
+
+/// Returns true if one of `silences` holds back the alert about `problem`.
+pub fn is_silenced(problem: &Problem, silences: &[Silence]) -> bool {
+    let is_about = |peer: &Fqdn| problem.peer.as_ref() == Some(peer) || problem.about == peer.as_str();
+    !NEVER_SILENCED.contains(&problem.code.as_str())
+        && silences.iter().any(|silence| silence.peer.as_ref().is_none_or(is_about))
+}
 
 /// The contents of an alert notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -155,6 +183,16 @@ mod tests {
     use super::*;
 
     const AFTER: Duration = Duration::from_secs(300);
+
+    #[test]
+    fn silence_of_one_site_holds_back_only_its_problems_that_can_wait() {
+        let shop: Fqdn = "shop.test".parse().unwrap();
+        let [of_shop, of_all] = [Some(shop.clone()), None].map(|peer| [Silence { peer, until: UnixMillis(1).into() }]);
+        let (late, down) = (finding(codes::POINT_LATE, 1).with_peer(&shop), finding(codes::NODE_DOWN, 2));
+        assert_eq!([&late, &down].map(|problem| is_silenced(problem, &of_shop)), [true, false]);
+        assert!(is_silenced(&down, &of_all));
+        assert!(!is_silenced(&finding(codes::RUNS_TWICE, 1).with_peer(&shop), &of_all));
+    }
 
     fn finding(code: &str, about: u64) -> Problem {
         Problem::critical(code, about.to_string(), String::new(), String::new())

@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::free_space;
 use crate::decide::assessment::SiteFacts;
+use crate::decide::operations::notice::silences;
 use crate::decide::site;
 use crate::decide::site::left_off::is_long_off;
 use crate::decide::site::readiness::{PeerObstacles, ReadinessInputs};
@@ -111,6 +112,7 @@ async fn gather_here(context: &AgentContext, deadline: Option<Instant>) -> SiteF
         protection: state.peers.protection.as_ref().map(rule::rule_status),
         unprotected: known(unprotected, &mut unknown),
         peers: peers.collect(),
+        silences: silences(&state, context.node.retention_clock.now()),
         ..SiteStatus::default()
     };
     let (vms, unlisted_hops) = known(vms, &mut unknown);

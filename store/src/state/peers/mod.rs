@@ -1,12 +1,13 @@
 //! Pairing with other sites. Each site name is pinned to one CA, and a member list is never replaced by an older one.
 
 mod networks;
+mod silences;
 
 use std::ops::Deref;
 use std::sync::Arc;
 
 use landfall_proto::authority::{SUCCESSION_CERTIFICATE, SUCCESSIONS_MAX, Unfit};
-use landfall_proto::id::{Fqdn, Position, VmName};
+use landfall_proto::id::{Fqdn, Position, UnixMillis, VmName};
 use landfall_proto::model::{
     Answer, CaLine, CapAddress, MemberList, Outcome, Peer, Protection, RuleServers, SiteRun, Subnet,
 };
@@ -38,6 +39,8 @@ part! {
         pub unexempt: Table<Fqdn, u32> = 117,
         /// Whether each peer has subnet mapping rules for this site's VMs. Peers report it from level 6.
         pub has_rules: Table<Fqdn, bool> = 129,
+        /// Until when the alerts about a peer, or else all alerts, are held back.
+        pub silences: Table<Option<Fqdn>, UnixMillis> = 169 level 10,
     }
 }
 
@@ -250,6 +253,7 @@ impl Peers {
         let peer = self.by_name.take(cap).ok_or_else(|| Refusal::not_found("peer", cap.as_str()).remedy(remedy))?;
         self.unexempt.take(cap);
         self.has_rules.take(cap);
+        self.silences.take(&Some(cap.clone()));
         self.unprotected.take(cap);
         self.extension_rule.take_if(|far| far == cap);
         self.protection.take_if(|rule| rule.to == *cap);

@@ -201,3 +201,22 @@ fn vm_that_runs_at_both_sites_alerts_without_the_usual_delay() {
         .await
     });
 }
+
+#[test]
+fn silenced_outage_alerts_only_when_the_silence_ends() {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed), async |history| {
+            assert_eq!(history.world.call(AWAY, "notify --silence 8d -o json").await.failure()["field"], "silence");
+            history.expect(AWAY, &format!("notify --silence 9m --peer {}", cap(HOME)), 0).await;
+            assert!(history.world.read(AWAY, "status").await["site"]["silences"][0]["until"].is_string());
+            history.cut_link(HOME, AWAY);
+            let inboxes = history.alerts_during(8 * REAL_MINUTE).await;
+            assert!(has_alert(&inboxes[HOME], "peer_silent") && inboxes[AWAY].is_empty(), "{inboxes:#?}");
+            let inboxes = history.alerts_during(2 * REAL_MINUTE).await;
+            assert!(!inboxes[AWAY].is_empty(), "{inboxes:#?}");
+            history.world.cut_links.clear();
+            history.world.rewire();
+        })
+        .await
+    });
+}

@@ -106,5 +106,6 @@ pub fn site_status() -> SiteStatus {
         host_loss: None,
         headlines: Vec::new(),
         tallies: Default::default(),
+        silences: Vec::new(),
     }
 }
