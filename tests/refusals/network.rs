@@ -72,7 +72,9 @@ fn invalid_failover_addresses_and_subnet_rules_are_rejected() {
     refused(r1, map("10.1.0.0/16", "fd00::/16"), (2, "invalid_value", "to"));
     let elsewhere = ["network", "map", "add", "10.1.0.0/16", "10.9.0.0/16", "--peer", "x.contoso.test"];
     refused(r1, elsewhere, (4, "not_found", "peer"));
-    r1.cli(map("10.1.0.0/16", "10.9.0.0/16"));
+    for _ in 0..2 {
+        r1.cli(map("10.1.0.0/16", "10.9.0.0/16"));
+    }
     refused(r1, map("10.1.0.0/16", "10.8.0.0/16"), (3, "rule_exists", "from"));
     refused(r1, map("10.2.0.0/16", "10.9.0.0/16"), (3, "rules_overlap", "to"));
     refused(r1, map("10.1.5.0/24", "10.9.6.0/24"), (3, "rules_overlap", "to"));

@@ -69,6 +69,9 @@ fn malformed_expired_revoked_used_and_foreign_cluster_join_tokens_are_rejected()
     // A used token admits no other key.
     let [token, _] = create(a.first(), "1h");
     s1.cli(["cluster", "join", &token]);
+    // Repeating a set-up command succeeds, and changes nothing.
+    s1.cli(["cluster", "join", &token]);
+    a.first().cli(["cluster", "init", "--name", "A", "--cap", a.cap()]);
     let failure = refused(s2, ["cluster", "join", &token], (3, "ticket_used", "token"));
     assert!(failure.message.contains("used"), "{failure}");
     assert_eq!(s2.try_cli(["cluster", "status"]).unwrap_err().code, "no_cluster");

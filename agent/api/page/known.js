@@ -33,9 +33,14 @@ export const runs = () => want("site/runs", 3);
 export const siteName = ({ cluster, site }, cap) =>
   cap === cluster.cap ? cluster.cluster : (site.peers.find(peer => peer.cap === cap)?.cluster ?? cap ?? "the other site");
 
-/** The VM's name for a command line if it is unique and needs no quoting, otherwise its UUID. @param {Known} known @param {{name: string, uuid: string}} vm */
-export const vmArgument = ({ vms }, { name, uuid }) =>
-  /^\w[\w.-]*$/.test(name) && !vms.some(other => other.name === name && other.uuid !== uuid) ? name : uuid;
+/** The VM for a command line: its name or `SITE/NAME` if that is unique and needs no quoting, otherwise its UUID. @param {Known} known @param {{name: string, uuid: string}} vm */
+export function vmArgument({ vms }, { name, uuid }) {
+  if (!/^\w[\w.-]*$/.test(name)) return uuid;
+  const namesakes = vms.filter(other => other.name === name && other.uuid !== uuid);
+  if (namesakes.length === 0) return name;
+  const site = vms.find(vm => vm.uuid === uuid)?.site_name;
+  return site && /^\w/.test(site) && namesakes.every(other => other.site_name !== site) ? `${site}/${name}` : uuid;
+}
 
 /** Whether this site only stores the VM. @param {VmSummary} vm */
 export const isReplica = vm => vm.condition.here === "replica";

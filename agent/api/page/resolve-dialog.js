@@ -15,8 +15,8 @@ import { advice, alert, button, faint, named, sentence, status, table } from "./
 /** A guest has two minutes to shut down, and a host stops several. */
 const WAIT_SECONDS = 900;
 
-/** @param {string} keep @param {string[]} [vms] @returns {Promise<SiteResolved>} */
-const plan = (keep, vms) => ask("site/resolve", "POST", { keep, vms, dry_run: true });
+/** @param {string} keep @param {{vms: string[]} | {peer: string}} scope @returns {Promise<SiteResolved>} */
+const plan = (keep, scope) => ask("site/resolve", "POST", { keep, ...scope, dry_run: true });
 
 /** @param {VersionStatus | undefined} version */
 function describe(version) {
@@ -82,7 +82,7 @@ function confirm(known, { title, keep, vms, back, effect }, explain) {
     ]);
   };
   const check = async () => {
-    const shown = await plan(keep, vms);
+    const shown = await plan(keep, { vms });
     const act = (/** @type {string?} */ name) => work(title, "Stopping the other versions…", () => apply(shown, name), back);
     return sheet(
       title,
@@ -100,13 +100,13 @@ function confirm(known, { title, keep, vms, back, effect }, explain) {
 
 /**
  * Returns the plan for keeping the version at `cap`, or its refusal. The agent accepts some choices only for named VMs, and says why.
- * @param {string} cap @param {string[]} uuids @returns {Promise<{cap: string, shown?: SiteResolved, caveat?: Refusal}>}
+ * @param {string} cap @param {string} peer @param {string[]} uuids @returns {Promise<{cap: string, shown?: SiteResolved, caveat?: Refusal}>}
  */
-const tryPlan = (cap, uuids) =>
-  plan(cap)
+const tryPlan = (cap, peer, uuids) =>
+  plan(cap, { peer })
     .then(
       shown => ({ cap, shown }),
-      async caveat => ({ cap, caveat, shown: await plan(cap, uuids) }),
+      async caveat => ({ cap, caveat, shown: await plan(cap, { vms: uuids }) }),
     )
     .catch(caveat => ({ cap, caveat }));
 
@@ -125,7 +125,7 @@ export function resolve(known, peer) {
       ? "The versions cannot be merged: keep the one that is in production."
       : "Normally you need not choose: a failback keeps the version that has run since the failover, and replaces the old copy.";
   const compare = async () => {
-    const plans = await Promise.all(caps.map(cap => tryPlan(cap, uuids)));
+    const plans = await Promise.all(caps.map(cap => tryPlan(cap, peer.cap, uuids)));
     const accepted = plans.flatMap(({ shown }) => shown ?? []);
     const refusals = plans.map(({ cap, shown, caveat }) => {
       const why = [caveat?.message, caveat?.remedy].filter(Boolean).join("; ");

@@ -32,6 +32,8 @@ const COLUMNS = [
 ];
 /** Shown only while a VM has a third site. @type {typeof COLUMNS[number]} */
 const THIRD_SITE = ["Third site", "wide", vm => (vm.hops ? (vm.hops.far.age_seconds ?? Number.MAX_SAFE_INTEGER) : -1)];
+/** Shown only while the VMs belong to several sites. @type {typeof COLUMNS[number]} */
+const SITE = ["Site", "", vm => vm.site_name ?? ""];
 /** @type {Record<string, [string, (vm: VmSummary) => boolean]>} */
 const FILTERS = {
   all: ["All VMs", () => true],
@@ -50,6 +52,9 @@ const selected = new Set();
 /** Each VM's position when the table was last sorted. @type {Map<string, number>} */
 let positions = new Map();
 
+/** The VM's name, with its site if there are several. @param {VmSummary} vm */
+const fullName = vm => (vm.site_name ? `${vm.site_name}/${vm.name}` : vm.name);
+
 /** @param {Partial<typeof view>} change */
 function arrange(change) {
   sessionStorage.setItem("vm-list", JSON.stringify(Object.assign(view, change)));
@@ -62,13 +67,13 @@ function arrange(change) {
 function matching(known) {
   const text = view.text.trim().toLowerCase();
   const found = known.vms.filter(
-    vm => (FILTERS[view.filter] ?? FILTERS.all)[1](vm) && `${vm.name} ${vm.host ?? ""}`.toLowerCase().includes(text),
+    vm => (FILTERS[view.filter] ?? FILTERS.all)[1](vm) && `${fullName(vm)} ${vm.host ?? ""}`.toLowerCase().includes(text),
   );
   // Rows stay in place while the user is working in them.
   if (positions.size > 0 && document.querySelector("#vms tbody:is(:hover, :focus-within)")) {
     return found.sort((a, b) => (positions.get(a.uuid) ?? positions.size) - (positions.get(b.uuid) ?? positions.size));
   }
-  const [, , keyOf] = [...COLUMNS, THIRD_SITE].find(([title]) => title === view.column) ?? COLUMNS[0];
+  const [, , keyOf] = [...COLUMNS, SITE, THIRD_SITE].find(([title]) => title === view.column) ?? COLUMNS[0];
   const keyed = found.map(vm => ({ vm, key: keyOf(vm) }));
   /** @type {(a: string | number, b: string | number) => number} */
   const compare = (a, b) => (typeof a === "string" ? collator.compare(a, `${b}`) : a - Number(b));
@@ -136,9 +141,10 @@ function checkbox(id, ariaLabel, vms) {
   return make("input", { id, type: "checkbox", ariaLabel, checked, indeterminate: chosen > 0 && !checked, onchange });
 }
 
-/** @param {VmSummary[]} found @param {boolean} hasThirdSite */
-function head(found, hasThirdSite) {
-  const cells = (hasThirdSite ? [...COLUMNS, THIRD_SITE] : COLUMNS).map(([title, className]) => {
+/** @param {VmSummary[]} found @param {boolean} hasSites @param {boolean} hasThirdSite */
+function head(found, hasSites, hasThirdSite) {
+  const columns = [...(hasSites ? [SITE] : []), ...COLUMNS, ...(hasThirdSite ? [THIRD_SITE] : [])];
+  const cells = columns.map(([title, className]) => {
     const isSorted = title === view.column;
     const onclick = () => arrange({ column: title, direction: isSorted ? -view.direction : 1 });
     const sort = make(
@@ -150,7 +156,8 @@ function head(found, hasThirdSite) {
     return make("th", { className, ariaSort: isSorted ? (view.direction > 0 ? "ascending" : "descending") : null }, sort);
   });
   const all = make("td", "narrow", checkbox("select-all", "Select all matching VMs", found));
-  return make("tr", "", all, ...cells.slice(0, 3), make("th", "wide", "Lag, up to 24 h"), ...cells.slice(3));
+  const lagAt = hasSites ? 4 : 3;
+  return make("tr", "", all, ...cells.slice(0, lagAt), make("th", "wide", "Lag, up to 24 h"), ...cells.slice(lagAt));
 }
 
 /** @param {Known} known @param {VmSummary} vm */
@@ -167,7 +174,8 @@ const row = (known, vm, hasThirdSite) =>
   make(
     "tr",
     { id: `row-${vm.uuid}`, className: selected.has(vm.uuid) ? "selected" : "" },
-    make("td", "narrow", checkbox(`select-${vm.uuid}`, `Select ${vm.name}`, [vm])),
+    make("td", "narrow", checkbox(`select-${vm.uuid}`, `Select ${fullName(vm)}`, [vm])),
+    Boolean(vm.site_name) && make("td", "", vm.site_name ?? ""),
     make("td", "", vmLink(vm, "open")),
     make("td", "", stateOf(vm), ...vm.condition.tags.map(tag => make("span", "tag", tag))),
     make("td", "number", rpoText(vm)),
@@ -189,14 +197,16 @@ export function vmList(known) {
   const filters = options(Object.entries(FILTERS).map(([key, [title]]) => [key, title]));
   const hasTally = found.length === known.vms.length && !trouble();
   const total = hasTally ? `${count(found.length)} · ${known.site.tallies.vms.detail}` : count(found.length);
+  const hasSites = known.vms.some(vm => vm.site_name);
+  const filterLabel = hasSites ? "Filter by name, site or host" : "Filter by name or host";
   const toolbar = make(
     "div",
     "toolbar",
     make("input", {
       id: "filter",
       type: "search",
-      ariaLabel: "Filter by name or host",
-      placeholder: "Filter by name or host",
+      ariaLabel: filterLabel,
+      placeholder: filterLabel,
       value: view.text,
       oninput: event => arrange({ text: valueOf(event) }),
     }),
@@ -210,7 +220,7 @@ export function vmList(known) {
   );
   const hasThirdSite = hopsOf(known.vms).length > 0;
   const body = make("tbody", "", ...shown.map(vm => row(known, vm, hasThirdSite)));
-  const rows = make("table", "dense", make("thead", "", head(found, hasThirdSite)), body);
+  const rows = make("table", "dense", make("thead", "", head(found, hasSites, hasThirdSite)), body);
   const none = known.vms.length > 0 ? "No VM matches the filter." : "This site has no VMs and no replicas.";
   return [
     make(

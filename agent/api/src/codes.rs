@@ -5,8 +5,8 @@ pub use landfall_vm::codes::*;
 landfall_proto::declare_codes! {
     BEHIND_REPLICA = "behind_replica", Stays, "The VM's disks are older than its replica, as after its host was restored from a backup. Replication waits for `vm restore` or `vm resync`.", AlertsAtOnce;
     ALREADY_MEMBER = "already_member", Stays, "The host already belongs to a site.";
-    AMBIGUOUS_NAME = "ambiguous_name", Stays, "Several VMs have that name. Specify the UUID.";
-    AMBIGUOUS_PEER = "ambiguous_peer", Stays, "Several paired sites have that name. Specify the site's DNS name (CAP).";
+    AMBIGUOUS_NAME = "ambiguous_name", Stays, "Several VMs have that name. Specify SITE/NAME or the UUID.";
+    AMBIGUOUS_PEER = "ambiguous_peer", Stays, "Several paired sites have that name, or fit the command. Specify the site's DNS name (CAP).";
     ANSWER_NOT_UNDERSTOOD = "answer_not_understood", Stays, "The command cannot parse the agent's response. Use the same version of `landfall` as the agent.";
     ANSWER_TOO_LARGE = "answer_too_large", Stays, "The agent's response exceeds the command's size limit.";
     BODY_TOO_LARGE = "body_too_large", Stays, "The size of the request body exceeds the limit.";

@@ -2,14 +2,17 @@
 
 use std::str::FromStr;
 
+use clap::Args;
 use landfall_api::shapes::peer::PeerStatus;
 use landfall_proto::id::{ClusterName, Fqdn};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::codes;
-use crate::session::Session;
-use crate::table::joined;
+use crate::session::{EarlyExit, Session};
+use crate::table::{Table, ToText, joined, or_dash};
 
 /// A site as given on the command line: its client access point (CAP, the DNS name that other sites connect to), or its
 /// name. `T` is the type that the request uses for a CAP.
@@ -89,6 +92,38 @@ pub(crate) async fn resolve_peer(
 ) -> Result<Option<Fqdn>, Refusal> {
     let Some(peer) = peer else { return Ok(None) };
     peer.paired_cap(field, session).await.map(Some)
+}
+
+/// The option that limits a list to one site.
+#[derive(Debug, Args)]
+pub(crate) struct PeerFilter {
+    /// List only what concerns the site with this name or CAP. Default: all sites. Example: --peer Acme
+    #[arg(long, value_name = "CAP")]
+    peer: Option<PeerName>,
+}
+
+impl PeerFilter {
+    /// Prints the list at `path`. If a site was given, `retain` first removes the rows of other sites.
+    pub(crate) async fn print<T: Serialize + DeserializeOwned + ToText>(
+        self,
+        path: &str,
+        session: &mut Session<'_>,
+        retain: fn(&mut T, &Fqdn),
+    ) -> Result<(), EarlyExit> {
+        let Some(peer) = resolve_peer(self.peer, "peer", session).await? else {
+            return session.fetch_and_print::<T>(path).await;
+        };
+        let mut list: T = session.fetch(path).await?;
+        retain(&mut list, &peer);
+        session.print_value(&list)
+    }
+}
+
+/// Appends each row's site to `table`, unless no row names one. Scripts rely on the positions of the other columns.
+pub(crate) fn add_site_column(table: &mut Table, sites: &[Option<&String>]) {
+    if sites.iter().any(Option::is_some) {
+        table.add_column("SITE", &sites.iter().copied().map(or_dash).collect::<Vec<_>>());
+    }
 }
 
 #[cfg(test)]

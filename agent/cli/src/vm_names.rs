@@ -40,13 +40,22 @@ impl VmNames {
         let list = async { client.send(Method::GET, "/v1/vms", None::<&()>, Patience::Quick).await?.shape() };
         let vms: Vec<VmStatus> =
             tokio::time::timeout(FETCH_TIMEOUT, list).await.ok().and_then(Result::ok).unwrap_or_default();
-        self.store_names(vms.into_iter().map(|vm| (vm.uuid, vm.name)));
+        self.store_names(vms.into_iter().map(|vm| (vm.uuid, vm.name, vm.site_name)));
     }
 
-    fn store_names(&self, vms: impl Iterator<Item = (VmId, String)>) {
+    /// Stores each VM's name, with its site's name if other VMs share it.
+    fn store_names(&self, vms: impl Iterator<Item = (VmId, String, Option<String>)>) {
         let mut by_name = BTreeMap::<String, Vec<_>>::new();
         vms.for_each(|vm| by_name.entry(vm.1.to_lowercase()).or_default().push(vm));
-        let unique = by_name.into_values().filter(|namesakes| namesakes.len() == 1).flatten();
+        let unique = by_name.values().flat_map(|namesakes| {
+            namesakes.iter().filter_map(move |(vm, name, site)| {
+                if namesakes.len() == 1 {
+                    return Some((*vm, name.clone()));
+                }
+                let is_unique = namesakes.iter().filter(|(_, _, other)| other == site).count() == 1;
+                site.as_ref().filter(|_| is_unique).map(|site| (*vm, format!("{site}/{name}")))
+            })
+        });
         _ = self.0.set(unique.filter(|(_, name)| is_plain_word(name)).collect());
     }
 
@@ -65,7 +74,7 @@ impl VmNames {
 
 /// Returns true if `name` needs no shell quoting and cannot be mistaken for an option.
 pub(super) fn is_plain_word(name: &str) -> bool {
-    !name.starts_with('-') && name.chars().all(|letter| letter.is_alphanumeric() || "._-".contains(letter))
+    !name.starts_with('-') && name.chars().all(|letter| letter.is_alphanumeric() || "._-/".contains(letter))
 }
 
 #[cfg(test)]
@@ -76,7 +85,8 @@ mod tests {
     fn vm_uuid_in_messages_is_replaced_by_vm_name_only_if_unique_and_shell_safe() {
         let id = |number| VmId(uuid::Uuid::from_u128(number));
         let names = VmNames::default();
-        names.store_names((1..).map(id).zip(["web", "db", "DB", "a; reboot", "--all"].map(String::from)));
+        let vms = (1..).zip(["web", "db", "DB", "a; reboot", "--all"]);
+        names.store_names(vms.map(|(number, name)| (id(number), name.to_owned(), None)));
         let advice = |number| format!("run `landfall vm start {}`", id(number));
         assert_eq!(names.substitute(&advice(1)), "run `landfall vm start web`");
         let sentence = format!("VM {0}'s disk is /images/{0}, and VM {1} is off", id(1), id(2));
@@ -84,5 +94,17 @@ mod tests {
         for unchanged in (2..7).map(advice).chain([format!("`landfall storage remove {0}` or `ls {0}`", id(1))]) {
             assert_eq!(names.substitute(&unchanged), unchanged);
         }
+    }
+
+    #[test]
+    fn shared_name_is_advised_with_its_site_if_that_makes_it_unique() {
+        let id = |number| VmId(uuid::Uuid::from_u128(number));
+        let names = VmNames::default();
+        let vms = (1..).zip([("db", "Acme"), ("db", "Bakery"), ("db", "Bakery"), ("web", "Acme")]);
+        names.store_names(vms.map(|(number, (name, site))| (id(number), name.to_owned(), Some(site.to_owned()))));
+        let advice = |vm: &dyn std::fmt::Display| format!("run `landfall vm start {vm}`");
+        assert_eq!(names.substitute(&advice(&id(1))), advice(&"Acme/db"));
+        assert_eq!(names.substitute(&advice(&id(2))), advice(&id(2)));
+        assert_eq!(names.substitute(&advice(&id(4))), advice(&"web"));
     }
 }

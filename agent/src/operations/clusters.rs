@@ -10,9 +10,11 @@ use landfall_api::shapes::cluster::{
 use landfall_api::shapes::node::{
     FreeSpace, MemberRole, NodeDetail, NodeQuarantine, NodeRemoved, NodeState, NodeStatus, VmServiceState,
 };
-use landfall_proto::id::{Fqdn, MemberId, NodeName};
+use landfall_proto::authority::ca_fingerprint;
+use landfall_proto::id::{ClusterName, Fqdn, InterfaceName, MemberId, NodeName};
 use landfall_proto::invitation::{self, Purpose};
-use landfall_proto::model::{Command, HostAddress, Member, TicketKind};
+use landfall_proto::message::join::BY_KEY;
+use landfall_proto::model::{CapAddress, Command, HostAddress, Member, TicketKind};
 use landfall_proto::{Class, Refusal};
 use landfall_store::state::State;
 use landfall_vm::config::NodeConfig;
@@ -26,6 +28,7 @@ use crate::decide::cluster::rollback as decided;
 use crate::decide::vms::next_step::lost_host_remedy;
 use crate::gossip::Facts;
 use crate::latest::Latest;
+use crate::member::Membership;
 use crate::node::members::levels::member_versions;
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::{Node, members::member_view};
@@ -385,6 +388,35 @@ pub(super) async fn wait_for_quorum(node: &Node) -> Result<ClusterStatus, Refusa
         }
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Returns true if this host is a member of the site that `cluster init` would create with these arguments.
+pub(super) fn is_founded_as(
+    membership: &Membership,
+    name: &ClusterName,
+    cap: &Fqdn,
+    address: Option<&(Vec<HostAddress>, InterfaceName)>,
+) -> bool {
+    let found = &membership.enrolment.found;
+    let is_same_address = match (&found.cap_address, address.cloned()) {
+        (Some(present), Some((addresses, interface))) => {
+            CapAddress::new(addresses, interface, present.port()).is_ok_and(|wanted| wanted == *present)
+        }
+        (present, wanted) => present.is_none() && wanted.is_none(),
+    };
+    let is_excluded = membership.control.node.exclusion.reason().is_some();
+    found.cluster == *name && found.cap == *cap && is_same_address && !is_excluded
+}
+
+/// Returns true if this host is a working member of the site that issued `token`, and may have joined with it. The
+/// site forgets who used a token once that has expired.
+pub(super) fn has_joined_with(membership: &Membership, token: &str) -> bool {
+    let Ok(invitation) = invitation::from_text(Purpose::Join, token) else { return false };
+    let (node, state) = (&membership.control.node, membership.control.node.state());
+    let is_own_site = state.trust.ca.line.trusted().iter().any(|ca| ca_fingerprint(ca) == invitation.ca);
+    let key = state.cluster.members.get(&node.me).map(|member| member.key);
+    let is_own_token = state.cluster.tickets.get(&invitation.ticket).is_none_or(|ticket| ticket.used_by == key);
+    is_own_site && is_own_token && invitation.ticket != BY_KEY && !membership.has_lapsed()
 }
 
 /// Returns the DNS name of a new site: `cap` if given, or else the host's own name, as for a standalone server.

@@ -102,7 +102,13 @@ impl Operations for Agent {
                 return Err(Refusal::invalid("cap_address", &given.join(","), "specify cap_interface as well"));
             }
         };
-        self.found(name, clusters::choose_cap(self.config(), cap)?, address).await?;
+        let cap = clusters::choose_cap(self.config(), cap)?;
+        if let Some(membership) = self.membership()
+            && clusters::is_founded_as(&membership, &name, &cap, address.as_ref())
+        {
+            return clusters::wait_for_quorum(&membership.control.node).await;
+        }
+        self.found(name, cap, address).await?;
         self.start_storage_workers();
         let membership = self.member()?;
         clusters::wait_for_quorum(&membership.control.node).await?;
@@ -114,8 +120,10 @@ impl Operations for Agent {
     }
 
     async fn cluster_join(&self, request: ClusterJoin) -> Result<ClusterStatus, Refusal> {
-        self.join(&request.token).await?;
-        self.start_storage_workers();
+        if !self.membership().is_some_and(|membership| clusters::has_joined_with(&membership, &request.token)) {
+            self.join(&request.token).await?;
+            self.start_storage_workers();
+        }
         clusters::wait_for_quorum(&self.member()?.control.node).await
     }
 

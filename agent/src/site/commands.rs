@@ -24,8 +24,9 @@ use crate::codes;
 use crate::decide::plan::site::{Selection, empty_run};
 use crate::decide::site::run::repeated_commands::{self, RunSelection};
 use crate::decide::site::run_view;
+use crate::decide::vms::selection::refuse_several;
 use crate::node::{Node, network::rpc};
-use crate::vms::census::resolve;
+use crate::vms::census::resolve_for;
 use crate::vms::context::AgentContext;
 use crate::vms::requests::join_bounded;
 use crate::vms::versions;
@@ -87,12 +88,26 @@ fn run_options(node: &Node, goal: Goal, request: &RunRequest) -> Result<RunOptio
     })
 }
 
-pub(super) async fn resolve_all(node: &Node, vms: &[String]) -> Result<Vec<VmId>, Refusal> {
+/// Resolves the VMs that a command names. The site `peer` decides among VMs of the same name.
+pub(super) async fn resolve_all(node: &Node, vms: &[String], peer: Option<&Fqdn>) -> Result<Vec<VmId>, Refusal> {
     let mut ids = Vec::new();
     for vm in vms {
-        ids.push(resolve(node, &vm.parse()?).await?);
+        ids.push(resolve_for(node, &vm.parse()?, peer).await?);
     }
     Ok(ids)
+}
+
+/// Resolves the VMs that `request` includes and excludes.
+async fn select_vms(node: &Node, state: &State, request: &RunRequest) -> Result<Selection, Refusal> {
+    let site = request.site.as_deref().and_then(|site| find_site(state, site)).or(request.peer.as_ref());
+    let only = resolve_all(node, &request.vms, site).await?;
+    let except = resolve_all(node, &request.except, site).await?;
+    if request.to.is_some() && request.peer.is_none() && only.is_empty() {
+        // A failback would otherwise give the VMs of all these sites to one new home.
+        let guests = state.vm_records().guests().filter(|(vm, _)| !except.contains(vm));
+        refuse_several(guests.map(|(_, home)| home))?;
+    }
+    Ok(Selection { only, except })
 }
 
 /// Plans and starts a run. If an identical run is in progress, returns its status instead.
@@ -105,9 +120,8 @@ pub async fn start_run(
     let (node, state) = (&context.node, context.node.state());
     let keeps_own = request.name.as_ref().zip(state.cap()).is_some_and(|(name, here)| names_site(&state, name, here))
         && state.failovers().any(|vm| state.vm(vm.id).is_recovered());
-    let with = resolve_all(node, &request.with).await?;
-    let selection =
-        Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
+    let with = resolve_all(node, &request.with, None).await?;
+    let selection = select_vms(node, &state, &request).await?;
     state.vm_records().refuse_mixed_selftest(&[&selection.only[..], &with[..]].concat())?;
     let selftest = selection.selftest();
     let scope = FailbackScope {
@@ -254,7 +268,11 @@ pub fn status(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Ref
 
 /// Allows a run to write directly into the VMs' disks (`--in-place`).
 pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<RunStatus, Refusal> {
-    let (number, _) = find_run(&context.node.state(), run, |_| true)?;
+    let state = context.node.state();
+    if run.0.is_none() {
+        repeated_commands::refuse_unnamed_run(&state)?;
+    }
+    let (number, _) = find_run(&state, run, |_| true)?;
     context.node.proposer.commit_change(SiteChange::InPlace(number)).await?;
     status(context, run)
 }
@@ -262,7 +280,7 @@ pub async fn allow_in_place(context: &AgentContext, run: RunSelector) -> Result<
 /// Cancels the selected run: by default the run in progress, or else a failover that is not final.
 pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunCancel) -> Result<RunStatus, Refusal> {
     let (node, state) = (&context.node, context.node.state());
-    let (number, run) = repeated_commands::run_to_cancel(&state, selector.0)?;
+    let (number, run) = repeated_commands::run_to_cancel(&state, selector.0, request.peer.as_ref())?;
     state.vm_records().refuse_released(run)?;
     let (selector, discards_writes) = (RunSelector(Some(number)), run.goal == Goal::Failover && !run.cancelled);
     if request.dry_run {

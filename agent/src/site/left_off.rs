@@ -176,7 +176,7 @@ async fn start_vm(context: &AgentContext, vm: VmId, left_off: &[VmId]) -> Result
 pub async fn start(context: &AgentContext, request: SiteStart) -> Result<SiteStarted, Refusal> {
     let node = &context.node;
     confirm::catch_up(node).await?;
-    let (except, state) = (resolve_all(node, &request.except).await?, node.state());
+    let (except, state) = (resolve_all(node, &request.except, request.peer.as_ref()).await?, node.state());
     let peers = match &request.peer {
         Some(peer) => vec![pick_peer(&state, Some(peer), "peer", |_| true)?],
         None => state.peers.keys().cloned().collect(),

@@ -1,32 +1,12 @@
 //! Resolves and confirms the names of sites in commands.
 
-use landfall_proto::id::{ClusterName, Fqdn};
+use landfall_proto::id::Fqdn;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
-use crate::decide::vms::condition::known_site_name;
-
-fn matches_name(text: &str, cap: &Fqdn, name: Option<&ClusterName>) -> bool {
-    let text = text.trim().trim_end_matches('.');
-    text.eq_ignore_ascii_case(cap.as_str()) || name.is_some_and(|name| text.eq_ignore_ascii_case(name.as_str()))
-}
-
-/// Returns true if `text` is the name of the site `cap`, or its client access point (CAP), the name that other sites
-/// connect to.
-pub(super) fn names_site(state: &State, text: &str, cap: &Fqdn) -> bool {
-    matches_name(text, cap, known_site_name(state, cap))
-}
-
-/// Returns the site that `text` names unambiguously: this one, a paired one, or one whose replicas are here.
-pub(super) fn find_site<'a>(state: &'a State, text: &str) -> Option<&'a Fqdn> {
-    let sites = || state.vm_records().known_sites().into_iter().chain(state.cap());
-    // A match by CAP takes precedence, because a peer can choose any name for itself.
-    let by_cap = sites().find(|cap| matches_name(text, cap, None));
-    let by_name: Vec<&Fqdn> = sites().filter(|cap| names_site(state, text, cap)).collect();
-    by_cap.or(by_name.first().copied().filter(|_| by_name.len() == 1))
-}
+pub(super) use crate::decide::vms::selection::{find_site, names_site};
 
 pub(super) fn join_caps<'a>(caps: impl Iterator<Item = &'a Fqdn>) -> String {
     caps.map(Fqdn::as_str).collect::<Vec<_>>().join(", ")
@@ -61,7 +41,7 @@ pub(super) fn pick_peer(
 /// Fails unless the operator confirmed by typing the name of `site` or passing `--yes`.
 pub(super) fn confirm_site(state: &State, site: &Fqdn, typed: Option<&str>, yes: bool) -> Result<(), Refusal> {
     let message = match typed {
-        Some(typed) if matches_name(typed, site, known_site_name(state, site)) => return Ok(()),
+        Some(typed) if names_site(state, typed, site) => return Ok(()),
         None if yes => return Ok(()),
         Some(typed) => format!("the site is called {site}, not {}", quoted(typed)),
         None => "this command needs confirmation".to_owned(),

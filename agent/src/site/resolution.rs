@@ -16,6 +16,7 @@ use super::commands::resolve_all;
 use super::names::{confirm_site, find_site, join_caps};
 use crate::codes;
 use crate::decide::site::summarize_names;
+use crate::decide::vms::selection::{involves, owner, refuse_several};
 use crate::decide::vms::versions::version_status;
 use crate::vms::actions::failover;
 use crate::vms::context::AgentContext;
@@ -67,9 +68,13 @@ pub async fn resolve(context: &AgentContext, request: SiteResolve) -> Result<Sit
         Refusal::invalid("keep", &request.keep, &format!("specify the site whose versions are in production: {sites}"))
     })?;
     let mut result = SiteResolved::new(keep.clone());
-    let (only, except) =
-        (resolve_all(&context.node, &request.vms).await?, resolve_all(&context.node, &request.except).await?);
-    let is_selected = |vm: VmId| !except.contains(&vm) && ((only.is_empty() && !is_selftest(vm)) || only.contains(&vm));
+    let peer = request.peer.as_ref();
+    let other_site = peer.or(Some(keep).filter(|keep| state.cap() != Some(*keep)));
+    let only = resolve_all(&context.node, &request.vms, other_site).await?;
+    let except = resolve_all(&context.node, &request.except, other_site).await?;
+    let is_default =
+        |vm: VmId| only.is_empty() && !is_selftest(vm) && peer.is_none_or(|peer| involves(&state, vm, peer));
+    let is_selected = |vm: VmId| !except.contains(&vm) && (is_default(vm) || only.contains(&vm));
     let extended = Box::pin(three_sites::plan(context, keep, &is_selected, !only.is_empty())).await?;
     let state = context.node.state();
     let named: Vec<_> = request.vms.iter().zip(only.iter().copied()).filter(|(_, vm)| !extended.covers(*vm)).collect();
@@ -80,6 +85,9 @@ pub async fn resolve(context: &AgentContext, request: SiteResolve) -> Result<Sit
         }));
     }
     if request.vms.is_empty() {
+        let cascaded = state.vm_records().extensions().map(|(vm, _)| vm).filter(|vm| extended.covers(*vm));
+        let owners = choices.iter().map(|choice| choice.vm.id).chain(cascaded).filter_map(|vm| owner(&state, vm));
+        refuse_several(owners.filter(|site| peer.is_none() && state.cap() != Some(*site)))?;
         result.warnings.extend(skip_old_copies(&state, &mut choices, keep, !extended.is_empty())?);
     }
     if choices.iter().any(|choice| choice.undoes_failover() && !choice.comparison.is_reported) {

@@ -5,8 +5,8 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::shapes::vm::{AMBIGUOUS_NAME, VmSelector};
-use landfall_proto::id::{MemberId, NodeName, VmId};
+use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::id::{Fqdn, MemberId, NodeName, VmId};
 use landfall_proto::message::control::{Figures, LocalVm, ReplicaFigures};
 use landfall_proto::model::{Member, Replica};
 use landfall_proto::{Class, Refusal};
@@ -15,6 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::codes;
 pub(crate) use crate::decide::cluster::member_name;
+use crate::decide::vms::selection::{Candidate, owner, select};
+use crate::failover::test_vm_id;
 use crate::latest::Latest;
 use crate::node::network::rpc::Question;
 use crate::node::network::targets::control_target;
@@ -113,29 +115,33 @@ pub(crate) async fn missing_vms(node: &Node, vms: &[VmId]) -> Option<Vec<VmId>> 
 /// Names are looked up on every node. A VM that was recreated under its old name differs from the replicated VM, which
 /// makes the name ambiguous.
 pub(crate) async fn resolve(node: &Node, vm: &VmSelector) -> Result<VmId, Refusal> {
+    resolve_for(node, vm, None).await
+}
+
+/// Like [`resolve`], for a command about the site `peer`, which decides among VMs of the same name.
+pub(crate) async fn resolve_for(node: &Node, vm: &VmSelector, peer: Option<&Fqdn>) -> Result<VmId, Refusal> {
     let state = node.state();
     if let Ok(id) = vm.to_string().parse::<VmId>()
         && (state.vm(id).replica().is_some() || state.vm(id).primary().is_some())
     {
         return Ok(id);
     }
-    find_vm(&state, &collect_inventory(node).await, vm)
+    find_vm(&state, &collect_inventory(node).await, vm, peer)
 }
 
-fn find_vm(state: &State, inventory: &VmInventory, vm: &VmSelector) -> Result<VmId, Refusal> {
-    let committed = committed_names(state);
+/// Returns a function that finds the site that a VM belongs to. A test copy belongs to the site of its original.
+pub(crate) fn owners<'a>(state: &'a State) -> impl Fn(VmId) -> Option<&'a Fqdn> {
+    let originals: BTreeMap<VmId, VmId> =
+        state.failovers().filter_map(|vm| Some((test_vm_id(vm.test()?.id), vm.id))).collect();
+    move |vm| owner(state, originals.get(&vm).copied().unwrap_or(vm))
+}
+
+fn find_vm(state: &State, inventory: &VmInventory, vm: &VmSelector, peer: Option<&Fqdn>) -> Result<VmId, Refusal> {
+    let (committed, owner_of) = (committed_names(state), owners(state));
     let local = inventory.vms.iter().map(|(id, (_, vm))| (*id, vm.vm.name.as_str()));
-    let candidates = committed.iter().map(|(id, name)| (*id, name.as_str())).chain(local);
-    vm.resolve(candidates.clone()).map_err(|refusal| {
-        if refusal.code != AMBIGUOUS_NAME {
-            return refusal;
-        }
-        let matches: BTreeSet<VmId> =
-            candidates.filter(|(_, name)| *name == vm.to_string()).map(|(id, _)| id).collect();
-        let choices: Vec<String> =
-            matches.iter().take(AMBIGUOUS_MATCHES_MAX).map(|id| describe_match(state, inventory, *id)).collect();
-        refusal.remedy(format!("specify the VM's UUID instead of its name: {}", choices.join("; ")))
-    })
+    let names = committed.iter().map(|(id, name)| (*id, name.as_str())).chain(local);
+    let candidates: Vec<Candidate<'_>> = names.map(|(id, name)| Candidate { id, name, site: owner_of(id) }).collect();
+    select(state, vm, &candidates, peer, |id| describe_match(state, inventory, id))
 }
 
 /// Like [`resolve`], for a VM that only its host knows. A restarted agent answers before its VM service has reconnected,
@@ -144,7 +150,7 @@ pub(crate) async fn resolve_unprotected(node: &Node, vm: &VmSelector) -> Result<
     let deadline = Instant::now() + RECONNECT_DEADLINE;
     loop {
         let inventory = collect_inventory(node).await;
-        match (find_vm(&node.state(), &inventory, vm), inventory.unlisted_hosts.first()) {
+        match (find_vm(&node.state(), &inventory, vm, None), inventory.unlisted_hosts.first()) {
             (Err(refusal), Some(host)) if refusal.class == Class::NotFound => {
                 if Instant::now() >= deadline {
                     let message =
@@ -182,9 +188,6 @@ pub(crate) fn not_replicated_error(vm: &VmSelector) -> Refusal {
         .field("vm")
         .remedy("run `landfall vm enable VM --to SITE` to enable replication first")
 }
-
-/// The maximum number of VMs listed in the error for an ambiguous name. `vm list` shows all of them.
-const AMBIGUOUS_MATCHES_MAX: usize = 8;
 
 /// Describes a VM so that it can be distinguished from others with the same name.
 fn describe_match(state: &State, inventory: &VmInventory, id: VmId) -> String {

@@ -83,6 +83,9 @@ pub struct RunRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct RunCancel {
+    /// The other site of the run. Required without a run number, if this site has runs with several sites.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer: Option<Fqdn>,
     /// Reports which run would be cancelled and what would be lost, without changing anything.
     pub dry_run: bool,
     /// The site's name or CAP, as confirmation. Required for a failover unless `yes` is set.
@@ -567,6 +570,9 @@ pub struct ConnectionStatus {
 pub struct SiteResolve {
     /// The name or CAP of the site whose versions are kept.
     pub keep: String,
+    /// Resolves only the VMs of this site. Required without `vms`, if VMs of several other sites would be resolved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer: Option<Fqdn>,
     /// The VMs to resolve, by name or UUID. By default, all VMs in a split brain, but an old copy that has not become a
     /// second version is kept only if it is listed here.
     pub vms: Vec<String>,

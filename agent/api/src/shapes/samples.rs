@@ -180,6 +180,8 @@ pub fn vm_status() -> VmStatus {
     VmStatus {
         uuid: vm(),
         name: "VirtualMachine_Workload".to_owned(),
+        site: None,
+        site_name: None,
         role: VmRole::Replica,
         state: ReplicationState::Replicating,
         health: Health::Warning,

@@ -45,6 +45,12 @@ pub struct StoredReplica {
     pub state: StoredState,
     /// Why the files are still needed, or null if they can be removed.
     pub reason: Option<String>,
+    /// The CAP of the site that the VM belongs to. Omitted once the VM is no longer replicated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Fqdn>,
+    /// The name of that site, as in `Acme/db`. Present only in lists that have the VMs of several sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site_name: Option<String>,
 }
 
 /// The response to `storage list`.

@@ -11,10 +11,10 @@ pub(crate) mod names;
 macro_rules! operations {
     ($make:ident) => {
         $make! {
-            /// Creates a site. Fails if this host already belongs to one.
+            /// Creates a site. Changes nothing if this host already belongs to that site, and fails for another.
             POST "/v1/cluster" => "cluster init"
             call cluster_init(body request: ClusterInit) -> Result<ClusterStatus, Refusal>;
-            /// Joins a site. Fails if this host already belongs to one. Safe to retry after a lost response.
+            /// Joins a site. Fails if this host already belongs to one, unless it joined with this token.
             POST "/v1/cluster/join" => "cluster join"
             call cluster_join(body request: ClusterJoin) -> Result<ClusterStatus, Refusal>;
             /// Returns the site's status as seen by this host.

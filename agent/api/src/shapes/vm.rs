@@ -146,6 +146,12 @@ pub struct VmStatus {
     pub uuid: VmId,
     /// The VM's name, for display only.
     pub name: String,
+    /// The CAP of the site that the VM belongs to. Present only in lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Fqdn>,
+    /// The name of that site, as in `Acme/db`. Present only in lists that have the VMs of several sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site_name: Option<String>,
     /// The VM's role at this site.
     pub role: VmRole,
     /// The state of the VM's replication.
@@ -494,7 +500,7 @@ pub struct VmMove {
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-/// Identifies a VM by its UUID, a unique name, or a UUID prefix of at least eight characters.
+/// Identifies a VM by its UUID, a unique name, `SITE/NAME`, or a UUID prefix of at least eight characters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct VmSelector(String);
 

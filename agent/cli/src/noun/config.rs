@@ -92,12 +92,6 @@ pub(crate) struct NewArgs {
 
 fn write_new(args: &NewArgs, output: Format, console: &mut Console) -> Result<(), EarlyExit> {
     let NewArgs { file, storage, outside, .. } = args;
-    if file.exists() {
-        let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, format!("{} already exists", file.display()));
-        return Err(refusal
-            .remedy(format!("edit the existing file, then run `landfall config check {}`", file.display()))
-            .into());
-    }
     let node = args.node.clone().map_or_else(host_name, Ok)?;
     let address = SocketAddr::new(args.address.map_or_else(detect_address, Ok)?, 7443);
     let kind =
@@ -116,15 +110,24 @@ fn write_new(args: &NewArgs, output: Format, console: &mut Console) -> Result<()
             toml::Value::from(storage.to_string_lossy().as_ref())
         ),
     };
+    let is_written = fs::read_to_string(file).is_ok_and(|present| present == text);
+    if file.exists() && !is_written {
+        let refusal = Refusal::new(Class::Refused, codes::FILE_EXISTS, format!("{} already exists", file.display()));
+        return Err(refusal
+            .remedy(format!("edit the existing file, then run `landfall config check {}`", file.display()))
+            .into());
+    }
     NodeConfig::parse(file, &text).map_err(|errors| errors.refusals())?;
-    if hosts_vms && !storage.exists() {
+    if hosts_vms && !is_written && !storage.exists() {
         create_storage_dir(storage).map_err(|error| create_error(storage, &error))?;
     }
-    let write_result = file
-        .parent()
-        .map_or(Ok(()), fs::create_dir_all)
-        .and_then(|()| File::create_new(file)?.write_all(text.as_bytes()));
-    write_result.map_err(|error| create_error(file, &error))?;
+    if !is_written {
+        let write_result = file
+            .parent()
+            .map_or(Ok(()), fs::create_dir_all)
+            .and_then(|()| File::create_new(file)?.write_all(text.as_bytes()));
+        write_result.map_err(|error| create_error(file, &error))?;
+    }
     let report = match output {
         Format::Json => {
             let file = file.to_string_lossy();

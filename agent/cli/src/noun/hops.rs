@@ -2,11 +2,12 @@
 
 use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::third_site::{ReplicaSiteStatus, VmHops};
-use landfall_api::shapes::vm::VmSelector;
+use landfall_api::shapes::vm::{VmSelector, VmStatus};
 use landfall_proto::display::format_duration;
 use landfall_proto::id::Fqdn;
 use serde::Serialize;
 
+use super::point::rewind::vm_route;
 use crate::codes;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
@@ -71,8 +72,15 @@ pub(super) async fn print_site_status(session: &mut Session<'_>) -> Result<(), E
 /// Prints the hops of `vm` below the text of `vm show`, with the problems that its health does not list.
 pub(super) async fn print_for_vm(vm: &VmSelector, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let mut all = if session.prints_tables() { fetch(session).await } else { Vec::new() };
-    let Ok(id) = vm.resolve(all.iter().map(|hops| (hops.uuid, hops.name.as_str()))) else { return Ok(()) };
-    all.retain(|hops| hops.uuid == id);
+    // Only the agent knows which VM `SITE/NAME` is.
+    let id = match vm.to_string().contains('/') {
+        true => Some(session.fetch::<VmStatus>(&vm_route(vm, &[])).await?.uuid),
+        false => vm.resolve(all.iter().map(|hops| (hops.uuid, hops.name.as_str()))).ok(),
+    };
+    all.retain(|hops| Some(hops.uuid) == id);
+    if all.is_empty() {
+        return Ok(());
+    }
     let problems = all.iter().flat_map(|hops| &hops.problems);
     let problems = problems.filter(|problem| problem.code != codes::CLAIMED_ELSEWHERE);
     let facts = problems.fold(with_hops(Facts::default(), &all), |facts, problem| {

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use clap::Subcommand;
 use hyper::Method;
 use landfall_proto::Refusal;
+use landfall_proto::id::Fqdn;
 use landfall_proto::model::{Addresses, Family, HostAddress, NetworkRule, Subnet};
 
-use crate::peer_name::{PeerName, resolve_peer};
+use crate::peer_name::{PeerFilter, PeerName, resolve_peer};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
@@ -72,7 +73,7 @@ pub(crate) enum Verb {
 #[derive(Debug, Subcommand)]
 pub(crate) enum MapVerb {
     /// List the mapping rules for all peers.
-    List,
+    List(PeerFilter),
     /// Add a rule that maps addresses in the peer's subnet FROM to the subnet TO, keeping the host bits.
     Add {
         /// Subnet at the peer site. Example: 10.1.0.0/16
@@ -164,7 +165,10 @@ fn address_summary(NetworkStatus { name, adapters, warnings, .. }: NetworkStatus
 
 async fn run_map(verb: MapVerb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let (answer, effect) = match verb {
-        MapVerb::List => return session.fetch_and_print::<Vec<NetworkMapStatus>>("/v1/network/map").await,
+        MapVerb::List(filter) => {
+            let retain = |rules: &mut Vec<NetworkMapStatus>, peer: &Fqdn| rules.retain(|row| row.rule.peer == *peer);
+            return filter.print::<Vec<NetworkMapStatus>>("/v1/network/map", session, retain).await;
+        }
         MapVerb::Add { from, to, gateway, dns, peer } => {
             let request =
                 NetworkMapCreate { peer: resolve_peer(peer, "peer", session).await?, from, to, gateways: gateway, dns };

@@ -14,6 +14,7 @@ use landfall_proto::id::Fqdn;
 use landfall_proto::model::Action;
 use landfall_proto::{Class, Refusal};
 
+use crate::peer_name::{PeerFilter, add_site_column};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, pluralize};
@@ -22,7 +23,7 @@ use crate::table::{Table, ToText, joined, json_name, or_dash, printable};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// List the replicas stored on this site's hosts, largest first, including those that are no longer replicated.
-    List,
+    List(PeerFilter),
     /// Make the replicas that an earlier installation left in the storage replicas of this site, with their recovery
     /// points and failovers. Copies no data, and starts no VM.
     Import(Import),
@@ -46,7 +47,11 @@ pub(crate) enum Verb {
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
-        Verb::List => session.fetch_and_print::<StorageList>("/v1/storage").await,
+        Verb::List(filter) => {
+            let retain =
+                |list: &mut StorageList, peer: &Fqdn| list.replicas.retain(|row| row.site.as_ref() == Some(peer));
+            filter.print::<StorageList>("/v1/storage", session, retain).await
+        }
         Verb::Remove { vm, yes } => remove(&vm, yes, session).await,
         Verb::Rebuild(args) => rebuild(args, session).await,
         Verb::Import(import) => import_replicas(import, session).await,
@@ -114,6 +119,7 @@ impl ToText for StorageList {
                 replica.path.display().to_string(),
             ]);
         }
+        add_site_column(&mut table, &self.replicas.iter().map(|row| row.site_name.as_ref()).collect::<Vec<_>>());
         if self.silent_nodes.is_empty() {
             return table.text(style);
         }

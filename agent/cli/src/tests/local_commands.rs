@@ -46,6 +46,18 @@ fn config_check_reports_all_errors_in_one_run() {
 }
 
 #[test]
+fn config_new_can_be_repeated_only_with_the_same_arguments() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("w1.toml").display().to_string();
+    for (node, code) in [("w1", 0), ("w1", 0), ("w2", 3)] {
+        let arguments = ["config", "new", &file, "--kind", "witness", "--address", "192.0.2.1", "--node", node];
+        let (_, done) = run_with_hooks(vec![], &arguments);
+        assert_eq!(done.code, code, "{}", done.err);
+    }
+    assert!(std::fs::read_to_string(&file).unwrap().contains("node = \"w1\""));
+}
+
+#[test]
 fn help_goes_to_stdout_and_settings_set_help_lists_settings() {
     let (_, done) = run_with_hooks(vec![], &["settings", "set", "--help"]);
     assert_eq!((done.code, done.err.as_str()), (0, ""));

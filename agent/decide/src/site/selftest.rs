@@ -116,8 +116,8 @@ mod tests {
         let home: landfall_proto::id::Fqdn = name("home.test");
         assert_eq!(capacity::replicas_in_boot_order(&state, &home).len(), 1);
         change(&mut state, SiteChange::Begin(Box::new(drill(selftest_id(1)))));
-        assert_eq!(run_to_cancel(&state, None).unwrap_err().code, codes::NOTHING_TO_CANCEL);
-        assert_eq!(run_to_cancel(&state, Some(1)).unwrap().0, 1);
+        assert_eq!(run_to_cancel(&state, None, None).unwrap_err().code, codes::NOTHING_TO_CANCEL);
+        assert_eq!(run_to_cancel(&state, Some(1), None).unwrap().0, 1);
         change(&mut state, SiteChange::End(1));
         assert!(last_drill(&state, &home).is_none());
     }

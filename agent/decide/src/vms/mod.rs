@@ -13,6 +13,7 @@ pub mod protection;
 pub mod reason;
 pub mod reversal_status;
 pub mod run_log;
+pub mod selection;
 #[cfg(test)]
 pub(super) mod two_sites_tests;
 pub mod verb;

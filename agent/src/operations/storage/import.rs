@@ -16,6 +16,7 @@ use uuid::Uuid;
 use crate::codes;
 use crate::decide::replica_host::folder_origin::{newest_copy, stale_reason};
 use crate::decide::vms::health_rules::known_age_ms;
+use crate::decide::vms::selection::{Candidate, select};
 use crate::node::{Node, quorum::confirm};
 use crate::replica_host::imports::{FolderSurvey, amend, import_on, survey};
 use crate::vms::census::member_name;
@@ -30,7 +31,8 @@ pub(crate) async fn import(node: &Node, request: StorageImport) -> Result<Storag
     let hosts = state.cluster.members.values().filter(|member| !member.witness);
     let mut found = survey(node, hosts, VmId(Uuid::nil())..=VmId(Uuid::max()), LIST_TIMEOUT).await;
     found.copies.retain(|vm, _| !is_selftest(*vm));
-    let named = request.vms.iter().map(|vm| resolve(&vm.parse()?, &found)).collect::<Result<BTreeSet<_>, _>>()?;
+    let named =
+        request.vms.iter().map(|vm| resolve(&state, &vm.parse()?, &found)).collect::<Result<BTreeSet<_>, _>>()?;
     let (mut result, mut settings) = (StorageImported::default(), BTreeSet::new());
     for (vm, copies) in found.copies.iter().filter(|(vm, _)| named.is_empty() || named.contains(vm)) {
         let Some((host, folder)) = newest_copy(copies) else { continue };
@@ -53,11 +55,14 @@ pub(crate) async fn import(node: &Node, request: StorageImport) -> Result<Storag
     Ok(result)
 }
 
-fn resolve(vm: &VmSelector, found: &FolderSurvey) -> Result<VmId, Refusal> {
+fn resolve(state: &State, vm: &VmSelector, found: &FolderSurvey) -> Result<VmId, Refusal> {
     let folders = found.copies.values().flatten().map(|(_, folder)| folder);
-    let names: BTreeSet<(VmId, &str)> =
-        folders.map(|folder| (folder.vm, folder.name.as_ref().map_or("", |name| name.as_str()))).collect();
-    vm.resolve(names).map_err(|why| match why.class {
+    let candidates = folders.map(|folder| Candidate {
+        id: folder.vm,
+        name: folder.name.as_ref().map_or("", |name| name.as_str()),
+        site: folder.home.as_ref(),
+    });
+    select(state, vm, &Vec::from_iter(candidates), None, |id| id.to_string()).map_err(|why| match why.class {
         Class::NotFound => {
             let gaps: String = found.gaps.iter().map(|gap| format!("; {gap}")).collect();
             Refusal::new(Class::NotFound, codes::NOT_FOUND, format!("the site's storage has no replica of {vm}{gaps}"))

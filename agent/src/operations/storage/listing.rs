@@ -17,6 +17,7 @@ use landfall_vm::service::VmRole;
 use crate::decide::operations::leftover_findings::{Leftover, LeftoverKind};
 use crate::decide::replica_host::folder_origin::{has_trace, is_own, standing};
 use crate::decide::replica_host::leftover::FileStatus;
+use crate::decide::vms::selection::{listed_names, replica_owner};
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::rpc};
 use crate::replica_host::replicas::stored::{ReplicaFolder, size_of};
@@ -55,12 +56,16 @@ async fn fetch_stored_files(context: &AgentContext, member: &Member) -> Result<V
 
 /// Merges the hosts' reports into one list, noting the hosts that could not be queried.
 fn merge_reports(state: &State, reports: Vec<(NodeName, Result<Vec<StoredFiles>, String>)>) -> StorageList {
-    let (mut replicas, mut silent_nodes) = (Vec::new(), Vec::new());
+    let (mut replicas, mut silent_nodes) = (Vec::<StoredReplica>::new(), Vec::new());
     for (node, stored) in reports {
         match stored {
             Ok(stored) => replicas.extend(stored.into_iter().map(|files| replica_row(state, node.clone(), files))),
             Err(reason) => silent_nodes.push(SilentNode { node, reason }),
         }
+    }
+    let names = listed_names(state, replicas.iter().filter_map(|replica| replica.site.as_ref()));
+    for replica in &mut replicas {
+        replica.site_name = replica.site.as_ref().and_then(|site| names.get(site)).cloned();
     }
     replicas.sort_by(|a, b| (b.bytes, a.uuid, &a.node).cmp(&(a.bytes, b.uuid, &b.node)));
     StorageList { replicas, not_asked: silent_nodes.iter().map(|silent| silent.node.clone()).collect(), silent_nodes }
@@ -83,6 +88,8 @@ fn replica_row(state: &State, node: NodeName, files: StoredFiles) -> StoredRepli
         unchanged_since: files.changed.map(Into::into),
         state: stored_state,
         reason,
+        site: replica_owner(state, files.vm).cloned(),
+        site_name: None,
     }
 }
 

@@ -3,7 +3,6 @@
 //! Every folder is checked before the first is deleted. Branches and failover images may be the only copy of their data,
 //! so they are deleted only if the operator has agreed to that, and the site no longer has the VM in any role.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use landfall_api::events::Happening;
@@ -20,6 +19,7 @@ use landfall_store::State;
 
 use crate::codes;
 use crate::decide::replica_host::leftover::FileStatus;
+use crate::decide::vms::selection::{Candidate, replica_owner, select};
 use crate::node::quorum::confirm;
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::workers::blocking::blocking;
@@ -72,7 +72,7 @@ async fn check(context: &AgentContext, selector: &VmSelector, is_agreed: bool) -
     }
     let state = node.state();
     let listed = replicas.inventory.list_stored().await?;
-    let vm = resolve_stored_vm(selector, &listed)?;
+    let vm = resolve_stored_vm(&state, selector, &listed)?;
     let is_retired = state.vm(vm).peer().is_none();
     // The branches of a VM that is still replicated are discarded one by one.
     let discards_writes = is_agreed && is_retired;
@@ -276,10 +276,13 @@ fn in_use_remedy(state: &State, folder: &ReplicaFolder, keeps_writes: bool) -> S
 
 /// Resolves the selector `vm` among the VMs that have files on this host. Accepts any UUID, because a VM may have only
 /// folders that a copy has replaced.
-fn resolve_stored_vm(vm: &VmSelector, listed: &[(ReplicaFolder, FileStatus)]) -> Result<VmId, Refusal> {
-    let names: BTreeSet<(VmId, &str)> =
-        listed.iter().map(|(entry, _)| (entry.vm, entry.name.as_deref().unwrap_or_default())).collect();
-    vm.resolve(names).or_else(|refusal| match refusal.class {
+fn resolve_stored_vm(state: &State, vm: &VmSelector, listed: &[(ReplicaFolder, FileStatus)]) -> Result<VmId, Refusal> {
+    let candidates = listed.iter().map(|(entry, _)| Candidate {
+        id: entry.vm,
+        name: entry.name.as_deref().unwrap_or_default(),
+        site: replica_owner(state, entry.vm).or(entry.record.as_ref().map(|record| &record.home)),
+    });
+    select(state, vm, &Vec::from_iter(candidates), None, |id| id.to_string()).or_else(|refusal| match refusal.class {
         Class::NotFound => vm.to_string().parse::<VmId>().map_err(|_| no_files_error(vm)),
         _ => Err(refusal),
     })

@@ -222,8 +222,10 @@ async fn skip_unreleased_vms(context: &AgentContext, host: MemberId, rows: &mut 
 /// Plans the restart of the lost host's VMs and, unless this is a dry run, starts it.
 pub async fn fail_over(context: &AgentContext, request: LostHost, by: String) -> Result<RunStatus, Refusal> {
     let (node, state, host) = (&context.node, context.node.state(), &request.host);
-    let selection =
-        Selection { only: resolve_all(node, &request.vms).await?, except: resolve_all(node, &request.except).await? };
+    let selection = Selection {
+        only: resolve_all(node, &request.vms, None).await?,
+        except: resolve_all(node, &request.except, None).await?,
+    };
     let member = state.cluster.member_named(host).map(|member| member.id);
     let mut replicas: Vec<&Replica> =
         state.vms.replicas.values().filter(|replica| ran_on_host(&state, replica.vm.id, host)).collect();

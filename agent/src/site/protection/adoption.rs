@@ -28,7 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn adopt(context: &AgentContext, request: SiteAdopt) -> Result<SiteAdopted, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let from = pick_home_site(&state, request.site.as_deref())?;
-    let except = resolve_all(node, &request.except).await?;
+    let except = resolve_all(node, &request.except, Some(&from)).await?;
     let vms: Vec<VmId> = state
         .vm_records()
         .guests()

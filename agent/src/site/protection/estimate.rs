@@ -31,7 +31,7 @@ const HOUR_MILLIS: u64 = 3_600_000;
 /// Estimates the needs of the VMs that `site protect` covers or would cover.
 pub async fn estimate_site(context: &AgentContext, request: EstimateRequest) -> Result<SiteEstimate, Refusal> {
     let state = context.node.state();
-    let except = resolve_all(&context.node, &request.except).await?;
+    let except = resolve_all(&context.node, &request.except, None).await?;
     let is_included = |vm: VmId| match state.vm(vm).primary() {
         Some(primary) => request.to.as_ref().is_none_or(|to| primary.to == *to),
         None => !except.contains(&vm) && !state.vm(vm).is_exempt() && !state.vm(vm).replica().is_some(),

@@ -29,7 +29,7 @@ pub async fn protect(context: &AgentContext, request: ReplicaSites) -> Result<Si
     }
     let near = rule::replica_site(&state, &protect)?;
     let far = extend_to.map(|text| third_site::parse(&state, &text)).transpose()?;
-    let except = resolve_all(node, &protect.except).await?;
+    let except = resolve_all(node, &protect.except, None).await?;
     let warnings = match &far {
         Some(Some(far)) => third_site::check_sites(context, &near, far).await?,
         Some(None) => Vec::new(),

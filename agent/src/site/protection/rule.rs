@@ -103,7 +103,7 @@ pub(super) async fn protect(
     rule.recovery_points = request.recovery_points.map_or(rule.recovery_points, |points| points.get());
     let inventory = collect_full_inventory(node).await;
     let unlisted_warning = unlisted_hosts_warning(&inventory);
-    let except = resolve_all(node, &request.except).await?;
+    let except = resolve_all(node, &request.except, None).await?;
     let mut vms = filter_unprotected(&inventory, &state);
     vms.iter_mut().for_each(|vm| vm.is_exempt |= except.contains(&vm.uuid));
     let claimed = claims::unrecorded_claims(context, &Vec::from_iter(vms.iter().map(|vm| vm.uuid))).await;

@@ -196,7 +196,7 @@ pub fn map_status(node: &Node) -> Vec<NetworkMapStatus> {
     map_list(node).into_iter().map(with_servers).collect()
 }
 
-/// Adds a subnet mapping rule.
+/// Adds a subnet mapping rule, unless the same rule exists.
 pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMapStatus, Refusal> {
     let NetworkMapCreate { peer, from, to, gateways, dns } = request;
     let state = node.state();
@@ -213,6 +213,10 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
     };
     let rule = NetworkRule { peer, from, to };
     let servers = RuleServers { gateways: gateways.clone(), dns: dns.clone() };
+    let status = NetworkMapStatus { rule: rule.clone(), gateways, dns };
+    if map_status(node).contains(&status) {
+        return Ok(status);
+    }
     let command = if servers == RuleServers::default() {
         Command::Network(Box::new(NetworkChange::AddRule(rule.clone())))
     } else {
@@ -221,7 +225,7 @@ pub async fn map_add(node: &Node, request: NetworkMapCreate) -> Result<NetworkMa
     node.proposer.commit(command).await?;
     let message = format!("added a rule that maps subnet {from} of {} to {to}", rule.peer);
     node.events.record(Happening::info("network_changed", message).node(&node.name));
-    Ok(NetworkMapStatus { rule, gateways, dns })
+    Ok(status)
 }
 
 /// Removes a subnet mapping rule.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::values::{WaitSeconds, timed_out};
 use landfall_api::shapes::vm::{RecoveryPoints, VmDetail, VmDisabled, VmEnable, VmLocation, VmMove, VmSelector};
-use landfall_proto::id::{DiskTarget, MemberId, NodeName, VmId};
+use landfall_proto::id::{DiskTarget, MemberId, NodeName, UnixMillis, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::LocalVm;
@@ -14,7 +14,7 @@ use landfall_proto::model::{Command, Frequency, Outcome, Replica, SiteChange, Vm
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_store::State;
-use landfall_store::state::{FormerOptions, check_start};
+use landfall_store::state::{FormerOptions, Phase, VmRecord, check_start};
 use landfall_vm::service::{fault_beside_encrypted, fault_beside_untracked, fault_without};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -63,6 +63,12 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     let id = resolve_unprotected(node, vm).await?;
     super::port_check::check_data_ports(node, id, &request.to).await?;
     let state = node.state();
+    if is_enabled_as(state.vm(id), &request, node.outside.clock.wall()) {
+        if let Some(wait) = request.wait_seconds {
+            wait_for_first_point(context, id, Instant::now(), wait).await?;
+        }
+        return Box::pin(show(context, &VmSelector::from(id))).await;
+    }
     if let Some(primary) = state.vm(id).primary() {
         return Err(Refusal::new(
             Class::Refused,
@@ -116,6 +122,20 @@ pub async fn enable(context: &AgentContext, vm: &VmSelector, mut request: VmEnab
     detail.status.epoch.get_or_insert(location.epoch);
     detail.notes.extend(state.vm(id).former_options().and_then(|former| omitted_options_note(former, &request)));
     Ok(detail)
+}
+
+/// Returns true if `vm` already replicates as `request` asks. An omitted limit or number of points fits any value,
+/// because `vm enable` restores those of an earlier replication. Start times may be relative, so they are not compared.
+fn is_enabled_as(vm: VmRecord<'_>, request: &VmEnable, now: UnixMillis) -> bool {
+    let Some(primary) = vm.primary().filter(|primary| primary.stopped.is_none()) else { return false };
+    let limit = request.limit.as_ref().map(|limit| Some(limit).filter(|limit| !limit.is_unlimited()));
+    vm.phase() == Phase::Sending
+        && primary.to == request.to
+        && primary.frequency == request.frequency_seconds
+        && request.recovery_points.is_none_or(|points| points.get() == primary.recovery_points)
+        && limit.is_none_or(|limit| limit == primary.limit.as_ref())
+        && BTreeSet::from_iter(&primary.excluded) == BTreeSet::from_iter(&request.exclude)
+        && (request.start_at.is_some() || primary.starts_at.is_none_or(|start| start <= now))
 }
 
 /// Places the replica of a VM that `host` has, and commits its replication.

@@ -20,7 +20,7 @@ use landfall_proto::model::{Primary, Replica, VmSpec};
 use landfall_store::State;
 use landfall_vm::naming;
 
-use super::census::{VmInventory, collect_inventory, copy_stats, fetch_vm_stats, member_name, resolve};
+use super::census::{VmInventory, collect_inventory, copy_stats, fetch_vm_stats, member_name, owners, resolve};
 use crate::codes;
 use crate::decide::operations::unreachable_peer;
 use crate::decide::replica_host::points::{
@@ -29,6 +29,7 @@ use crate::decide::replica_host::points::{
 use crate::decide::vms::health::{self, ReplicaReports};
 use crate::decide::vms::health_rules::known_age_ms;
 use crate::decide::vms::next_step::{Observed, next_step};
+use crate::decide::vms::selection::listed_names;
 use crate::decide::vms::view::{View, build_view};
 use crate::decide::vms::{doubts, failed_over, protection};
 use crate::failover::test_vm_id;
@@ -61,7 +62,13 @@ async fn list_with_inventory(context: &AgentContext) -> (Vec<VmStatus>, VmInvent
         .chain(replicas.into_iter().map(|(status, _)| status))
         .chain(unreplicated)
         .collect();
-    statuses.sort_by(|a, b| (&a.name, a.uuid).cmp(&(&b.name, b.uuid)));
+    let owner_of = owners(&state);
+    let names = listed_names(&state, statuses.iter().filter_map(|vm| owner_of(vm.uuid)));
+    for vm in &mut statuses {
+        vm.site = owner_of(vm.uuid).cloned();
+        vm.site_name = vm.site.as_ref().and_then(|site| names.get(site)).cloned();
+    }
+    statuses.sort_by(|a, b| (&a.name, &a.site_name, a.uuid).cmp(&(&b.name, &b.site_name, b.uuid)));
     (statuses, inventory)
 }
 
@@ -101,6 +108,8 @@ fn base_status(state: &State, vm: &VmSpec, role: VmRole, View { verdict, phase, 
         proven_at: state.vm(vm.id).proven().map(|proven| proven.at.into()),
         uuid: vm.id,
         name: vm.name.to_string(),
+        site: None,
+        site_name: None,
         role,
         state: verdict.state,
         health: verdict.health,

@@ -109,7 +109,7 @@ impl Replicas {
     pub fn rooted(virsh: Virsh, folder: PathBuf, networks: BTreeMap<String, String>, root: PathBuf) -> Self {
         Self {
             preflight_starts: preflight_domain::PreflightStarts::new(virsh.clone(), folder.join("trial")),
-            domains: Domains { virsh, folder: folder.join("descriptions") },
+            domains: Domains::new(virsh, folder.join("descriptions")),
             hook: Hook::new(&root, folder.join(LOCKS_DIR)),
             default_page_kib: host::default_huge_page_kib(&root),
             folder,
@@ -145,7 +145,7 @@ impl Replicas {
 
     async fn register_replica(&self, registration: &Registration, domain: Option<Domain>) -> Result<(), Refusal> {
         let id = registration.vm.id;
-        let name = self.domains.unique_name(registration.vm.name.as_str(), id).await?;
+        let (name, _naming) = self.domains.unique_name(registration.vm.name.as_str(), id).await?;
         let xml = replica_xml::placeholder_xml(registration, &name, self.cached_host().await?);
         if let Some(domain) = domain {
             let was_runnable = domain.role.as_ref().is_some_and(|role| role.part != VmRole::Replica);

@@ -12,6 +12,7 @@ mod hubs;
 mod idle_vms;
 mod migrations;
 mod moves_and_lost_hosts;
+mod namesakes;
 mod old_copies;
 mod outages;
 mod output;

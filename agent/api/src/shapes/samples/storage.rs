@@ -14,6 +14,8 @@ pub fn storage_list() -> StorageList {
         unchanged_since: Some(at()),
         state: StoredState::Ended,
         reason: None,
+        site: None,
+        site_name: None,
     };
     let silent_nodes = vec![SilentNode { node: name("r2"), reason: "does not answer".to_owned() }];
     StorageList { replicas: vec![replica], not_asked: vec![name("r2")], silent_nodes }

@@ -127,7 +127,11 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Init { name, cap, cap_address, cap_interface } => {
             let init = ClusterInit { name, cap, cap_address, cap_interface };
             let answer = session.request(Method::POST, "/v1/cluster", Some(&init), None, "creating the site").await?;
-            session.report(&answer, |ClusterStatus { cluster, cap, node, warnings, .. }| {
+            session.report(&answer, |status: ClusterStatus| {
+                if status.members.len() > 1 {
+                    return membership_summary("already belongs to", status);
+                }
+                let ClusterStatus { cluster, cap, node, warnings, .. } = status;
                 Summary::new(format!("Created site {cluster} ({cap}) with {node} as its only host."))
                     .each("Warning: ", warnings)
                     .next(

@@ -122,6 +122,10 @@ pub(crate) enum Verb {
         /// Run number. Default: the run in progress, otherwise the last run that was not a drill.
         #[arg(value_name = "ID", default_value = "last", hide_default_value = true)]
         run: RunSelector,
+        /// Name or CAP of the run's other site. Required without ID if there are runs with several sites. Default: the
+        /// only such site. Example: --peer Acme
+        #[arg(long, value_name = "CAP")]
+        peer: Option<PeerName>,
         /// Show what would be cancelled, without making changes. Default: off.
         #[arg(long)]
         dry_run: bool,
@@ -260,7 +264,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Protect(args) => return protect(args, session).await,
         Verb::Status { run: None } => return super::hops::print_site_status(session).await,
         Verb::Status { run: Some(run) } => return session.fetch_and_print::<RunStatus>(&run_path(run, "")).await,
-        Verb::Cancel { run, dry_run, sure, .. } => return run::cancel(run, dry_run, sure, session).await,
+        Verb::Cancel { run, peer, dry_run, sure, .. } => return run::cancel(run, peer, dry_run, sure, session).await,
         Verb::Report { run } => return session.fetch_and_print::<RunReport>(&run_path(run, "/report")).await,
     };
     let RunOptions { except, peer, dry_run, overcommit, no_wait, .. } = common;

@@ -7,6 +7,7 @@ use landfall_api::shapes::run::{SiteResolve, SiteResolved};
 use landfall_api::shapes::vm::VmSelector;
 
 use super::run::Confirmation;
+use crate::peer_name::{PeerName, resolve_peer};
 use crate::session::{EarlyExit, Session};
 use crate::summary::{Summary, vm_names};
 
@@ -23,6 +24,10 @@ pub(crate) struct Resolve {
     /// is kept only if you name it.
     #[arg(value_name = "VM")]
     vms: Vec<VmSelector>,
+    /// Resolve only the VMs of the site with this name or CAP. Default: the only site that applies. Example:
+    /// --peer Acme
+    #[arg(long, value_name = "CAP")]
+    peer: Option<PeerName>,
     /// Skip this VM. Can be repeated. Default: none. Example: --except web
     #[arg(long, value_name = "VM")]
     except: Vec<VmSelector>,
@@ -42,6 +47,7 @@ pub(crate) struct Resolve {
 pub(super) async fn run(args: Resolve, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let mut request = SiteResolve {
         keep: args.keep,
+        peer: resolve_peer(args.peer, "peer", session).await?,
         vms: args.vms.iter().map(ToString::to_string).collect(),
         except: args.except.iter().map(ToString::to_string).collect(),
         dry_run: args.dry_run,

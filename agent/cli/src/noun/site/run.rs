@@ -21,6 +21,7 @@ use unicode_width::UnicodeWidthStr;
 use super::text;
 use crate::codes;
 use crate::noun::vm::brief;
+use crate::peer_name::{PeerName, resolve_peer};
 use crate::session::{EarlyExit, Session};
 use crate::table::{ToText, printable};
 
@@ -100,11 +101,13 @@ pub(super) async fn start_run(
 
 pub(super) async fn cancel(
     run: RunSelector,
+    peer: Option<PeerName>,
     dry_run: bool,
     confirmation: Confirmation,
     session: &mut Session<'_>,
 ) -> Result<(), EarlyExit> {
-    let (mut run, mut request) = (run, RunCancel { dry_run, name: confirmation.name, yes: confirmation.yes });
+    let peer = resolve_peer(peer, "peer", session).await?;
+    let (mut run, mut request) = (run, RunCancel { peer, dry_run, name: confirmation.name, yes: confirmation.yes });
     if !request.yes && !dry_run && request.name.is_none() && session.console().can_prompt() {
         let preview = RunCancel { dry_run: true, ..request.clone() };
         let plan: RunStatus = session

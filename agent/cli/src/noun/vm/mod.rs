@@ -20,13 +20,13 @@ use landfall_api::shapes::vm::{
     VmPower, VmSelector, VmSet, VmStart, VmStatus, replication_target,
 };
 use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, NodeName, StorageName};
+use landfall_proto::id::{DiskTarget, Fqdn, NodeName, StorageName};
 use landfall_proto::model::{Bandwidth, Frequency};
 
 use super::point::rewind::{self, vm_route};
 use crate::amount::{HOUR, MINUTE, WaitArgs, parse_duration, wait_query};
 use crate::codes;
-use crate::peer_name::PeerName;
+use crate::peer_name::{PeerFilter, PeerName};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::{Summary, vm_argument};
@@ -36,7 +36,7 @@ use crate::time_argument;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// List the primary VMs and replicas at this site.
-    List,
+    List(PeerFilter),
     /// Show the status of a VM and its replication. Use --wide for full details.
     Show {
         /// VM name, UUID, or first 8 digits of the UUID.
@@ -230,7 +230,7 @@ pub(super) fn parse_point_count(text: &str) -> Result<RecoveryPoints, Refusal> {
 
 pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     match verb {
-        Verb::List => session.fetch_and_print::<Vec<VmStatus>>("/v1/vms").await,
+        Verb::List(filter) => filter.print("/v1/vms", session, retain_vms_of).await,
         Verb::Show { vm } => rewind::show_vm(&vm, session).await,
         Verb::Restore(args) => restore::restore(args, session).await,
         Verb::Acknowledge { vm } => acknowledge(&vm, session).await,
@@ -273,6 +273,11 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Exports(given) => super::point::exports::run(given, session).await,
         Verb::Seed(verb) => seed::run(verb, session).await,
     }
+}
+
+/// Keeps the VMs that belong to `peer`, or replicate to or from it.
+fn retain_vms_of(vms: &mut Vec<VmStatus>, peer: &Fqdn) {
+    vms.retain(|vm| vm.site.as_ref() == Some(peer) || vm.connection_point.as_ref() == Some(peer));
 }
 
 async fn enable(args: EnableArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {

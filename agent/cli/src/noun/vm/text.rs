@@ -1,6 +1,7 @@
 //! Formats VM lists and details as text. The short form for terminals is in `brief`.
 
 use super::brief::{self, health_label, unreported_error};
+use crate::peer_name::add_site_column;
 use crate::style::Style;
 use crate::table::{Facts, Table, ToText, joined, json_name, or_dash, printable};
 use landfall_api::shapes::doctor::Level;
@@ -74,6 +75,7 @@ impl ToText for Vec<VmStatus> {
         if self.iter().all(|vm| vm.proven_at.is_none()) {
             table.drop_last_column();
         }
+        add_site_column(&mut table, &self.iter().map(|vm| vm.site_name.as_ref()).collect::<Vec<_>>());
         // Add remarks only on a terminal, so that scripts get nothing but rows.
         let remarks = self.iter().filter(|_| style.zone.is_some()).filter_map(|vm| {
             let worst_reason = vm.health_details.first().filter(|reason| reason.level > Level::Ok);
@@ -83,9 +85,10 @@ impl ToText for Vec<VmStatus> {
             let remedy = worst_reason
                 .and_then(|reason| reason.known_remedy())
                 .map(|remedy| style.paragraph("  ", &printable(remedy)));
+            let site = vm.site_name.as_ref().map(|site| format!("{site}/")).unwrap_or_default();
             Some(format!(
                 "\n{}{}",
-                style.paragraph("", &printable(&format!("{}: {remark}", vm.name))),
+                style.paragraph("", &printable(&format!("{site}{}: {remark}", vm.name))),
                 remedy.unwrap_or_default()
             ))
         });

@@ -1,7 +1,7 @@
 //! Relates a site command to earlier runs: whether it repeats one in progress, and which run `site cancel` cancels.
 
 use landfall_api::shapes::Utc;
-use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::model::{Action, Advice, Failover, FailoverState, Goal, RunOptions, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::selftest::is_selftest;
@@ -9,6 +9,7 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use crate::codes;
+use crate::vms::selection::refuse_several;
 
 /// The error code recorded for a VM that was excluded on request.
 pub const EXCEPTED: &str = "excepted";
@@ -166,15 +167,31 @@ pub fn can_cancel(state: &State, run: &SiteRun) -> bool {
     !is_cancelling && has_open_work(state, run) && state.vm_records().refuse_released(run).is_ok()
 }
 
-/// Returns the run that `site cancel` cancels. Without a `number`, only the latest real run is considered.
-pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRun), Refusal> {
+/// Fails if this site has runs with several sites, so that a command which changes "the last run" would be a guess.
+pub fn refuse_unnamed_run(state: &State) -> Result<(), Refusal> {
+    let known_sites = state.vm_records().known_sites();
+    let runs = state.runs.iter().map(|(_, run)| run).filter(|run| !state.vm_records().is_selftest_run(run));
+    let runs = runs.filter(|run| known_sites.contains(&&run.peer) || has_open_work(state, run));
+    refuse_several(runs.map(|run| &run.peer))
+}
+
+/// Returns the run that `site cancel` cancels. Without a `number`, only the latest real run with `peer` is considered.
+pub fn run_to_cancel<'a>(
+    state: &'a State,
+    number: Option<u64>,
+    peer: Option<&Fqdn>,
+) -> Result<(u64, &'a SiteRun), Refusal> {
     let is_cancellable = |run: &SiteRun| has_open_work(state, run);
-    let all = || state.runs.iter().map(|(number, run)| (*number, run));
+    let is_with_peer = |run: &SiteRun| peer.is_none_or(|peer| run.peer == *peer);
+    let all = || state.runs.iter().map(|(number, run)| (*number, run)).filter(|(_, run)| is_with_peer(run));
     let runs = || all().filter(|(_, run)| !state.vm_records().is_selftest_run(run));
+    if number.is_none() && peer.is_none() && runs().any(|(_, run)| is_cancellable(run)) {
+        refuse_unnamed_run(state)?;
+    }
     // Skip finished drills, which may have been scheduled since and leave nothing to cancel.
     let last = || runs().filter(|(_, run)| run.goal != Goal::Drill).last();
     let target = number.map_or_else(
-        || state.vm_records().active_real_runs().last().or_else(last),
+        || state.vm_records().active_real_runs().filter(|(_, run)| is_with_peer(run)).last().or_else(last),
         |number| all().find(|(at, _)| *at == number),
     );
     target.filter(|(_, run)| is_cancellable(run)).ok_or_else(|| {
@@ -193,8 +210,11 @@ pub fn run_to_cancel(state: &State, number: Option<u64>) -> Result<(u64, &SiteRu
                 nothing_to_cancel("no site operation is under way, and an imported failover belongs to none".to_owned())
                     .remedy(format!("to stop a VM and set its writes since the failover aside, run {cancel}"))
             }
-            _ => nothing_to_cancel("no site operation is under way, and there is no failover to cancel".to_owned())
-                .remedy("run `landfall site status` to see the next step"),
+            _ => {
+                let with = peer.map(|peer| format!(" with {peer}")).unwrap_or_default();
+                nothing_to_cancel(format!("no site operation{with} is under way, and there is no failover to cancel"))
+                    .remedy("run `landfall site status` to see the next step")
+            }
         }
     })
 }

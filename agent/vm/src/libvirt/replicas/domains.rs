@@ -1,11 +1,14 @@
 //! The libvirt domain operations that replicas need: look up, define, create, force off and undefine.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::{folder_of, remove, rename};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::definition::tree::Element;
 use super::hook::write_private;
@@ -33,26 +36,35 @@ pub(super) struct Domains {
     pub(super) virsh: Virsh,
     /// The directory for the XML files that are passed to `virsh`.
     pub(super) folder: PathBuf,
+    /// A lock for each name under which a domain is about to be defined.
+    name_locks: parking_lot::Mutex<BTreeMap<String, Arc<Mutex<()>>>>,
 }
 
 /// Undefines the stopped VM `vm`, keeping its images, UEFI variables and TPM state.
 pub(in crate::libvirt) async fn undefine_keeping_files(virsh: &Virsh, vm: VmId) -> Result<(), Refusal> {
-    let domains = Domains { virsh: virsh.clone(), folder: PathBuf::new() };
+    let domains = Domains::new(virsh.clone(), PathBuf::new());
     domains.undefine_keeping_tpm(&domains.require(vm).await?, Path::new("/")).await
 }
 
+/// Returns the name and role in a domain's XML.
+fn identify(xml: &str) -> Result<(String, Option<Role>), Refusal> {
+    let document = parse_domain(xml)?;
+    let root = document.root_element();
+    Ok((child(root, "name").map(text_content).unwrap_or_default(), Role::of(root)))
+}
+
 impl Domains {
+    pub(super) fn new(virsh: Virsh, folder: PathBuf) -> Self {
+        Self { virsh, folder, name_locks: parking_lot::Mutex::default() }
+    }
+
     pub(super) async fn find(&self, vm: VmId) -> Result<Option<Domain>, Refusal> {
         let result = self.virsh.run(ASK, &["dumpxml", "--inactive", "--security-info", &vm.to_string()]).await;
         let xml = match result {
             Err(failure) if failure.trouble == Trouble::NoDomain => return Ok(None),
             result => result?,
         };
-        let (name, role) = {
-            let document = parse_domain(&xml)?;
-            let root = document.root_element();
-            (child(root, "name").map(text_content).unwrap_or_default(), Role::of(root))
-        };
+        let (name, role) = identify(&xml)?;
         Ok(Some(Domain { id: vm, name, xml, role }))
     }
 
@@ -87,28 +99,38 @@ impl Domains {
     }
 
     /// Returns `name`, with the UUID appended if another domain has that name. libvirt requires unique names.
-    pub(super) async fn unique_name(&self, name: &str, vm: VmId) -> Result<String, Refusal> {
+    ///
+    /// Hold the guard until the domain is defined, or a VM of the same name from another site would find it free too.
+    pub(super) async fn unique_name(&self, name: &str, vm: VmId) -> Result<(String, OwnedMutexGuard<()>), Refusal> {
+        let lock = {
+            let mut locks = self.name_locks.lock();
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            Arc::clone(locks.entry(name.to_owned()).or_default())
+        };
+        let guard = lock.lock_owned().await;
         let listed = self.virsh.run(ASK, &["list", "--all", "--uuid", "--name"]).await?;
         let id = vm.to_string();
         let mut others = listed.lines().filter_map(|line| line.trim_end().split_once(' '));
         let is_taken = others.any(|(other_id, other_name)| other_id != id && other_name == name);
-        Ok(if is_taken { format!("{name} ({id})") } else { name.to_owned() })
+        Ok((if is_taken { format!("{name} ({id})") } else { name.to_owned() }, guard))
     }
 
     /// Defines a domain.
     ///
     /// libvirt may reject a definition from another host for unforeseen reasons. For a test or failover, the XML file
-    /// then remains, so that an operator can correct it, and the next attempt uses that file.
+    /// then remains, so that an operator can correct it, and the next attempt uses that file, unless another domain
+    /// has taken its name.
     pub(super) async fn define(&self, vm: VmId, xml: String) -> Result<(), Refusal> {
         let file = self.folder.join(format!("{vm}.xml"));
         let (path, path_text) = (file.clone(), file.to_string_lossy().into_owned());
         let is_runnable = blocking(move || {
-            let role = Role::of(parse_domain(&xml)?.root_element());
+            let (name, role) = identify(&xml)?;
             let is_runnable = role.as_ref().is_some_and(|role| role.part != VmRole::Replica);
             let existing = std::fs::read_to_string(&path).ok().filter(|_| is_runnable);
             // Keep an unparsable file too: an operator may be in the middle of saving it.
             let is_same = |existing: &String| {
-                parse_domain(existing).map_or(true, |existing| Role::of(existing.root_element()) == role)
+                identify(existing)
+                    .map_or(true, |(old_name, old_role)| old_role == role && name != format!("{old_name} ({vm})"))
             };
             if !existing.as_ref().is_some_and(is_same) {
                 write_private(&path, &xml)?;

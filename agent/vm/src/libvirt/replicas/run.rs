@@ -44,7 +44,8 @@ impl Replicas {
             self.domains.check_stopped(id).await?;
             // Another site may have appended the UUID to make the name unique.
             let name = registration.vm.name.as_str();
-            let name = self.domains.unique_name(name.strip_suffix(&format!(" ({id})")).unwrap_or(name), id).await?;
+            let (name, _naming) =
+                self.domains.unique_name(name.strip_suffix(&format!(" ({id})")).unwrap_or(name), id).await?;
             let (machine, wanted) = {
                 let (registration, run, name, is_home) =
                     (registration.clone(), run.clone(), name.clone(), terms.retired.is_some());

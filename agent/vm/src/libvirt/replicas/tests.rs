@@ -194,6 +194,7 @@ async fn libvirt_replica_vm_lifecycle_works_from_definition_through_failover_to_
     lock_blocks_starts_by_virsh_and_landfall(&site).await;
     failed_over_vm_is_adopted_and_retired(&site).await;
     rejected_definition_can_be_corrected(&site).await;
+    vms_of_the_same_name_are_defined_at_the_same_time(&site).await;
     libvirt_escapes_free_text_in_qemu_options(&site).await;
     non_executable_hook_is_removed(&site).await;
 }
@@ -429,6 +430,29 @@ async fn rejected_definition_can_be_corrected(site: &Site) {
     site.replicas.register(&registration, &TERMS).await.unwrap();
     assert!(site.node.xml(OTHER).await.contains("<memory unit='KiB'>66560</memory>") && !file.exists());
     site.replicas.unregister(id(OTHER)).await.unwrap();
+}
+
+async fn vms_of_the_same_name_are_defined_at_the_same_time(site: &Site) {
+    let vms = ["6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0f1", "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0f2"];
+    let [first, second] = vms.map(|vm| {
+        let folder = site.node.folder.path().join(vm);
+        let run = run(&mut store(&site.node, &folder, vm, &PRIMARY.replace(VM, vm)), id(vm).0.as_u128(), true);
+        Registration { folder, ..site.registration(vm, "db - Test", Some(run)) }
+    });
+    let results = tokio::join!(site.replicas.register(&first, &TERMS), site.replicas.register(&second, &TERMS));
+    assert_eq!(results, (Ok(()), Ok(())));
+
+    // A rejected file is not reused once another domain has its name.
+    let domain = site.replicas.domains.require(id(vms[0])).await.unwrap();
+    let loser = if domain.name == "db - Test" { &second } else { &first };
+    let vm = loser.vm.id;
+    let rejected = site.node.xml(&vm.to_string()).await.replace(&format!("db - Test ({vm})"), "db - Test");
+    site.replicas.unregister(vm).await.unwrap();
+    fs::write(site.node.folder.path().join(format!("service/descriptions/{vm}.xml")), rejected).unwrap();
+    site.replicas.register(loser, &TERMS).await.unwrap();
+    for vm in vms {
+        site.replicas.unregister(id(vm)).await.unwrap();
+    }
 }
 
 /// The allow-list passes any text at these places, because libvirt escapes it.
