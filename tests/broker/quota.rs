@@ -41,6 +41,18 @@ fn site_over_its_quota_waits_without_blocking_others_until_the_quota_is_raised()
     quota("9m").unwrap();
     eventually(LONG, "the first point", || newest(r1, BIG));
 
+    let usage = || {
+        let peers = r1.cli(["site", "status"])["peers"].as_array().unwrap().clone();
+        assert_eq!(peers.iter().filter(|peer| !peer["quota"].is_null()).count(), 1, "{peers:?}");
+        peers.into_iter().find(|peer| peer["cap"] == q.cap()).unwrap()["quota"]["used_bytes"].as_u64().unwrap()
+    };
+    let is_warned = || r1.call(["doctor", "-o", "json"]).stdout.contains("quota_low");
+    eventually(LONG, "the use of the quota", || (4 << 20..5 << 20).contains(&usage()) && !is_warned());
+    assert!(r1.call(["authorization", "list", "-o", "table"]).stdout.contains("% used)"));
+    quota("5M").unwrap();
+    eventually(LONG, "the warning", is_warned);
+    quota("9m").unwrap();
+
     let content = random_bytes(8 << 20, 6);
     q1.cli(["vm", "pause", BIG, "--wait"]);
     std::fs::File::options().write(true).open(&disk).unwrap().write_all_at(&content, 0).unwrap();

@@ -1,14 +1,14 @@
 // The sites with their hosts, and the direction and state of the links between them.
 
 import { make } from "./dom.js";
-import { clock, count, names } from "./format.js";
+import { clock, count, names, size } from "./format.js";
 import { icon } from "./icons.js";
 import { groupBy, hopsOf, siteName, sitesOf } from "./known.js";
 import { trouble, want } from "./store.js";
 import { urgency } from "./vm-state.js";
 import { advice, card, faint, named, sentence, status } from "./widgets.js";
 
-/** @import {Badge, HopBadges, PeerStatus, ReplicaSiteStatus, SitePeer, VmHops} from "Api" */
+/** @import {Badge, HopBadges, PeerStatus, QuotaUse, ReplicaSiteStatus, SitePeer, VmHops} from "Api" */
 /** @import {Child} from "./dom.js" */
 /** @import {Known} from "./known.js" */
 /** @import {Tone} from "./widgets.js" */
@@ -47,6 +47,10 @@ function ownBox({ cluster, site }) {
   );
 }
 
+/** @param {QuotaUse} quota */
+const quotaItem = ({ used_bytes: used, quota_bytes: quota }) =>
+  make("li", "", icon("disk"), make("span", "", "Quota here"), faint(`${size(used)} of ${size(quota)}`));
+
 /** @param {Known} known @param {SitePeer} peer @param {PeerStatus[]} paired @param {string} [duty] replaces the count of its VMs */
 function peerBox(known, peer, paired, duty) {
   const members = paired.find(({ cap }) => cap === peer.cap)?.members ?? [];
@@ -62,7 +66,8 @@ function peerBox(known, peer, paired, duty) {
     );
   });
   const role = duty ?? headlineOf(known, peer)?.presence ?? "";
-  return box(peer.cluster, trouble() || peer.silent_since ? "State unknown" : role, hosts);
+  const quota = !trouble() && peer.quota && quotaItem(peer.quota);
+  return box(peer.cluster, trouble() || peer.silent_since ? "State unknown" : role, [...hosts, quota]);
 }
 
 /** @param {Badge} badge @param {string} detail @param {boolean} isForward @param {boolean} isBackward */

@@ -188,6 +188,18 @@ impl MetricsWriter {
             "How long the VMs took to become ready in the last drill.",
             recovery_samples,
         );
+        let quota_samples = per_peer(|peer| Some(peer.quota.as_ref()?.quota_bytes as f64));
+        self.write_family(
+            "peer_quota_bytes",
+            "The disk space that a primary site may use on each host.",
+            quota_samples,
+        );
+        let used_samples = per_peer(|peer| Some(peer.quota.as_ref()?.used_bytes as f64));
+        self.write_family(
+            "peer_quota_used_bytes",
+            "How much of its quota a primary site uses on the host that stores most of its data.",
+            used_samples,
+        );
     }
 
     fn write_readiness(&mut self, entries: &[Readiness]) {

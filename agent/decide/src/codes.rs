@@ -130,12 +130,14 @@ landfall_proto::declare_codes! {
     PRIMARY_STUCK = "primary_stuck", Stays, "The primary site cannot replicate the VM until an administrator fixes the cause.";
     PRIMARY_UNKNOWN = "primary_unknown", Stays, "It is not known whether the VM runs at its site.";
     QUARANTINED = "quarantined", Stays, "The host failed repeatedly, and should not lead the site.";
+    QUOTA_LOW = "quota_low", Stays, "A primary site uses at least 80% of its quota.", Alerts;
     QUORATE = "quorate", Stays, "The site has quorum, so there is nothing to recover.";
     QUORUM_AT_RISK = "quorum_at_risk", Stays, "If one more voting host fails, the site loses quorum.";
     READ_BACK_OVERDUE = "read_back_overdue", Stays, "Parts of the replica are overdue for verification.";
     REPLICA_FAULT = "replica_fault", Stays, "The replica host reports an error.";
     REPLICA_LEFT = "replica_left", Stays, "The other site still keeps a replica whose replication has ended.";
     REPLICA_SITE_STALE = "replica_site_stale", Stays, "One of the VM's two replica sites gets no new recovery points, because the VM replicates directly to the other.", AlertsLate;
+    REPLICAS_UNPAIRED = "replicas_unpaired", Stays, "This site still stores the replicas of a site that is no longer paired.";
     REPLICATION_ENDED = "replication_ended", Stays, "The primary site disabled replication. The replica remains because it has retained recovery points.", Alerts;
     RESERVE_USED = "reserve_used", Stays, "The disk space reserved for failovers is in use.";
     REVERSAL_FAILING = "reversal_failing", Stays, "Reversing the replication keeps failing.";

@@ -9,7 +9,7 @@ use landfall_api::shapes::settings::SettingsSet;
 use landfall_api::shapes::vm::NamedVm;
 use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, PrimaryPattern, StorageName};
-use landfall_proto::model::{Allowance, Command, Networks, Outcome, Proposal};
+use landfall_proto::model::{Allowance, AuthorizationEntry, Command, Networks, Outcome, Proposal};
 use landfall_proto::{Refusal, feature};
 use landfall_store::State;
 
@@ -17,18 +17,26 @@ use crate::decide::operations::storage_name::{self, HostStorage, UnknownStorage}
 use crate::latest::Latest;
 use crate::node::Node;
 use crate::node::quorum::no_quorum::no_quorum_error;
+use crate::site::report::free_space;
+use crate::vms::context::AgentContext;
 
 /// Returns the authorization entries, ordered by primary site.
-pub fn list(node: &Node) -> Vec<AuthorizationStatus> {
-    let state = node.state();
-    state.trust.authorization.values().map(|entry| entry_status(&state, entry.clone().into())).collect()
+pub async fn list(context: &AgentContext) -> Vec<AuthorizationStatus> {
+    let usage = free_space::quota_use(context).await;
+    let state = context.node.state();
+    let status = |entry: &AuthorizationEntry| {
+        let covered = usage.iter().filter(|(cap, _)| state.trust.matching_entry(cap) == Some(entry));
+        let quota_use = covered.map(|(_, usage)| usage).max_by_key(|usage| usage.used_bytes).cloned();
+        AuthorizationStatus { quota_use, ..entry_status(&state, entry.clone().into()) }
+    };
+    state.trust.authorization.values().map(status).collect()
 }
 
 fn entry_status(state: &State, entry: Authorization) -> AuthorizationStatus {
     let (trusted, Allowance { quota, networks }) = state.trust.present_terms(&entry.primary);
     let shares_networks = networks == Networks::all();
     let networks = networks.0.filter(|_| !shares_networks);
-    AuthorizationStatus { entry, trusted, quota_bytes: quota.0, networks, shares_networks }
+    AuthorizationStatus { entry, trusted, quota_bytes: quota.0, quota_use: None, networks, shares_networks }
 }
 
 /// Adds an entry, or replaces the entry for the same primary site. Fails if no host has the storage location.

@@ -200,7 +200,7 @@ impl Operations for Agent {
     }
 
     async fn authorization_status(&self) -> Result<Vec<AuthorizationStatus>, Refusal> {
-        Ok(authorization::list(&self.context()?.node))
+        Ok(authorization::list(&self.context()?).await)
     }
 
     async fn authorization_change(
@@ -244,7 +244,7 @@ impl Operations for Agent {
     }
 
     async fn peer_remove(&self, cap: Fqdn) -> Result<PeerRemoved, Refusal> {
-        policy::peer_remove(&self.context()?.node, cap).await
+        crate::site::peer_removal::unpair(&self.context()?.node, cap).await
     }
 
     async fn vm_list(&self) -> Result<Vec<VmStatus>, Refusal> {

@@ -9,7 +9,7 @@ use landfall_api::shapes::failover::{
     BranchExport, BranchExported, BranchStatus, FailbackAllow, FailbackAllowed, LostHost, Restart, RestartedVm,
 };
 use landfall_api::shapes::notice::{DeliveryReport, DeliveryStatus, HeartbeatDue};
-use landfall_api::shapes::peer::PeerLevel;
+use landfall_api::shapes::peer::{PeerLevel, PeerPurge, PeerPurged};
 use landfall_api::shapes::point::{
     JournalQuery, JournalStatus, PointChoice, PointCreate, PointHolds, PointRemove, PointStatus, PointsRemoved,
     VmExports, VmRestore, VmUnbar, VmUnbarred,
@@ -384,6 +384,10 @@ impl SiteOperations for Agent {
             file,
             bytes,
         })
+    }
+
+    async fn peer_purge(&self, request: PeerPurge) -> Result<PeerPurged, Refusal> {
+        Box::pin(site::peer_removal::purge(&self.context()?, request)).await
     }
 
     async fn peer_level(&self, cap: Fqdn) -> Result<PeerLevel, Refusal> {

@@ -6,6 +6,7 @@
 //! - `drill_schedule`: starts the scheduled drills.
 //! - `left_off`: `site start`, and the VMs that it starts.
 //! - `names`: resolves the names of sites.
+//! - `peer_removal`: `peer remove`.
 //! - `plan`: selects the VMs, recovery points and hosts of a run, and checks for blockers.
 //! - `run`: executes runs.
 //! - `protection`: keeps VMs replicated and ready for a failover during normal operation.
@@ -20,6 +21,7 @@ pub mod consent;
 mod drill_schedule;
 pub mod left_off;
 mod names;
+pub mod peer_removal;
 pub mod plan;
 pub mod points;
 pub mod protection;

@@ -14,9 +14,9 @@ use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::site::FilesQuestion;
 
 use super::plan::{arrival, planned_move, space_check};
-use super::points::removal;
+use super::points::{file_removal, removal};
 use super::protection::{estimate, pauses};
-use super::report::charts;
+use super::report::{charts, free_space};
 use super::run::{drill_connections, hook_scripts, screenshots, vm_probes};
 use crate::codes;
 use crate::failover::failed_over::takeover;
@@ -66,9 +66,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
             Box::pin(failover.failed_over.abandon_lost_instance(vm, to)).await.map(|()| empty_reply())?
         }
         MemberRequest::Branches(vm) => MemberAnswer::Branches(replicas.points.list_branches(vm).await?),
-        MemberRequest::RemovePoints(vm, points) => {
-            MemberAnswer::Freed(removal::remove_local(context, vm, points).await?)
-        }
+        MemberRequest::RemovePoints(vm, names) => MemberAnswer::Freed(removal::remove_local(context, vm, names).await?),
         MemberRequest::Space => measure_storage(context).await?,
         MemberRequest::Exports(vm) => MemberAnswer::Exports(context.node.exports.progress(vm)),
         MemberRequest::StopExports(vm) => MemberAnswer::Exports(context.node.exports.stop(vm)),
@@ -104,6 +102,8 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::Import(request) => Box::pin(import_folder(context, *request)).await?,
         MemberRequest::Listen(peer) => crate::node::network::keep_alives::answer_query(&context.node, &peer).await,
         MemberRequest::Forwarder(vm) => MemberAnswer::Forwarder(senders.forwarder_status(vm).map(Box::new)),
+        MemberRequest::QuotaUse(_) => free_space::local_quota_use(context).await?,
+        MemberRequest::RemoveFiles(_, vm, site) => Box::pin(file_removal::purge_of_site(context, vm, &site)).await?,
         _ => return Err(unsupported_error()),
     }))
 }

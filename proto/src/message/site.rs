@@ -274,6 +274,10 @@ pub enum MemberRequest {
     Listen(Fqdn),
     /// Asks for the status of the node's forwarder of a VM, which sends its points to a third site.
     Forwarder(VmId),
+    /// Asks how much of its quota each primary site uses on the node.
+    QuotaUse(Form<10>),
+    /// Deletes the node's files of a VM that is no longer replicated, provided that they came from the given site.
+    RemoveFiles(Form<10>, VmId, Fqdn),
 }
 
 /// The progress of a running export or seed operation.
@@ -459,7 +463,7 @@ pub enum MemberAnswer {
     Former(StorageName, Vec<Point>),
     /// The response to `Branches`.
     Branches(Vec<KeptBranch>),
-    /// The response to `RemovePoints`: the bytes freed.
+    /// The response to `RemovePoints` and `RemoveFiles`: the bytes freed.
     Freed(u64),
     /// The response to `Space`.
     Space(Vec<FreeSpace>),
@@ -507,6 +511,8 @@ pub enum MemberAnswer {
     },
     /// The response to `Forwarder`, or `None` if the node does not forward the VM.
     Forwarder(Option<Box<super::statistics::SenderFigures>>),
+    /// The response to `QuotaUse`: the bytes of each primary site that has a quota.
+    QuotaUse(Form<10>, Vec<(Fqdn, u64)>),
 }
 
 /// Identifies a file on a shared file system, which each host may mount at another path.

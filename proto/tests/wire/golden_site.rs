@@ -508,8 +508,9 @@ fn site_wide_failover_commands_and_messages_match_golden_bytes() {
     let later = vec![SiteRequest::LeftOff(Form, cancelled.clone()), SiteRequest::Paused(Form, vec![vm()])];
     check_all("site_request", &[site_requests(), later].concat());
     check_all("site_answer", &[site_answers(), vec![SiteAnswer::LeftOff(Form, vec![vm()], cancelled)]].concat());
-    check_all("job_request", &job_requests());
-    check_all("job_answer", &job_answers());
+    let later = vec![MemberRequest::QuotaUse(Form), MemberRequest::RemoveFiles(Form, vm(), cap())];
+    check_all("job_request", &[job_requests(), later].concat());
+    check_all("job_answer", &[job_answers(), vec![MemberAnswer::QuotaUse(Form, vec![(cap(), 4096)])]].concat());
     check_all("moment", &[Moment::Begin, Moment::VmReady(vm()), Moment::End]);
     check_all(
         "readdressing",

@@ -37,6 +37,9 @@ pub struct AuthorizationStatus {
     /// The disk space that the primary's replicas may use on each host. Omitted if unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
+    /// The use of that quota; for a wildcard, by the site that uses most. Only `authorization list` measures it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota_use: Option<super::peer::QuotaUse>,
     /// The networks to which the primary's VMs may connect, each a local name or a mapping such as `br0=br10`. Omitted
     /// if the entry names none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,7 +51,7 @@ pub struct AuthorizationStatus {
 
 impl From<Authorization> for AuthorizationStatus {
     fn from(entry: Authorization) -> Self {
-        Self { entry, trusted: false, quota_bytes: None, networks: None, shares_networks: false }
+        Self { entry, trusted: false, quota_bytes: None, quota_use: None, networks: None, shares_networks: false }
     }
 }
 

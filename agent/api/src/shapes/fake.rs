@@ -136,6 +136,7 @@ answers! { fake, asked;
     PeerStatus => samples::peer_status();
     Vec<PeerStatus> => vec![samples::peer_status()];
     PeerRemoved => Self { cap: read(asked), stopped: Vec::new() };
+    PeerPurged => Self::new(samples::peer_status().cap, "Cluster-P".to_owned(), asked["dry_run"] == true);
     Vec<VmStatus> => vec![samples::vm_status()];
     VmDetail => samples::vm_detail();
     VmLocation => samples::location();

@@ -1,7 +1,9 @@
 //! Types for the `peer` commands. A peer is a site that is paired with this site.
 
+use std::fmt;
 use std::net::SocketAddr;
 
+use landfall_proto::display::format_size;
 use landfall_proto::id::{ClusterName, Fqdn, NodeName, Position};
 use landfall_proto::level::Level;
 use serde::{Deserialize, Serialize};
@@ -73,6 +75,32 @@ pub struct PeerStatus {
     pub silent_since: Option<Utc>,
 }
 
+/// A primary site's use of its quota. The quota applies to each host, so this is the use on the host that stores most.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct QuotaUse {
+    /// The quota.
+    pub quota_bytes: u64,
+    /// The disk space that the site's replicas use or have reserved on that host.
+    pub used_bytes: u64,
+    /// The host, or null if the site has no replica here.
+    pub node: Option<NodeName>,
+}
+
+impl QuotaUse {
+    /// Returns the used share of the quota, rounded down. A quota of 0 is full.
+    pub fn percent(&self) -> u64 {
+        self.used_bytes.saturating_mul(100).checked_div(self.quota_bytes).unwrap_or(100)
+    }
+}
+
+impl fmt::Display for QuotaUse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} ({}%)", format_size(self.used_bytes), format_size(self.quota_bytes), self.percent())?;
+        self.node.iter().try_for_each(|node| write!(f, " on {node}"))
+    }
+}
+
 /// The format version of a paired site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -117,4 +145,49 @@ pub struct PeerRemoved {
     pub cap: Fqdn,
     /// The VMs whose replication to or from the peer has stopped.
     pub stopped: Vec<NamedVm>,
+}
+
+/// The request of `peer remove --delete-replicas`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PeerPurge {
+    /// The site's name or CAP. A site that is no longer paired is known only by its CAP.
+    pub site: String,
+    /// Reports what would be deleted, without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// The site's name or CAP, as confirmation.
+    #[serde(default)]
+    pub name: Option<String>,
+    /// Confirms without the name.
+    #[serde(default)]
+    pub yes: bool,
+}
+
+/// The response to `peer remove --delete-replicas` or its dry run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PeerPurged {
+    /// The site's CAP.
+    pub cap: Fqdn,
+    /// The site's name, or its CAP if the name is no longer known.
+    pub name: String,
+    /// Whether this was a dry run.
+    pub dry_run: bool,
+    /// The site's VMs that had a replica or files here, sorted by name.
+    pub vms: Vec<NamedVm>,
+    /// The branches, failover images and held points of these VMs, which may be the only copy of their data.
+    pub held: Vec<String>,
+    /// The disk space freed on all hosts.
+    pub freed_bytes: u64,
+    /// What could not be listed or deleted, and why. The removal is complete only if this is empty.
+    pub remaining: Vec<String>,
+}
+
+impl PeerPurged {
+    /// Creates a response that lists nothing yet.
+    pub fn new(cap: Fqdn, name: String, dry_run: bool) -> Self {
+        Self { cap, name, dry_run, vms: Vec::new(), held: Vec::new(), freed_bytes: 0, remaining: Vec::new() }
+    }
 }

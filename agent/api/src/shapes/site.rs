@@ -128,6 +128,9 @@ pub struct SitePeer {
     pub memory: Vec<NodeMemory>,
     /// The names of the peer's VMs for which there would not be enough memory.
     pub without_memory: Vec<String>,
+    /// The peer's use of its quota at this site. Omitted if it has no quota.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota: Option<super::peer::QuotaUse>,
     /// The names of the VMs that run at neither site since their failover was cancelled, in boot order.
     #[serde(default)]
     pub left_off: Vec<String>,

@@ -386,6 +386,9 @@ macro_rules! site_operations {
         /// Returns the format version of a paired site.
         GET "/v1/peers/{cap}/level" => "site selftest"
         call peer_level(path cap: Fqdn) -> Result<PeerLevel, Refusal>;
+        /// Unpairs a site, and deletes its authorization and its replicas on all hosts. Safe to repeat.
+        POST "/v1/site/peers/purge" => "peer remove --delete-replicas"
+        call peer_purge(body request: PeerPurge) -> Result<PeerPurged, Refusal>;
     } };
 }
 

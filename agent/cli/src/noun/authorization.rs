@@ -77,7 +77,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Add { primary, storage, trust_group, trusted, untrusted, quota, networks } => {
             let primary = primary.any_cap("primary", session).await?;
             let trusted = (trusted || untrusted).then_some(trusted);
-            let answer = if trusted.is_some() || quota.is_some() || networks.is_some() {
+            let changes_limits = quota.is_some() || networks.is_some();
+            let answer = if trusted.is_some() || changes_limits {
                 let path = route(&["authorizations", primary.as_str()]);
                 let request = AuthorizationChange { trusted, storage, trust_group, quota_bytes: quota, networks };
                 session.request(Method::PATCH, &path, Some(&request), None, "adding").await?
@@ -99,7 +100,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
                 Summary::new(format!("{primary} may replicate to this site (storage: {storage})."))
                     .and(quota)
                     .and(networks_notice)
-                    .and([trust_notice(status.trusted)])
+                    .and((trusted.is_some() || !changes_limits).then(|| trust_notice(status.trusted)))
                     .each("Next: ", setup_steps)
             })
         }
@@ -193,11 +194,13 @@ impl ToText for Vec<AuthorizationStatus> {
         let mut table = Table::new(["PRIMARY", "STORAGE", "TRUST GROUP", "QUOTA", "NETWORKS", "TRUSTED"]);
         for status in self {
             let Authorization { primary, storage, trust_group } = &status.entry;
+            let used = status.quota_use.as_ref().map(|usage| format!(" ({}% used)", usage.percent()));
+            let quota = status.quota_bytes.map_or_else(|| "unlimited".to_owned(), format_size);
             table.row([
                 primary.to_string(),
                 storage.to_string(),
                 trust_group.to_string(),
-                status.quota_bytes.map_or_else(|| "unlimited".to_owned(), format_size),
+                quota + &used.unwrap_or_default(),
                 format_networks(status),
                 if status.trusted { "yes" } else { "no" }.to_owned(),
             ]);

@@ -26,7 +26,7 @@ enum Scope {
 const LINK_FAULTS: &[&str] = &[codes::UNREACHABLE_CONTROL, codes::UNREACHABLE_DATA, codes::NO_ANSWER];
 
 /// Consequences, and the problems that explain them. A consequence does not alert, so its cause must if it would.
-const RULES: [(&[&str], Scope, &[&str]); 9] = [
+const RULES: [(&[&str], Scope, &[&str]); 10] = [
     (
         LINK_FAULTS,
         Scope::LinkEnd,
@@ -40,6 +40,7 @@ const RULES: [(&[&str], Scope, &[&str]); 9] = [
     (&[codes::POINT_LATE], Scope::Subject, &[codes::PRIMARY_SILENT, codes::BEHIND_REPLICA]),
     (&[codes::POINT_LATE, codes::CYCLES_MISSED], Scope::Subject, &[codes::CANNOT_SEND]),
     (&[codes::CANNOT_SEND], Scope::Peer, &[codes::PEER_SILENT]),
+    (&[codes::PEER_REMOVED, codes::REPLICATION_ENDED], Scope::Peer, &[codes::REPLICAS_UNPAIRED]),
 ];
 
 /// Sets the cause of each of the `problems` that another one explains, and returns the others in the order in which to

@@ -1,9 +1,14 @@
 //! Limits how much a primary site may store on a node, by its quota, other primaries' needs and the failover reserve.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use landfall_api::shapes::doctor::Problem;
+use landfall_api::shapes::peer::QuotaUse;
 use landfall_proto::display::format_size;
-use landfall_proto::id::NodeName;
+use landfall_proto::id::{Fqdn, MemberId, NodeName};
 use landfall_proto::model::Replica;
 use landfall_proto::{Class, Code, Refusal};
+use landfall_store::State;
 
 use super::reserve::FREE_SPACE_REMEDY;
 use crate::codes;
@@ -16,6 +21,9 @@ const RESERVED_PER_REPLICA: u64 = 256 << 20;
 
 /// At most 1/N of a file system is reserved for other primaries.
 const RESERVED_DIVISOR: u64 = 10;
+
+/// The use of a quota that raises a warning, early enough to raise the quota before replication stops.
+const WARNING_PERCENT: u64 = 80;
 
 /// The space that a primary site may still use on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +47,41 @@ pub enum Limit {
     Kept(u64),
     /// The bytes of the file system that are reserved for failovers.
     Reserve(u64),
+}
+
+/// Returns the nodes that store the files of `replica` or are copying them.
+pub fn storing_nodes(replica: &Replica) -> BTreeSet<MemberId> {
+    let joiner = replica.joiner.map(|joiner| joiner.member);
+    replica.in_sync.iter().copied().chain([replica.receiver()]).chain(joiner).collect()
+}
+
+/// Returns what counts against the quota of `primary` on each node, given the `size` of a replica.
+pub fn usage_by_node(state: &State, primary: &Fqdn, size: impl Fn(&Replica) -> u64) -> BTreeMap<MemberId, u64> {
+    let mut usage = BTreeMap::<MemberId, u64>::new();
+    for replica in state.vms.replicas.values().filter(|replica| replica.primary == *primary) {
+        let bytes = size(replica);
+        for member in storing_nodes(replica) {
+            let sum = usage.entry(member).or_default();
+            *sum = sum.saturating_add(bytes);
+        }
+    }
+    usage
+}
+
+/// Returns each paired site that has a quota, with that quota.
+pub fn quotas(state: &State) -> impl Iterator<Item = (&Fqdn, u64)> {
+    state.peers.keys().filter_map(|cap| Some((cap, state.trust.allowance(cap).quota.0?)))
+}
+
+/// Returns a warning if the site `primary` has nearly used up its quota.
+pub fn low_quota_finding(primary: &Fqdn, usage: &QuotaUse) -> Option<Problem> {
+    let message = format!("the site's replicas have nearly reached their quota: {usage}");
+    let remedy = format!(
+        "run `landfall authorization add {primary} --quota SIZE` with a larger size, or keep fewer recovery points; at \
+         the quota, that site's replication stops"
+    );
+    (usage.used_bytes > 0 && usage.percent() >= WARNING_PERCENT)
+        .then(|| Problem::warning(codes::QUOTA_LOW, primary, message, remedy))
 }
 
 /// Returns the space to reserve for `others` replicas of other primaries on a file system of `size`.
@@ -102,6 +145,17 @@ pub fn space_limit_error(replica: &Replica, site: &str, needed: u64, allowance: 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn warning_starts_at_four_fifths_of_the_quota() {
+        let finding = |used_bytes, quota_bytes| {
+            let usage = QuotaUse { quota_bytes, used_bytes, node: Some("r1".parse().unwrap()) };
+            low_quota_finding(&"acme.test".parse().unwrap(), &usage)
+        };
+        assert_eq!(finding((8 << 30) - 1, 10 << 30), None);
+        assert!(finding(8 << 30, 10 << 30).unwrap().message.ends_with("8.0 GiB of 10.0 GiB (80%) on r1"));
+        assert!(finding(1, 0).is_some() && finding(0, 0).is_none());
+    }
 
     #[test]
     fn last_free_space_is_reserved_for_sites_with_below_average_usage() {

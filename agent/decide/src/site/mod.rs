@@ -7,6 +7,7 @@ pub mod hook_scripts;
 pub mod left_off;
 mod networks;
 pub mod next_step;
+pub mod peer_removal;
 pub mod readiness;
 pub mod replacement;
 pub mod report;
@@ -31,6 +32,7 @@ use landfall_store::State;
 use crate::assessment::about_vm;
 use crate::codes;
 use crate::failover::network::{emulated_adapter_warnings, readdress_problem};
+use crate::replica_host::quota;
 use crate::send::disk_size::stall_advice;
 use crate::site::run_view::run_state;
 use crate::vms::namesake;
@@ -155,6 +157,7 @@ pub fn findings(state: &State, site: &SiteStatus, now: UnixMillis) -> Vec<Proble
     for peer in &site.peers {
         findings.extend(peer_findings(state, peer, now).into_iter().map(|problem| problem.with_peer(&peer.cap)));
     }
+    findings.extend(peer_removal::findings(state));
     findings
 }
 
@@ -181,6 +184,7 @@ fn failed_drill_vms(drill: &RunStatus, is_included: impl Fn(VmId) -> bool) -> Ve
 
 fn peer_findings(state: &State, peer: &SitePeer, now: UnixMillis) -> Vec<Problem> {
     let (cap, mut findings) = (&peer.cap, Vec::from_iter(left_off::problem(state, peer)));
+    findings.extend(peer.quota.as_ref().and_then(|usage| quota::low_quota_finding(cap, usage)));
     if !peer.without_memory.is_empty() {
         let message =
             format!("this site does not have enough memory to start {}", summarize_names(&peer.without_memory));

@@ -31,14 +31,17 @@ const PEER_DEADLINE: Duration = Duration::from_secs(6);
 
 /// Gathers the facts that every view of the site shares. Those that have not arrived by `deadline` are unknown.
 pub async fn gather(context: &AgentContext, deadline: Option<Instant>) -> SiteFacts {
-    let (obstacles, left_off, mut facts) = tokio::join!(
+    let (obstacles, left_off, quotas, mut facts) = tokio::join!(
         fact("replica sites", deadline, Box::pin(ask_replica_sites(context))),
         fact("stopped VMs", deadline, Box::pin(left_off::names(context))),
+        fact("use of quotas", deadline, Box::pin(free_space::quota_use(context))),
         Box::pin(gather_here(context, deadline))
     );
     facts.peer_obstacles = known(obstacles, &mut facts.unknown);
     let mut left_off = known(left_off, &mut facts.unknown);
+    let mut quotas = known(quotas, &mut facts.unknown);
     for peer in &mut facts.site.peers {
+        peer.quota = quotas.remove(&peer.cap);
         let names = left_off.remove(&peer.cap).unwrap_or(Some(Vec::new()));
         peer.left_off = known(names.ok_or("stopped VMs"), &mut facts.unknown);
     }
@@ -178,6 +181,7 @@ fn peer_status(
         unprotected: state.peers.unprotected.get(cap).into_iter().flatten().map(ToString::to_string).collect(),
         memory,
         without_memory,
+        quota: None,
         left_off: Vec::new(),
         run: state
             .vm_records()

@@ -18,7 +18,7 @@ const DEFAULT_STORAGE: &str = "default";
 
 impl Trust {
     /// Returns the most specific entry that matches `primary`.
-    pub(crate) fn matching_entry(&self, primary: &Fqdn) -> Option<&AuthorizationEntry> {
+    pub fn matching_entry(&self, primary: &Fqdn) -> Option<&AuthorizationEntry> {
         let matching = self.authorization.values().filter(|entry| entry.primary.matches(primary));
         matching.max_by_key(|entry| (entry.primary.is_exact(), entry.primary.as_str().len()))
     }

@@ -16,6 +16,7 @@ mod namesakes;
 mod old_copies;
 mod outages;
 mod output;
+mod peer_removal;
 mod refusing_peers;
 mod replacements;
 mod restore_results;

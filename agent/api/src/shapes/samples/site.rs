@@ -91,6 +91,7 @@ pub fn site_status() -> SiteStatus {
         unprotected: vec!["scan".to_owned()],
         memory: vec![NodeMemory { node: name("r1"), needed_bytes: 2 << 30, offered_bytes: 58 << 30 }],
         without_memory: Vec::new(),
+        quota: None,
         left_off: Vec::new(),
         run: None,
         drill: None,

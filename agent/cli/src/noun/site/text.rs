@@ -199,6 +199,7 @@ fn peer_facts(peer: &SitePeer) -> Facts {
         .fact("VMs", joined(&counts))
         .each("no replica", vm_names(&peer.unprotected))
         .each("left off", vm_names(&peer.left_off))
+        .each("quota", peer.quota.as_ref())
         .each("memory", format_memory(&peer.memory))
         .each("would not fit", vm_names(&peer.without_memory))
         .each("last drill", (peer.received > 0).then(|| peer.drill.as_ref().map_or("none".to_owned(), drill)))

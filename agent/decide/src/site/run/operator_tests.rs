@@ -135,6 +135,7 @@ impl World {
             unprotected: Vec::new(),
             memory: Vec::new(),
             without_memory: Vec::new(),
+            quota: None,
             left_off: Vec::new(),
             run: None,
             drill: None,
