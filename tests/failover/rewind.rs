@@ -315,6 +315,35 @@ fn recovery_journal_is_not_pruned_if_that_frees_too_little_space_for_pending_cha
 }
 
 #[test]
+fn changes_that_exceed_the_quota_leave_the_rewind_points_of_other_vms() {
+    let story = Story::new(&["r1"], "minute_ms = 3000", "");
+    let (r1, p1) = (story.r.first(), story.p.first());
+    let events = |kind: &str| Vec::from_iter(r1.events().into_iter().filter(|event| event["kind"] == kind));
+    run_command(p1, "vm pause VM --wait");
+    make(p1, ("small", "20006"), &[]);
+    eventually(LONG, "its replication", || {
+        p1.try_cli(["vm", "enable", "small", "--to", R_CAP, "--recovery-points", "0", "--wait"])
+    });
+    let list = ["point", "list", "small", "--from", "1h"];
+    let has_logs = |journal: &Value| journal["rows"].as_array().unwrap().iter().skip(1).any(|row| row["bytes"] != 0);
+    let oldest = until(r1, &list, "its rewind points", has_logs)["rows"][0].clone();
+    run_command(p1, "vm pause small --wait");
+
+    run_command(r1, &format!("authorization add {P_CAP} --quota 1G"));
+    let used = r1.cli(["authorization", "list"])[0]["quota_use"]["used_bytes"].as_u64().unwrap();
+    run_command(r1, &format!("authorization add {P_CAP} --quota {}", used + (6 << 20)));
+    let disk = fs::File::options().write(true).open(story.folder.join("vda.raw")).unwrap();
+    disk.write_all_at(&random_bytes(12 << 20, 1), 4 << 20).unwrap();
+    drop(disk);
+    run_command(p1, "vm resume VM");
+    eventually(LONG, "the changes to wait", || !events("replica_waits").is_empty());
+
+    let small = r1.cli(["vm", "show", "small"])["uuid"].clone();
+    assert!(small.is_string() && events("trail_short").iter().all(|event| event["vm"] != small));
+    assert_eq!(r1.cli(list)["rows"][0], oldest);
+}
+
+#[test]
 fn write_flood_on_one_vm_prunes_no_recovery_points_of_other_vms_if_merging_frees_enough_space() {
     let (r, p) = sites(&["r1"], "minute_ms = 3000");
     let (r1, p1) = (r.first(), p.first());

@@ -2,6 +2,7 @@
 //! folds. Performs blocking I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::VmId;
@@ -13,9 +14,9 @@ use super::chains::fold_counter::FoldCounter;
 use super::chains::job::merge_bytes;
 use super::core::Core;
 use super::journal::Journal;
-use super::layout::Layout;
+use super::layout::{Layout, PARTS, STAGED};
 use super::leftover::manifest_of;
-use super::manifest::{PointEntry, RECOVERY_POINTS_MAX};
+use super::manifest::{Manifest, PointEntry, RECOVERY_POINTS_MAX};
 use super::merging::scheduler::Merges;
 use super::store::ReplicaStore;
 use crate::codes;
@@ -46,6 +47,21 @@ pub fn mergeable_bytes(folder: &Path, vm: VmId, is_held: impl Fn(u64) -> bool) -
     let chains = oldest.into_iter().flat_map(|point| &point.disks).filter_map(|disk| chain(&layout, &disk.file).ok());
     let overlays = chains.flat_map(|names| names.into_iter().rev().skip(1));
     overlays.filter_map(|name| layout.path(&name).metadata().ok()).map(|file| file.len()).sum()
+}
+
+/// Returns the disk space of an unfinished transfer into the replica `folder`: its staged change set, and its parts on
+/// top of the newest point. Does not need an open store.
+pub fn incoming_bytes(folder: &Path) -> u64 {
+    let layout = Layout::new(folder);
+    let files = |entry: &PointEntry| -> BTreeSet<String> {
+        entry.disks.iter().flat_map(|disk| chain(&layout, &disk.file).unwrap_or_default()).collect()
+    };
+    let parts = match Manifest::load(&layout.path(PARTS)).ok().flatten().as_ref().map(|parts| parts.points.as_slice()) {
+        Some([newest, last]) => &files(last) - &files(newest),
+        _ => BTreeSet::new(),
+    };
+    let names = parts.iter().map(String::as_str).chain([STAGED]);
+    names.filter_map(|name| layout.path(name).metadata().ok()).map(|file| 512 * file.blocks()).sum()
 }
 
 /// The disk space that overlays will need when they are merged, by path and length. Measuring reads all their tables.

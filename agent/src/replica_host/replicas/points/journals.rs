@@ -24,7 +24,7 @@ use crate::codes;
 use crate::decide::replica_host::holds;
 use crate::decide::replica_host::quota::Limit;
 use crate::node::workers::blocking::blocking;
-use crate::replica_host::replicas::space::journals::IfTooSmall;
+use crate::replica_host::replicas::space::journals::{IfTooSmall, PruneFor};
 
 /// The number of replication intervals without a rewind point that counts as a gap.
 const GAP_INTERVALS: u64 = 3;
@@ -139,7 +139,7 @@ impl Points {
         let (mut checked, mut notes) = (BTreeSet::new(), Vec::new());
         for replica in state.vms.replicas.values().filter(|replica| replica.is_kept_at(self.node.me)) {
             if checked.insert((&replica.primary, &replica.storage)) {
-                self.space.prune_journals(replica, IfTooSmall::Remove, |limit| {
+                self.space.prune_journals(replica, PruneFor::Stored, IfTooSmall::Remove, |limit| {
                     if let Limit::Quota(quota) = limit { quota / QUOTA_HEADROOM_DIVISOR } else { 1 }
                 });
             }
@@ -172,8 +172,8 @@ fn pruned_warning(replica: &Replica, journal: &Journal, rewind: Duration, now: U
             format_duration(rewind.as_secs())
         ),
         remedy: format!(
-            "run `landfall point list {vm} --from 1h` to check for unusually heavy writes, which can indicate \
-             ransomware; otherwise add disk space, raise the quota of {}, or lower `rewind`",
+            "add disk space, raise the quota of {}, or lower `rewind`; other VMs may have used the space, and \
+             `landfall point list {vm} --from 1h` shows how much this one has written",
             replica.primary
         ),
     })

@@ -1,10 +1,14 @@
 //! Prunes rewind journals when disk space is short.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use landfall_api::events::Happening;
 use landfall_api::shapes::Utc;
 use landfall_proto::id::{StorageName, VmId};
 use landfall_proto::model::Replica;
 use landfall_replica::folder::journal::{Journal, Segment};
+use landfall_store::State;
 
 use super::Space;
 use crate::decide::replica_host::quota::Limit;
@@ -17,6 +21,18 @@ pub(crate) enum IfTooSmall {
     /// Prune them anyway, because merging their base points may free the rest.
     Remove,
     Spare,
+}
+
+/// The data for which journals are pruned.
+///
+/// The size of a transfer is known only at its end, and one that does not fit is dropped. Under a limit on one site, a
+/// transfer therefore takes space only from its own VM's journal. Otherwise it could erase all of them for nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PruneFor {
+    /// A transfer into the replica.
+    Transfer,
+    /// The recovery points and journals that are already stored.
+    Stored,
 }
 
 impl Space {
@@ -33,18 +49,45 @@ impl Space {
             .collect()
     }
 
+    /// Returns the space that the unfinished transfers of the primary of `replica` use, except for the one that
+    /// `purpose` names. Performs blocking I/O.
+    fn other_transfers(&self, state: &State, replica: &Replica, purpose: PruneFor) -> u64 {
+        let of_site = state.vms.replicas.values().filter(|other| other.primary == replica.primary);
+        let others = of_site.filter(|other| purpose == PruneFor::Stored || other.vm.id != replica.vm.id);
+        others.map(|other| self.transfer_bytes(other)).fold(0, u64::saturating_add)
+    }
+
     /// Prunes the oldest journal segments that count against `limit`, to free `bytes` for `replica`. Performs blocking
     /// I/O.
     ///
     /// Stops once running merges will free the rest. Merges lose no history, so replication waits for them instead.
-    pub(super) fn prune_segments(&self, replica: &Replica, limit: &Limit, mut bytes: u64, if_too_small: IfTooSmall) {
+    pub(super) fn prune_segments(
+        &self,
+        replica: &Replica,
+        limit: &Limit,
+        mut bytes: u64,
+        (purpose, if_too_small): (PruneFor, IfTooSmall),
+    ) {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
+        let is_reserve = matches!(limit, Limit::Reserve(_));
+        if !is_reserve {
+            bytes = bytes.saturating_sub(self.other_transfers(&state, replica, purpose));
+        }
+        let usage = if is_reserve { self.usage_of_primaries(&state, replica) } else { BTreeMap::new() };
+        let site_usage = |vm: VmId| usage.get(&state.vm(vm).replica().unwrap_or(replica).primary).copied();
         let may_prune = |vm: VmId| {
-            let is_of_primary = state.vm(vm).replica().is_some_and(|other| other.primary == replica.primary);
+            let yields = match purpose {
+                // A site that fills the storage must not take the history of smaller ones, unless its VMs run here.
+                _ if is_reserve => {
+                    site_usage(vm) >= site_usage(replica.vm.id) || state.vm(replica.vm.id).makes_own_points()
+                }
+                PruneFor::Transfer => vm == replica.vm.id,
+                PruneFor::Stored => state.vm(vm).replica().is_some_and(|other| other.primary == replica.primary),
+            };
             // Skip a journal that is being replayed, or from which a failover may be about to choose a rewind point.
             let is_needed = state.runs.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
                 || self.stores.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.latest().is_none());
-            (is_of_primary || matches!(limit, Limit::Reserve(_))) && !is_needed
+            yields && !is_needed
         };
         let journals = self.scan_journals(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));
         let segments = journals.iter().filter(|(vm, _)| may_prune(*vm));
@@ -61,9 +104,11 @@ impl Space {
         {
             return;
         }
-        segments.sort_by_key(|(vm, segment)| (!is_after_failover(*vm, segment), segment.first.at));
+        segments.sort_by_key(|(vm, segment)| {
+            (!is_after_failover(*vm, segment), Reverse(site_usage(*vm)), segment.first.at)
+        });
         let shares_limit = |other: &Replica| {
-            (other.primary == replica.primary || matches!(limit, Limit::Reserve(_)))
+            (other.primary == replica.primary || is_reserve)
                 && (other.storage == replica.storage || matches!(limit, Limit::Quota(_)))
         };
         // Count segment sizes instead of measuring free space, which some file systems update only later.

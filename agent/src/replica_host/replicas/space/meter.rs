@@ -11,7 +11,7 @@ use landfall_replica::image::extent::data_length;
 use landfall_replica::image::space::{self, Reservation};
 
 use super::Space;
-use super::journals::IfTooSmall;
+use super::journals::{IfTooSmall, PruneFor};
 use super::quotas::{STEP_BYTES_MAX, STEP_DIVISOR};
 use crate::decide::replica_host::quota::SpaceAllowance;
 use crate::decide::replica_host::reserve;
@@ -139,7 +139,7 @@ impl SpaceMeter {
         } else {
             match self.space.available_space(self.vm, None) {
                 Some(allowance) if allowance.bytes < bytes => {
-                    self.space.prune_journals(replica, IfTooSmall::Remove, |_| bytes);
+                    self.space.prune_journals(replica, PruneFor::Transfer, IfTooSmall::Remove, |_| bytes);
                     self.space.available_space(self.vm, None)
                 }
                 enough => enough,

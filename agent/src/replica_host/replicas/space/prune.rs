@@ -16,7 +16,7 @@ use landfall_store::State;
 use tokio::time::{sleep, timeout};
 
 use super::Space;
-use super::journals::IfTooSmall;
+use super::journals::{IfTooSmall, PruneFor};
 use crate::decide::replica_host::reserve;
 use crate::node::workers::blocking::blocking;
 
@@ -100,7 +100,7 @@ impl Space {
     ) -> Result<bool, Refusal> {
         let vm = replica.vm.id;
         // First prune rewind journals, then the batches of an unfinished transfer.
-        self.prune_journals(replica, IfTooSmall::Remove, |_| 1);
+        self.prune_journals(replica, PruneFor::Stored, IfTooSmall::Remove, |_| 1);
         if self.unmet_free_minimum(replica).is_some() {
             store.drop_parts()?;
         }

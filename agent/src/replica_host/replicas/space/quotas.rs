@@ -7,18 +7,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use landfall_api::events::Happening;
-use landfall_proto::id::{Fqdn, MemberId, VmId};
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::message::site::FreeSpace;
 use landfall_proto::model::{Action, Replica};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::ReplicaStore;
+use landfall_replica::folder::reclaim::incoming_bytes;
 use landfall_replica::image::space::{self, Balance};
 use landfall_store::State;
 use landfall_vm::config::StorageConfig;
 use parking_lot::MutexGuard;
 
 use super::Space;
-use super::journals::IfTooSmall;
+use super::journals::{IfTooSmall, PruneFor};
 use crate::decide::replica_host::quota::{Limit, SpaceAllowance};
 use crate::decide::replica_host::{quota, reserve};
 use crate::replica_host::replicas::statistics::Shortage;
@@ -46,7 +47,7 @@ impl Space {
         if let Some(replica) = state.vm(vm).replica().filter(|_| shortage.pruned_fork.is_none()) {
             // Journals were already pruned at the rejection. On a retry, prune newer segments only if that frees
             // enough.
-            self.prune_journals(replica, IfTooSmall::Spare, |_| shortage.needed);
+            self.prune_journals(replica, PruneFor::Transfer, IfTooSmall::Spare, |_| shortage.needed);
         }
         let still_applies = match shortage.pruned_fork {
             Some(number) => state.vm(vm).fork().is_some_and(|fork| fork.number == number),
@@ -112,6 +113,7 @@ impl Space {
     pub(crate) fn prune_journals(
         &self,
         replica: &Replica,
+        purpose: PruneFor,
         if_too_small: IfTooSmall,
         bytes_needed: impl Fn(&Limit) -> u64,
     ) {
@@ -122,7 +124,7 @@ impl Space {
         let _guard = self.prune_lock.lock();
         let prune_for = |limit: Limit, space: u64, overdrawn: u64| {
             if let shortage @ 1.. = bytes_needed(&limit).saturating_sub(space) {
-                self.prune_segments(replica, &limit, shortage.saturating_add(overdrawn), if_too_small);
+                self.prune_segments(replica, &limit, shortage.saturating_add(overdrawn), (purpose, if_too_small));
             }
         };
         let quota_subject = (!state.vm(replica.vm.id).makes_own_points()).then_some(replica);
@@ -164,11 +166,9 @@ impl Space {
         if shortage().is_none() {
             return Ok(());
         }
-        self.prune_journals(
-            replica,
-            IfTooSmall::Remove,
-            |limit| if matches!(limit, Limit::Reserve(_)) { bytes } else { 0 },
-        );
+        self.prune_journals(replica, PruneFor::Transfer, IfTooSmall::Remove, |limit| {
+            if matches!(limit, Limit::Reserve(_)) { bytes } else { 0 }
+        });
         let loan = self.borrowable_reserve(replica);
         let fits = |allowance: &SpaceAllowance| matches!(allowance.limit, Limit::Reserve(keep_free) if self.space_balance(replica).is_some_and(|balance| balance.leaving(keep_free.saturating_sub(loan)) >= bytes));
         shortage()
@@ -230,17 +230,21 @@ impl Space {
         self.node.config.storage.iter().filter_map(measure).collect()
     }
 
+    /// Returns what counts against the quota of each primary that has one, on this node.
+    pub(crate) fn quota_use(&self) -> Vec<(Fqdn, u64)> {
+        let state = self.node.state();
+        let measure = |cap: &Fqdn| quota::usage_by_node(&state, cap, |replica| self.used_bytes(replica));
+        let used_here = |cap: &Fqdn| measure(cap).remove(&self.node.me).unwrap_or_default();
+        quota::quotas(&state).map(|(cap, _)| (cap.clone(), used_here(cap))).collect()
+    }
+
     /// Returns the remaining quota on the fullest node that stores `replica`. The replica host enforces the quota on
     /// behalf of the second copies.
     fn remaining_quota(&self, state: &State, replica: &Replica) -> Option<SpaceAllowance> {
         let quota = state.trust.allowance(&replica.primary).quota.0?;
-        let mut usage: BTreeMap<MemberId, u64> = storing_nodes(replica).map(|member| (member, 0)).collect();
-        for other in state.vms.replicas.values().filter(|other| other.primary == replica.primary) {
-            let bytes = self.used_bytes(other);
-            for (_, sum) in usage.iter_mut().filter(|(member, _)| storing_nodes(other).any(|host| host == **member)) {
-                *sum = sum.saturating_add(bytes);
-            }
-        }
+        let mut usage = quota::usage_by_node(state, &replica.primary, |other| self.used_bytes(other));
+        let nodes = quota::storing_nodes(replica);
+        usage.retain(|member, _| nodes.contains(member));
         let (member, usage) = usage.into_iter().max_by_key(|(_, usage)| *usage)?;
         let node = state.cluster.members.get(&member).map_or(&self.node.name, |member| &member.node).clone();
         Some(SpaceAllowance { bytes: quota.saturating_sub(usage), node, used_bytes: usage, limit: Limit::Quota(quota) })
@@ -277,11 +281,27 @@ impl Space {
 
     /// Returns the bytes that the primary of `replica` uses at its storage location, and those of each other primary.
     pub(super) fn usage_by_primary(&self, state: &State, replica: &Replica) -> (u64, Vec<u64>) {
-        let mut usage: BTreeMap<&Fqdn, u64> = BTreeMap::new();
-        for other in self.colocated(state, replica) {
-            *usage.entry(&other.primary).or_default() += self.used_bytes(other);
-        }
+        let mut usage = self.usage_of_primaries(state, replica);
         (usage.remove(&replica.primary).unwrap_or_default(), usage.into_values().collect())
+    }
+
+    /// Returns the bytes that each primary uses at the storage location of `replica`.
+    pub(super) fn usage_of_primaries(&self, state: &State, replica: &Replica) -> BTreeMap<Fqdn, u64> {
+        let mut usage: BTreeMap<Fqdn, u64> = BTreeMap::new();
+        for other in self.colocated(state, replica) {
+            *usage.entry(other.primary.clone()).or_default() += self.used_bytes(other);
+        }
+        usage
+    }
+
+    /// Returns the part of [`Self::used_bytes`] that belongs to an unfinished transfer.
+    pub(super) fn transfer_bytes(&self, replica: &Replica) -> u64 {
+        if !replica.acknowledged {
+            return self.used_bytes(replica);
+        }
+        let reserved_bytes = self.reserved.lock().get(&replica.vm.id).copied().unwrap_or_default();
+        let folder = self.stores.folder(&replica.storage, replica.vm.id);
+        folder.map_or(0, |folder| incoming_bytes(&folder)) + reserved_bytes
     }
 
     /// Returns the bytes that a replica uses or has reserved. For a replica on another node, returns its last committed
@@ -297,10 +317,4 @@ impl Space {
     pub(super) fn shortages(&self) -> MutexGuard<'_, BTreeMap<VmId, Shortage>> {
         self.stores.statistics.shortages.lock()
     }
-}
-
-/// Returns the nodes that store the files of `replica` or are copying them.
-fn storing_nodes(replica: &Replica) -> impl Iterator<Item = MemberId> {
-    let joiner = replica.joiner.map(|joiner| joiner.member);
-    replica.in_sync.iter().copied().chain([replica.receiver()]).chain(joiner)
 }
