@@ -1,11 +1,11 @@
-//! Implements the `settings` commands, `peer list` and `peer remove`.
+//! Implements the `settings` commands and `peer list`.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use landfall_proto::Refusal;
-use landfall_proto::id::{Fqdn, Revision};
+use landfall_proto::id::Revision;
 use landfall_proto::model::{Command, Member, Outcome, Peer};
 use landfall_proto::seam::Time;
 use landfall_store::State;
@@ -25,12 +25,11 @@ use crate::node::network::rpc;
 use crate::node::network::rpc::Reply;
 use crate::node::network::targets::control_target;
 use crate::vms::context::AgentContext;
-use landfall_api::events::Happening;
 use landfall_api::shapes::operations::{Caller, Stream};
-use landfall_api::shapes::peer::{PeerMember, PeerRemoved, PeerStatus};
+use landfall_api::shapes::peer::{PeerMember, PeerStatus};
 use landfall_api::shapes::settings::{SettingChange, Settings, SettingsEvent, SettingsRevision, SettingsSet};
 use landfall_api::shapes::values::{WaitSeconds, timed_out};
-use landfall_api::shapes::vm::{Health, NamedVm};
+use landfall_api::shapes::vm::Health;
 use landfall_vm::service::SettingsView;
 
 /// Timeout for one request that waits for a host's VM service to apply a settings revision.
@@ -262,29 +261,6 @@ pub(super) fn peer_status(node: &Node, peer: &Peer) -> PeerStatus {
             })
             .collect(),
     }
-}
-
-/// Unpairs a site, and returns the VMs that stopped replicating as a result.
-pub async fn peer_remove(node: &Node, cap: Fqdn) -> Result<PeerRemoved, Refusal> {
-    let before = node.state();
-    let (outcome, _) = node.proposer.commit(Command::Unpair(cap.clone())).await?;
-    let stopped = match outcome {
-        Outcome::Stopped(vms) => vms,
-        _ => Vec::new(),
-    };
-    let name = |vm| {
-        let name = before.vm(vm).replica().map(|replica| &replica.vm.name);
-        name.or_else(|| before.vm(vm).primary().map(|primary| &primary.vm.name)).map(ToString::to_string)
-    };
-    let stopped = stopped.into_iter().map(|vm| NamedVm { uuid: vm, name: name(vm).unwrap_or_default() }).collect();
-    node.events.record(
-        Happening::warning(
-            "peer_removed",
-            format!("no longer paired with {cap}; to pair again, run `landfall peer invite`"),
-        )
-        .with("cap", &cap),
-    );
-    Ok(PeerRemoved { cap, stopped })
 }
 
 #[cfg(test)]

@@ -4,20 +4,23 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use hyper::Method;
-use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 use landfall_proto::id::Fqdn;
 use landfall_proto::invitation::{self, Purpose};
 use landfall_proto::message::join::Invitation;
 use landfall_proto::model::HostPort;
+use landfall_proto::{Class, Refusal};
 
 use crate::amount::{MINUTE, WaitArgs, parse_duration};
 use crate::peer_name::PeerName;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
-use crate::summary::{Summary, vm_names};
+use crate::summary::{Summary, pluralize, vm_names};
 use crate::table::{Table, ToText, joined, json_name};
 use landfall_api::client::route;
-use landfall_api::shapes::peer::{PeerAccept, PeerInvite, PeerInvited, PeerMember, PeerRemoved, PeerStatus};
+use landfall_api::shapes::peer::{
+    PeerAccept, PeerInvite, PeerInvited, PeerMember, PeerPurge, PeerPurged, PeerRemoved, PeerStatus,
+};
 use landfall_api::shapes::vm::VmStatus;
 
 #[derive(Debug, Subcommand)]
@@ -56,10 +59,21 @@ pub(crate) enum Verb {
     /// List paired sites.
     List,
     /// Unpair a site. Its hosts are rejected immediately, and replication with it stops. Prompts for confirmation on a
-    /// terminal.
+    /// terminal. Its replicas remain, unless --delete-replicas is given.
     Remove {
         /// Name or CAP of the paired site. Example: landfall peer remove Home
         cap: PeerName,
+        /// Also delete the site's authorization and its replicas on all hosts, with their recovery points and branches.
+        /// Must be confirmed with the site's name. Exits with 1 if files remain; then repeat it with the site's CAP.
+        /// Default: off.
+        #[arg(long)]
+        delete_replicas: bool,
+        /// Show what --delete-replicas would delete, without changing anything. Default: off.
+        #[arg(long, requires = "delete_replicas")]
+        dry_run: bool,
+        /// Confirm --delete-replicas with the site's name instead of being prompted. Example: --name Home
+        #[arg(long, value_name = "NAME", requires = "delete_replicas", conflicts_with = "yes")]
+        name: Option<String>,
         /// Do not prompt for confirmation. Default: off.
         #[arg(long)]
         yes: bool,
@@ -107,23 +121,32 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
             })
         }
         Verb::List => session.fetch_and_print::<Vec<PeerStatus>>("/v1/peers").await,
-        Verb::Remove { cap, yes } => {
-            let cap = cap.paired_cap("cap", session).await?;
-            if let Some(warning) = super::hops::unpairing_warning(&cap, session).await {
-                session.console().message(&format!("Warning: {warning}\n"));
-            }
-            if !yes && session.console().can_prompt() {
-                confirm_removal(&cap, session).await?;
-            }
-            let path = route(&["peers", cap.as_str()]);
-            let answer = session.request(Method::DELETE, &path, None::<&()>, None, "removing").await?;
-            session.report(&answer, |PeerRemoved { cap, stopped }| {
-                let stopped = vm_names(stopped.iter().map(|vm| &vm.name));
-                Summary::new(format!("{cap} is no longer a peer of this site."))
-                    .and(stopped.map(|vms| format!("Replication has stopped for {vms}.")))
-            })
+        Verb::Remove { cap, delete_replicas: true, dry_run, name, yes } => {
+            let site = match cap {
+                PeerName::Cap(cap) => cap.to_string(),
+                PeerName::Cluster(name) => name.to_string(),
+            };
+            purge(PeerPurge { site, dry_run, name, yes }, session).await
         }
+        Verb::Remove { cap, yes, .. } => remove(cap, yes, session).await,
     }
+}
+
+async fn remove(cap: PeerName, yes: bool, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    let cap = cap.paired_cap("cap", session).await?;
+    if let Some(warning) = super::hops::unpairing_warning(&cap, session).await {
+        session.console().message(&format!("Warning: {warning}\n"));
+    }
+    if !yes && session.console().can_prompt() {
+        confirm_removal(&cap, session).await?;
+    }
+    let path = route(&["peers", cap.as_str()]);
+    let answer = session.request(Method::DELETE, &path, None::<&()>, None, "removing").await?;
+    session.report(&answer, |PeerRemoved { cap, stopped }| {
+        let stopped = vm_names(stopped.iter().map(|vm| &vm.name));
+        Summary::new(format!("{cap} is no longer a peer of this site."))
+            .and(stopped.map(|vms| format!("Replication has stopped for {vms}.")))
+    })
 }
 
 async fn invite(ttl: Option<Duration>, authorize: bool, session: &mut Session<'_>) -> Result<(), EarlyExit> {
@@ -158,6 +181,49 @@ async fn confirm_removal(cap: &Fqdn, session: &mut Session<'_>) -> Result<(), Ea
         format!("Replication will stop for {vms}.")
     });
     Ok(session.console().confirm(&format!("{consequence} Remove the peer {cap}?"))?)
+}
+
+/// Removes a site with its replicas. On a terminal, first shows what that deletes, and asks for the site's name.
+async fn purge(mut request: PeerPurge, session: &mut Session<'_>) -> Result<(), EarlyExit> {
+    const PATH: &str = "/v1/site/peers/purge";
+    if !request.dry_run && !request.yes && request.name.is_none() && session.console().can_prompt() {
+        let preview = PeerPurge { dry_run: true, ..request.clone() };
+        let plan: PeerPurged =
+            session.request_long(Method::POST, PATH, Some(&preview), None, "checking").await?.shape()?;
+        let warning = super::hops::unpairing_warning(&plan.cap, session).await;
+        let console = session.console();
+        console.message(&purge_summary(&plan).each("Warning: ", warning).text(&console.style));
+        let typed = console.prompt(&format!("Type {} to continue:", plan.name));
+        (request.site, request.name) = (plan.cap.to_string(), Some(typed).filter(|typed| !typed.is_empty()));
+    }
+    let answer = session.request_long(Method::POST, PATH, Some(&request), None, "removing").await?;
+    session.print::<PeerPurged>(&answer)?;
+    let is_complete = request.dry_run || answer.shape::<PeerPurged>()?.remaining.is_empty();
+    if is_complete { Ok(()) } else { Err(EarlyExit::Exit(Class::Failed.exit_code())) }
+}
+
+fn purge_summary(purged: &PeerPurged) -> Summary {
+    let PeerPurged { cap, dry_run, vms, held, freed_bytes, remaining, .. } = purged;
+    let names = vm_names(vms.iter().map(|vm| &vm.name)).map(|names| format!(" ({names})")).unwrap_or_default();
+    let replicas = format!("the replicas of {}{names}", pluralize(vms.len(), "VM"));
+    let freed = format_size(*freed_bytes);
+    let headline = match (*dry_run, remaining.is_empty()) {
+        (true, _) => format!("This would unpair {cap}, and permanently delete its authorization and {replicas}."),
+        (false, true) => format!("Removed {cap} with {replicas}, and freed {freed}."),
+        (false, false) => format!("Removed {cap} and freed {freed}, but files may remain of {replicas}."),
+    };
+    let repeat = (!dry_run && !remaining.is_empty())
+        .then(|| format!("once that is fixed, run `landfall peer remove {cap} --delete-replicas`"));
+    Summary::new(headline)
+        .each("Including: ", held)
+        .each(if *dry_run { "Warning: " } else { "Not deleted: " }, remaining)
+        .each("Next: ", repeat)
+}
+
+impl ToText for PeerPurged {
+    fn text(&self, style: &Style) -> String {
+        purge_summary(self).text(style)
+    }
 }
 
 impl ToText for PeerInvited {

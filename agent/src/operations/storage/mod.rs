@@ -4,9 +4,9 @@ mod import;
 pub(super) mod limits;
 mod listing;
 mod rebuild;
-mod removal;
 
 pub(super) use import::import;
 pub(super) use listing::{leftover_replicas, list};
 pub(super) use rebuild::rebuild;
-pub(super) use removal::{purge, remove};
+
+pub(super) use crate::site::points::file_removal::{purge, remove};

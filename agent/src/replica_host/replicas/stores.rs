@@ -195,6 +195,11 @@ impl Stores {
         self.replays.lock().remove(&vm);
     }
 
+    /// Returns true if the store of `vm` is open.
+    pub(crate) async fn is_open(&self, vm: VmId) -> bool {
+        self.open.lock().await.contains_key(&vm)
+    }
+
     /// Closes the store of `vm`, and keeps it closed while `replace` exchanges its folder.
     pub(crate) async fn while_closed<T: Send + 'static>(
         &self,

@@ -4,11 +4,13 @@
 //! so they are deleted only if the operator has agreed to that, and the site no longer has the VM in any role.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_api::shapes::storage::StorageRemoved;
 use landfall_api::shapes::vm::VmSelector;
-use landfall_proto::id::{Epoch, VmId};
+use landfall_proto::id::{Epoch, Fqdn, VmId};
+use landfall_proto::message::site::MemberAnswer;
 use landfall_proto::model::{Action, FailoverId};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{self, Evidence};
@@ -16,10 +18,14 @@ use landfall_replica::folder::Manifest;
 use landfall_replica::folder::leftover::remove as remove_folder;
 use landfall_replica::folder::removal::VmFolder;
 use landfall_store::State;
+use landfall_vm::service::VmRole;
+use tokio::time::{sleep, timeout};
 
 use crate::codes;
 use crate::decide::replica_host::leftover::FileStatus;
 use crate::decide::vms::selection::{Candidate, replica_owner, select};
+use crate::decide::site::peer_removal::is_left_by;
+use crate::latest::Latest;
 use crate::node::quorum::confirm;
 use crate::node::quorum::no_quorum::no_quorum_error;
 use crate::node::workers::blocking::blocking;
@@ -30,6 +36,11 @@ use crate::vms::context::AgentContext;
 /// The remedy for files that a VM uses.
 const DETACH_REMEDY: &str = "undefine that VM, or shut it down and point its definition to copies of its disks \
      and UEFI variables, then repeat the command";
+
+/// How long this host may take to release a replica that has just been removed. Unregistering it takes a request to the
+/// VM service, and shows only in that service's next report.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The folders of one VM that the site no longer needs.
 struct Removal {
@@ -62,6 +73,39 @@ pub(crate) async fn purge(context: &AgentContext, vm: &VmSelector, dry_run: bool
     if dry_run { execute(context, vm, removal, true).await } else { reserve_and_execute(context, vm, removal).await }
 }
 
+/// Like [`purge`], but only if each of the VM's folders on this host records that it came from `site`.
+pub(in crate::site) async fn purge_of_site(
+    context: &AgentContext,
+    vm: VmId,
+    site: &Fqdn,
+) -> Result<MemberAnswer, Refusal> {
+    confirm::catch_up(&context.node).await?;
+    let found = context.replicas.inventory.find_folders(vm..=vm).await?;
+    let state = context.node.state();
+    let doubt = found.folders.iter().find(|folder| !is_left_by(&state, folder, site));
+    let doubt = doubt.map(|folder| format!("{} is not recorded as a replica from {site}", folder.path));
+    if let Some(why) = doubt.or(found.unlisted.into_iter().next()) {
+        return Err(Refusal::new(Class::Refused, codes::IN_USE, why)
+            .remedy(format!("check the files, and run `landfall storage remove {vm}` on that host")));
+    }
+    Ok(MemberAnswer::Freed(purge(context, &VmSelector::from(vm), false).await?.freed_bytes))
+}
+
+/// Waits until this host has closed and unregistered the former replica of `vm`. That happens only after the commit
+/// which removes the replica, and until then its files look as if a VM used them.
+async fn wait_until_released(context: &AgentContext, vm: VmId) {
+    let node = &context.node;
+    let is_registered =
+        || node.registered.latest().contains_key(&vm) || node.vms.vm(vm).is_some_and(|vm| vm.role == VmRole::Replica);
+    let released = async {
+        while node.state().vm(vm).peer().is_none() && (is_registered() || context.replicas.is_open(vm).await) {
+            sleep(RELEASE_POLL_INTERVAL).await;
+        }
+    };
+    // The checks that follow say what still uses the files.
+    _ = timeout(RELEASE_TIMEOUT, released).await;
+}
+
 /// Finds and checks the folders to delete. `is_agreed` is true if the operator accepts the loss of guest writes.
 async fn check(context: &AgentContext, selector: &VmSelector, is_agreed: bool) -> Result<Removal, Refusal> {
     let node = &context.node;
@@ -70,9 +114,10 @@ async fn check(context: &AgentContext, selector: &VmSelector, is_agreed: bool) -
     if !confirm::is_current(node).await {
         return Err(no_quorum_error());
     }
+    let vm = resolve_stored_vm(&node.state(), selector, &replicas.inventory.list_stored().await?)?;
+    wait_until_released(context, vm).await;
     let state = node.state();
     let listed = replicas.inventory.list_stored().await?;
-    let vm = resolve_stored_vm(&state, selector, &listed)?;
     let is_retired = state.vm(vm).peer().is_none();
     // The branches of a VM that is still replicated are discarded one by one.
     let discards_writes = is_agreed && is_retired;
