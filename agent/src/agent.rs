@@ -37,9 +37,11 @@ use crate::cluster::membership::{enrolment, join};
 use crate::cluster::owner;
 use crate::latest::{Latest, LatestAndUpdate};
 use crate::member::{MemberSetup, Membership};
+use crate::node::history::History;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::vm_service::vm_service_handle::VmSide;
 use crate::node::workers::Supervisor;
+use crate::node::workers::tasks::TaskSet;
 use crate::seams::Seams;
 use crate::{cap_address, codes};
 pub use boot::ask_before_autostart;
@@ -50,6 +52,9 @@ const HAND_OVER_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long to wait for a new cluster's first leader. Allows for the first election on a slow disk.
 const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a stopping agent waits for its last events to be stored, which takes longer only on a hung disk.
+const LAST_EVENTS_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A running agent. Dropping the last handle stops it.
 #[derive(Clone)]
@@ -69,6 +74,9 @@ struct Inner {
     calls: Calls,
     vms: VmSide,
     events: Events,
+    history: History,
+    /// The tasks that outlast a membership.
+    _tasks: TaskSet,
     supervisor: Supervisor,
     membership: watch::Sender<Option<Arc<Membership>>>,
     /// Serializes membership changes: init, join, recover and leave.
@@ -118,14 +126,19 @@ impl Agent {
         let (trust, identity) = (Trust::default(), Identity::stranger(Arc::clone(&key)));
         let calls = bind(&seams.outside, &config, tcp_listen, &trust, &identity)?;
         let clock = Arc::clone(&seams.outside.clock);
+        let (events, supervisor, tasks) = (Events::new(Arc::clone(&clock)), Supervisor::default(), TaskSet::default());
+        let history = History::new(config.node.clone(), events.clone(), files);
+        tasks.spawner().spawn(supervisor.supervise("event-writer", &history, History::store_events));
         let inner = Inner {
             _state_reservation: StateReserve::keep(&config.data_dir)?,
             config: Arc::new(config),
             external,
             work_dir,
-            vms: VmSide::new(service, Arc::clone(&clock)).with_hooks_dir(steps),
-            events: Events::new(clock),
-            supervisor: Supervisor::default(),
+            vms: VmSide::new(service, clock).with_hooks_dir(steps),
+            events,
+            history,
+            _tasks: tasks,
+            supervisor,
             seams,
             identity_files,
             key: ArcSwap::new(key),
@@ -171,6 +184,10 @@ impl Agent {
     /// Returns the log of recent events.
     pub fn events(&self) -> &Events {
         &self.inner.events
+    }
+
+    pub(crate) fn history(&self) -> &History {
+        &self.inner.history
     }
 
     pub(crate) fn wall_time(&self) -> UnixMillis {
@@ -372,6 +389,7 @@ impl Agent {
             vms: inner.vms.clone(),
             supervisor: inner.supervisor.clone(),
             events: inner.events.clone(),
+            history: inner.history.clone(),
             kv,
             hosts: Arc::clone(&inner.seams.hosts),
             new: is_new,
@@ -406,6 +424,7 @@ impl Agent {
         }
         let [control, data] = [Alpn::Control, Alpn::Data].map(|alpn| self.inner.calls.endpoint(alpn));
         tokio::join!(control.shut_down(), data.shut_down());
+        drop(timeout(LAST_EVENTS_DEADLINE, self.inner.history.flush()).await);
     }
 
     /// Returns the node's configuration.

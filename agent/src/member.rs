@@ -42,6 +42,7 @@ use crate::failover::Dispatcher;
 use crate::failover::split_brain::rights;
 use crate::gossip::GossipInbox;
 use crate::latest::LatestAndUpdate;
+use crate::node::history::{self, History};
 use crate::node::lease::Owner;
 use crate::node::members::exclusion::Exclusion;
 use crate::node::quorum::confirm::StateFreshness;
@@ -80,6 +81,8 @@ pub struct MemberSetup {
     pub vms: VmSide,
     /// The log of recent events.
     pub events: Events,
+    /// The events that this node has stored.
+    pub history: History,
     /// Restarts workers that panic.
     pub supervisor: Supervisor,
     /// The consensus store.
@@ -197,6 +200,7 @@ impl Membership {
             registered: watch::Sender::new(Arc::default()),
             cap_address,
             events,
+            history: setup.history,
             stored_ca_line: Arc::new(ArcSwap::from_pointee(enrolment.line.clone())),
             exclusion: Exclusion::default(),
             quarantines: Default::default(),
@@ -269,6 +273,7 @@ impl Membership {
         node.start_loop("zeroes", node, crate::node::replication::zeroes::keep);
         crate::node::files::storage_probe::start_worker(node);
         crate::node::retention_clock::start_worker(node);
+        history::start_worker(node);
         crate::vms::versions::recording::start(&self.control);
         node.tasks.spawn(start_workers_when_caught_up(self.control.clone(), receiver));
     }

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -30,6 +30,13 @@ pub trait Files: Send + Sync + fmt::Debug {
 
     /// Atomically and durably replaces `name`, with the permissions `mode`.
     fn write(&self, name: &str, content: &[u8], mode: u32) -> io::Result<()>;
+
+    /// Appends to `name`, which only the agent may read. Fails with `FileTooLarge`, and writes nothing, if the file
+    /// would exceed [`limits::FILE_BYTES`]. A power cut can lose or tear content, unless it was appended as durable.
+    fn append(&self, name: &str, content: &[u8], is_durable: bool) -> io::Result<()>;
+
+    /// Like [`Files::read`], for a file that grows by [`Files::append`] and therefore has no backup copy.
+    fn read_appended(&self, name: &str) -> io::Result<Option<Vec<u8>>>;
 
     /// Durably removes `name`. Returns false if it did not exist.
     fn remove(&self, name: &str) -> io::Result<bool>;
@@ -66,6 +73,14 @@ fn read_bounded(path: &Path, bound: u64) -> io::Result<Option<(Vec<u8>, fs::Meta
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
     }
     Ok(Some((content, metadata)))
+}
+
+fn check_size(name: &str, bytes: u64) -> io::Result<()> {
+    if bytes > limits::FILE_BYTES {
+        let text = format!("{name} is larger than {} bytes", limits::FILE_BYTES);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
+    }
+    Ok(())
 }
 
 fn validate_name(name: &str) -> io::Result<&Path> {
@@ -155,12 +170,7 @@ impl Files for DiskFiles {
     }
 
     fn write(&self, name: &str, content: &[u8], mode: u32) -> io::Result<()> {
-        if content.len() as u64 > limits::FILE_BYTES {
-            return Err(io::Error::new(
-                io::ErrorKind::FileTooLarge,
-                format!("{name} is larger than {} bytes", limits::FILE_BYTES),
-            ));
-        }
+        check_size(name, content.len() as u64)?;
         let path = self.root.join(validate_name(name)?);
         make_folder(path.parent().unwrap_or(&self.root))?;
         // Write the backup before the rename. It identifies the new inode, so it cannot match the old file.
@@ -168,6 +178,24 @@ impl Files for DiskFiles {
             Some(identity) => replace_file(&backup_path(&path), &twin::encode(identity, content), mode, |_| Ok(())),
             None => Ok(()),
         })
+    }
+
+    fn append(&self, name: &str, content: &[u8], is_durable: bool) -> io::Result<()> {
+        let path = self.root.join(validate_name(name)?);
+        let folder = path.parent().unwrap_or(&self.root);
+        make_folder(folder)?;
+        let mut file = File::options().append(true).create(true).mode(SECRET).open(&path)?;
+        check_size(name, file.metadata()?.len() + content.len() as u64)?;
+        file.write_all(content)?;
+        if is_durable {
+            file.sync_data()?;
+            File::open(folder)?.sync_all()?;
+        }
+        Ok(())
+    }
+
+    fn read_appended(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        Ok(read_bounded(&self.root.join(validate_name(name)?), limits::FILE_BYTES)?.map(|(content, _)| content))
     }
 
     fn remove(&self, name: &str) -> io::Result<bool> {
@@ -229,6 +257,19 @@ impl Files for MemoryFiles {
         Ok(())
     }
 
+    fn append(&self, name: &str, content: &[u8], _is_durable: bool) -> io::Result<()> {
+        validate_name(name)?;
+        let mut files = self.files.lock();
+        let file = files.entry(name.to_owned()).or_default();
+        check_size(name, (file.len() + content.len()) as u64)?;
+        file.extend_from_slice(content);
+        Ok(())
+    }
+
+    fn read_appended(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        self.read(name)
+    }
+
     fn remove(&self, name: &str) -> io::Result<bool> {
         validate_name(name)?;
         Ok(self.files.lock().remove(name).is_some())
@@ -265,6 +306,18 @@ mod tests {
             assert_eq!(files.list("nowhere").unwrap(), [""; 0]);
             assert!(files.remove("node.key").unwrap());
             assert!(!files.remove("node.key").unwrap());
+        });
+    }
+
+    #[test]
+    fn appended_file_grows_only_to_the_size_limit() {
+        on_disk_and_in_memory(|files| {
+            files.append("logs/one", b"a", false).unwrap();
+            assert_eq!(files.read_appended("logs/one").unwrap().unwrap(), b"a");
+            files.append("logs/one", b"b", true).unwrap();
+            let error = files.append("logs/one", &vec![0; limits::FILE_BYTES as usize - 1], false).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
+            assert_eq!(files.read_appended("logs/one").unwrap().unwrap(), b"ab");
         });
     }
 

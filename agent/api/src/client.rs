@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::codes;
-use crate::server::{InProcess, KEEP_ALIVE};
+use crate::server::{InProcess, KEEP_ALIVE, user};
 use crate::shapes::{Failure, Operations};
 
 /// The timeout for a request that does not wait. An agent without quorum reports that well within this time.
@@ -52,17 +52,19 @@ pub struct Client {
     socket: PathBuf,
     /// The agent's API, if the agent runs in this process.
     agent: Option<Arc<InProcess>>,
+    /// Whether the requests come from the web interface, which the agent records with their user.
+    pub(crate) is_web: bool,
 }
 
 impl Client {
     /// Creates a client for the agent at `socket`, without connecting.
     pub fn new(socket: PathBuf) -> Self {
-        Self { socket, agent: None }
+        Self { socket, agent: None, is_web: false }
     }
 
     /// Creates a client for an agent in this process. No socket is used.
     pub fn in_process(operations: Arc<dyn Operations>) -> Self {
-        Self { socket: PathBuf::new(), agent: Some(Arc::new(InProcess::new(operations))) }
+        Self { socket: PathBuf::new(), agent: Some(Arc::new(InProcess::new(operations))), is_web: false }
     }
 
     /// Sends a request and returns the response. An error from the agent is returned unchanged.
@@ -121,7 +123,8 @@ impl Client {
         body: Bytes,
     ) -> Result<(Response<Incoming>, Connection), Refusal> {
         let exchange = async {
-            let request = transport::request(method, path, body)?;
+            let mut request = transport::request(method, path, body)?;
+            user::add_headers(request.headers_mut(), self.is_web);
             match &self.agent {
                 Some(agent) => transport::send_on(agent.connect(), request).await,
                 None => transport::send(&self.socket, request).await,

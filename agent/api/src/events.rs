@@ -1,4 +1,5 @@
-//! The agent's in-memory event log for operators. Keeps the last 1,000 events and broadcasts new ones.
+//! The agent's in-memory event log for operators. Keeps the last 1,000 events, broadcasts new ones, and
+//! queues them for the host's stored history. Recording never waits for the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use landfall_proto::Refusal;
 use landfall_proto::id::{NodeName, VmId};
 use landfall_proto::seam::Clock;
 use parking_lot::Mutex;
-use tokio::sync::broadcast;
+use tokio::sync::{Notify, broadcast};
 
 use crate::refusal_limit::RefusalLimit;
 use crate::shapes::event::{Event, RECENT_MAX, Severity};
@@ -21,17 +22,25 @@ const PEER_TEXT_MAX: usize = 256;
 /// How long a repeated event about a VM is suppressed. After an hour, the repetition is worth recording.
 const REPEAT_WINDOW_MS: u64 = 3600 * 1000;
 
+/// The number of events that can wait for a full or hung disk. Users' requests have as many places again, so that a
+/// flood of other events cannot crowd them out.
+const UNSTORED_MAX: usize = 4096;
+
 /// The event log: recent events, and a channel for subscribers.
 #[derive(Clone)]
 pub struct Events {
     clock: Arc<dyn Clock>,
     history: Arc<Mutex<EventHistory>>,
     subscribers: broadcast::Sender<Event>,
+    recorded: Arc<Notify>,
 }
 
 #[derive(Default)]
 struct EventHistory {
     recent: VecDeque<Event>,
+    unstored: VecDeque<Event>,
+    /// The number of events that did not fit into `unstored`, and are not reported yet.
+    lost_count: u64,
     last_id: u64,
     limit: RefusalLimit,
 }
@@ -43,6 +52,7 @@ impl EventHistory {
         let last_event = self.recent.iter().rev().find(|previous| previous.vm == event.vm);
         let is_recent = |previous: &Event| event.at.0.0.saturating_sub(previous.at.0.0) < REPEAT_WINDOW_MS;
         event.vm.is_some()
+            && !event.is_request()
             && event.severity == Severity::Info
             && last_event.is_some_and(|previous| {
                 let content = |event: &Event| (event.kind.clone(), event.message.clone(), event.fields.clone());
@@ -104,7 +114,8 @@ impl Happening {
 impl Events {
     /// Creates an empty event log.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, history: Arc::default(), subscribers: broadcast::Sender::new(SUBSCRIBER_QUEUE_LEN) }
+        let subscribers = broadcast::Sender::new(SUBSCRIBER_QUEUE_LEN);
+        Self { clock, history: Arc::default(), subscribers, recorded: Arc::default() }
     }
 
     /// Records an event and writes it to the tracing log.
@@ -124,8 +135,40 @@ impl Events {
             history.recent.pop_front();
         }
         history.recent.push_back(event.clone());
+        if history.unstored.len() < if event.is_request() { 2 * UNSTORED_MAX } else { UNSTORED_MAX } {
+            history.unstored.push_back(event.clone());
+        } else {
+            history.lost_count += 1;
+        }
+        self.recorded.notify_one();
         // Sending fails if there are no subscribers, which is normal.
         drop(self.subscribers.send(event));
+    }
+
+    /// Waits until an event has been recorded since the previous call. Only one task may wait.
+    pub async fn wait_for_event(&self) {
+        self.recorded.notified().await;
+    }
+
+    /// Returns the number of events that wait to be stored.
+    pub fn unstored_count(&self) -> usize {
+        self.history.lock().unstored.len()
+    }
+
+    /// Passes the waiting events to `store`, oldest first. After an error, that event and all later ones keep waiting.
+    /// Calls must not overlap.
+    pub fn store_with<E>(&self, mut store: impl FnMut(Event) -> Result<(), E>) -> Result<(), E> {
+        for _ in 0..self.unstored_count() {
+            let oldest = self.history.lock().unstored.front().cloned();
+            oldest.map_or(Ok(()), &mut store)?;
+            self.history.lock().unstored.pop_front();
+        }
+        let lost_count = std::mem::take(&mut self.history.lock().lost_count);
+        if lost_count > 0 {
+            let message = format!("{lost_count} earlier events could not be stored; check the disk of data_dir");
+            self.record(Happening::warning("events_lost", message).with("left_out", &lost_count));
+        }
+        Ok(())
     }
 
     /// Records that `peer` was refused and why. `kind` is a stable identifier.
@@ -215,6 +258,30 @@ mod tests {
         events.record(Happening::warning("sending_failed", "again").vm(one));
         events.record(Happening::warning("sending_failed", "again").vm(one));
         assert_eq!(events.follow(100).0.len(), 8, "a warning is always told");
+    }
+
+    #[test]
+    fn flood_on_a_full_disk_keeps_every_request_and_reports_what_is_lost() {
+        let events = Events::new(Arc::new(MachineClock));
+        for _ in 0..UNSTORED_MAX + 5 {
+            events.record(Happening::info("noise", "again"));
+        }
+        for _ in 0..2 {
+            events.record(Happening::info(crate::shapes::event::REQUEST_KIND, "vm pause").vm(VmId(uuid::Uuid::nil())));
+        }
+        assert_eq!(events.store_with(|_| Err("full")), Err("full"));
+        let mut stored = Vec::new();
+        for _ in 0..2 {
+            let result = events.store_with(|event| {
+                stored.push(event);
+                Ok::<(), ()>(())
+            });
+            assert_eq!(result, Ok(()));
+        }
+        let kinds: Vec<&str> = stored[UNSTORED_MAX..].iter().map(|event| event.kind.as_str()).collect();
+        assert_eq!(kinds, ["request", "request", "events_lost"]);
+        assert_eq!(stored[UNSTORED_MAX + 2].fields["left_out"], "5");
+        assert_eq!(events.unstored_count(), 0);
     }
 
     #[test]

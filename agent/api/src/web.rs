@@ -84,7 +84,8 @@ pub struct Page {
 
 impl Page {
     /// Listens on `port` of the loopback interface, or on a free port if `port` is 0.
-    pub async fn open(agent: Client, port: u16) -> Result<Self, Refusal> {
+    pub async fn open(mut agent: Client, port: u16) -> Result<Self, Refusal> {
+        agent.is_web = true;
         let listen_error = |error| {
             Refusal::new(Class::Failed, codes::PORT_IN_USE, format!("cannot listen on 127.0.0.1:{port}: {error}"))
                 .field("port")

@@ -15,6 +15,7 @@
 //! | `workers` | background workers and tasks, what wakes them, and blocking I/O |
 
 pub mod files;
+pub mod history;
 pub mod lease;
 pub mod members;
 pub mod network;
@@ -116,6 +117,8 @@ pub struct Handles {
     pub cap_address: Option<Arc<CapAddressKeeper>>,
     /// The log of recent events.
     pub events: Events,
+    /// The events that this node has stored.
+    pub history: history::History,
     /// The cluster's CA chain as last stored in this node's enrolment. See [`Node::ca_line`].
     pub stored_ca_line: Arc<ArcSwap<CaLine>>,
     /// Records whether the other members reject this node as removed.

@@ -11,6 +11,7 @@ mod clusters;
 mod connectivity;
 mod doctor;
 mod drain;
+mod history;
 mod host_check;
 mod pairing;
 mod policy;
@@ -25,6 +26,7 @@ use std::sync::Arc;
 use alerts::watch_peers;
 use async_trait::async_trait;
 use futures_util::stream::{self, StreamExt};
+use landfall_api::events::Events;
 use landfall_api::shapes::authorization::{
     Authorization, AuthorizationChange, AuthorizationRemoved, AuthorizationStatus,
 };
@@ -34,7 +36,7 @@ use landfall_api::shapes::cluster::{
     TokenRevoked, TokenStatus,
 };
 use landfall_api::shapes::doctor::DoctorReport;
-use landfall_api::shapes::event::{Event, EventQuery};
+use landfall_api::shapes::event::{Event, EventList, EventQuery, HistoryQuery};
 use landfall_api::shapes::failover::{FailoverAnswer, FailoverRequest, FailoverStatus};
 use landfall_api::shapes::network::{
     NetworkClear, NetworkMapCreate, NetworkMapRemove, NetworkMapRule, NetworkMapStatus, NetworkSet, NetworkStatus,
@@ -403,6 +405,14 @@ impl Operations for Agent {
             }
         });
         Ok(past.chain(live).boxed())
+    }
+
+    async fn event_list(&self, query: HistoryQuery) -> Result<EventList, Refusal> {
+        Ok(history::list(self, &query).await)
+    }
+
+    fn event_log(&self) -> Option<Events> {
+        Some(self.events().clone())
     }
 
     fn stranger_refused(&self, stranger: Caller) {

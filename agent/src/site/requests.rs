@@ -104,6 +104,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::Forwarder(vm) => MemberAnswer::Forwarder(senders.forwarder_status(vm).map(Box::new)),
         MemberRequest::QuotaUse(_) => free_space::local_quota_use(context).await?,
         MemberRequest::RemoveFiles(_, vm, site) => Box::pin(file_removal::purge_of_site(context, vm, &site)).await?,
+        MemberRequest::Events(_, page) => context.node.history.read_page(page).await?,
         _ => return Err(unsupported_error()),
     }))
 }

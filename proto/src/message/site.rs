@@ -278,6 +278,26 @@ pub enum MemberRequest {
     QuotaUse(Form<10>),
     /// Deletes the node's files of a VM that is no longer replicated, provided that they came from the given site.
     RemoveFiles(Form<10>, VmId, Fqdn),
+    /// Reads a page of the node's event history.
+    Events(Form<10>, EventPage),
+}
+
+/// A position in a log of events: the number of a segment, and a byte offset in it.
+pub type EventCursor = (u64, u64);
+
+/// Selects a page of one of a node's two logs of events, which are read from the newest event backwards.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventPage {
+    /// Whether to read the log of users' requests instead of that of all other events.
+    pub of_requests: bool,
+    /// Where the previous page ended, or `None` for the first page.
+    pub before: Option<EventCursor>,
+    /// Omits events before this time.
+    pub since: Option<UnixMillis>,
+    /// Omits events at or after this time.
+    pub until: Option<UnixMillis>,
+    /// Omits events that do not concern this site.
+    pub peer: Option<Fqdn>,
 }
 
 /// The progress of a running export or seed operation.
@@ -513,6 +533,8 @@ pub enum MemberAnswer {
     Forwarder(Option<Box<super::statistics::SenderFigures>>),
     /// The response to `QuotaUse`: the bytes of each primary site that has a quota.
     QuotaUse(Form<10>, Vec<(Fqdn, u64)>),
+    /// The response to `Events`: one line of JSON for each event, and where to continue unless the log has ended.
+    Events(Form<10>, Vec<u8>, Option<EventCursor>),
 }
 
 /// Identifies a file on a shared file system, which each host may mount at another path.

@@ -8,8 +8,8 @@ use landfall_proto::message::rewind::{
     Gap, JournalFigures, JournalListing, RestoreRequest, RewindAnswer, RewindRequest, RewindRow, Which, Window,
 };
 use landfall_proto::message::site::{
-    CancelledFailover, ConnectionNews, ConnectionVerb, ExportFigures, FilesRequest, FoundFiles, FreeSpace, GuestSigns,
-    KeptBranch, MemberAnswer, MemberRequest, RunPlan, Sample, SharedFile, Signs, SiteAnswer, SiteRequest,
+    CancelledFailover, ConnectionNews, ConnectionVerb, EventPage, ExportFigures, FilesRequest, FoundFiles, FreeSpace,
+    GuestSigns, KeptBranch, MemberAnswer, MemberRequest, RunPlan, Sample, SharedFile, Signs, SiteAnswer, SiteRequest,
 };
 use landfall_proto::message::space::{DiskLoad, HostSpace, SiteSpace, SpaceNeed, VmLoad, VmUsage, Writes};
 use landfall_proto::model::{
@@ -508,9 +508,12 @@ fn site_wide_failover_commands_and_messages_match_golden_bytes() {
     let later = vec![SiteRequest::LeftOff(Form, cancelled.clone()), SiteRequest::Paused(Form, vec![vm()])];
     check_all("site_request", &[site_requests(), later].concat());
     check_all("site_answer", &[site_answers(), vec![SiteAnswer::LeftOff(Form, vec![vm()], cancelled)]].concat());
-    let later = vec![MemberRequest::QuotaUse(Form), MemberRequest::RemoveFiles(Form, vm(), cap())];
+    let (since, until) = (Some(UnixMillis(5)), Some(UnixMillis(6)));
+    let page = EventPage { of_requests: true, before: Some((3, 4)), since, until, peer: None };
+    let later = vec![MemberRequest::QuotaUse(Form), MemberRequest::RemoveFiles(Form, vm(), cap()), MemberRequest::Events(Form, page)];
     check_all("job_request", &[job_requests(), later].concat());
-    check_all("job_answer", &[job_answers(), vec![MemberAnswer::QuotaUse(Form, vec![(cap(), 4096)])]].concat());
+    let later = vec![MemberAnswer::QuotaUse(Form, vec![(cap(), 4096)]), MemberAnswer::Events(Form, b"{}".to_vec(), Some((3, 2)))];
+    check_all("job_answer", &[job_answers(), later].concat());
     check_all("moment", &[Moment::Begin, Moment::VmReady(vm()), Moment::End]);
     check_all(
         "readdressing",

@@ -12,6 +12,7 @@
 //! Each request runs in its own task, so a client that disconnects leaves nothing half done, and a panic affects only
 //! one response.
 
+mod audit;
 mod feed;
 mod limits;
 mod listener;
@@ -20,6 +21,7 @@ pub(crate) mod response;
 mod routes;
 mod socket;
 pub(crate) mod tcp;
+pub(crate) mod user;
 
 pub use limits::KEEP_ALIVE;
 pub(crate) use listener::InProcess;

@@ -15,8 +15,9 @@ use serde::de::DeserializeOwned;
 
 use super::limits::{BODY_MAX, BODY_TIMEOUT, REPORT_MAX};
 use super::response::ErrorResponse;
+use super::user::User;
 use crate::codes;
-use crate::shapes::event::EventQuery;
+use crate::shapes::event::{EventQuery, HistoryQuery, LIST_DEFAULT, LIST_MAX};
 use crate::shapes::run::RunSelector;
 use crate::shapes::{Caller, WaitSeconds};
 
@@ -57,6 +58,12 @@ impl Extractor {
         let unknown_caller_error =
             || Refusal::new(Class::Failed, codes::INTERNAL, "the caller of this request is not known").into();
         self.head.extensions.get().copied().ok_or_else(unknown_caller_error)
+    }
+
+    /// Returns the person behind the request.
+    pub(super) async fn user(&mut self) -> Result<User, ErrorResponse> {
+        let caller = self.caller().await?;
+        Ok(User::identify(caller, &self.head.headers).await)
     }
 
     /// Parses the JSON body. An empty body counts as `{}`, so a request that uses only defaults needs none.
@@ -135,6 +142,24 @@ impl FromQuery for EventQuery {
     }
 }
 
+impl FromQuery for HistoryQuery {
+    const PARAMETERS: &[Parameter] = &[
+        Parameter { name: "since", kind: "string", description: "Omits events before this time (RFC 3339)." },
+        Parameter { name: "until", kind: "string", description: "Omits events at or after this time (RFC 3339)." },
+        Parameter { name: "peer", kind: "string", description: "Lists only events about the site with this CAP." },
+        Parameter { name: "limit", kind: "integer", description: "Number of events: 1 to 10000. Default: 1000." },
+    ];
+
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
+        let limit = parameters.take_number("limit")?.unwrap_or(LIST_DEFAULT);
+        if !(1..=LIST_MAX).contains(&limit) {
+            return Err(Refusal::invalid("limit", &limit.to_string(), "request 1 to 10000 events"));
+        }
+        let (since, until) = (parameters.take_parsed("since")?, parameters.take_parsed("until")?);
+        Ok(Self { since, until, peer: parameters.take_parsed("peer")?, limit: limit as usize })
+    }
+}
+
 async fn body<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, ErrorResponse> {
     let bytes = read_body(body, max).await?;
     parse_json(if bytes.is_empty() { b"{}" } else { &bytes })
@@ -204,6 +229,11 @@ impl Parameters {
             (Some(value), true) => parse(&value).map(Some),
             (Some(value), false) => Err(Refusal::invalid(name, &value, "specify the parameter only once")),
         }
+    }
+
+    /// Removes and parses a parameter whose type explains its own errors.
+    fn take_parsed<T: FromStr<Err = Refusal>>(&mut self, name: &str) -> Result<Option<T>, Refusal> {
+        self.take(name, |text| T::from_str(text).map_err(|refusal| refusal.field(name)))
     }
 
     /// Removes and parses an integer parameter.

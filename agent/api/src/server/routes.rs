@@ -14,6 +14,7 @@ use landfall_proto::refusal::quoted;
 use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
 
+use super::audit::{self, Change};
 use super::feed::{self, StreamEvent};
 use super::limits::{FEEDS_MAX, REQUESTS_MAX};
 use super::request::Extractor;
@@ -35,17 +36,21 @@ struct Api {
 type HandlerResult = Result<Response, ErrorResponse>;
 
 impl Api {
-    /// Runs an operation to completion in its own task, even if the client disconnects.
-    async fn call<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> HandlerResult
+    /// Runs an operation to completion in its own task, even if the client disconnects. Records `change`, if any.
+    async fn call<T, F>(self, change: Option<Change>, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> HandlerResult
     where
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
         T: Serialize + Send + 'static,
     {
         let slot = Arc::clone(&self.requests).try_acquire_owned();
         let slot = slot.map_err(|_| ErrorResponse::busy(&format!("{REQUESTS_MAX} concurrent requests")))?;
+        let entry = change.zip(self.operations.event_log()).map(|(change, events)| change.begin(events));
         let work = operation(self.operations);
         Self::spawn_request(Box::pin(async move {
             let answer = work.await;
+            if let Some(entry) = entry {
+                entry.end(answer.as_ref().map(audit::to_json));
+            }
             drop(slot);
             Ok(json(StatusCode::OK, &answer?))
         }))
@@ -66,13 +71,13 @@ impl Api {
     }
 
     /// Runs an operation that is safe to cancel, and cancels it if the client disconnects.
-    async fn read<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> HandlerResult
+    async fn read<T, F>(self, change: Option<Change>, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> HandlerResult
     where
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
         T: Serialize + Send + 'static,
     {
         let (_connection_guard, disconnected) = tokio::sync::oneshot::channel::<()>();
-        self.call(|agent| {
+        self.call(change, |agent| {
             let work = operation(agent);
             async {
                 tokio::select! {
@@ -85,7 +90,7 @@ impl Api {
     }
 
     /// Opens an event stream.
-    async fn feed<T, F>(self, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> HandlerResult
+    async fn feed<T, F>(self, _: Option<Change>, operation: impl FnOnce(Arc<dyn Operations>) -> F) -> HandlerResult
     where
         F: Future<Output = Result<Stream<T>, Refusal>>,
         T: StreamEvent + Send + 'static,
@@ -104,10 +109,16 @@ type Route = (MethodFilter, &'static str, fn(Api, Extractor) -> BoxFuture<'stati
 macro_rules! routes {
     ($($(#[doc = $doc:literal])* $method:ident $path:literal $(=> $command:literal)?
         $how:ident $name:ident($($kind:ident $argument:ident: $shape:ty),*) -> Result<$answer:ty, Refusal>;)*) => {
-        vec![$((MethodFilter::$method, $path, |api: Api, #[allow(unused, reason = "not all take arguments")] mut request: Extractor| {
+        vec![$((MethodFilter::$method, $path, |api: Api, mut request: Extractor| {
             Box::pin(async move {
                 $(let $argument: $shape = request.$kind().await?;)*
-                api.$how(move |agent| async move { agent.$name($($argument),*).await }).await
+                let change = if audit::may_change(stringify!($method), stringify!($name)) {
+                    let arguments = vec![$((stringify!($argument), audit::to_json(&$argument))),*];
+                    Change::new(request.user().await?, stringify!($name), concat!($($command)?), arguments)
+                } else {
+                    None
+                };
+                api.$how(change, move |agent| async move { agent.$name($($argument),*).await }).await
             })
         })),*]
     };

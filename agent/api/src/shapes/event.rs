@@ -1,9 +1,9 @@
-//! Types for the agent's event log, which `event tail` prints.
+//! Types for the agent's event log, which `event tail` prints, and for the stored history of `event list`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_proto::Refusal;
-use landfall_proto::id::{NodeName, VmId};
+use landfall_proto::id::{Fqdn, NodeName, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::shapes::Utc;
@@ -42,6 +42,72 @@ pub struct Event {
     /// Structured details for scripts.
     pub fields: BTreeMap<String, String>,
 }
+
+/// The kind of the event that records a user's request to change something.
+pub const REQUEST_KIND: &str = "request";
+
+impl Event {
+    /// Returns true if the event records a user's request.
+    pub fn is_request(&self) -> bool {
+        self.kind == REQUEST_KIND
+    }
+}
+
+/// An event as a host has stored it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct StoredEvent {
+    /// The fields that `event tail` also shows.
+    #[serde(flatten)]
+    pub event: Event,
+    /// The host that recorded the event.
+    pub recorded_by: NodeName,
+    /// The name that the affected VM had at the time, if it was replicated.
+    pub vm_name: Option<String>,
+    /// The other sites that the event concerns, directly or through a VM or a run.
+    pub peers: BTreeSet<Fqdn>,
+}
+
+/// The response to `event list`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct EventList {
+    /// The newest matching events of all hosts, oldest first.
+    pub events: Vec<StoredEvent>,
+    /// Whether the limit has left older events out.
+    pub has_older: bool,
+    /// The hosts whose events are missing, in whole or in part.
+    pub missing: Vec<MissingHost>,
+}
+
+/// A host whose events could not be read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MissingHost {
+    /// The host's name.
+    pub node: NodeName,
+    /// Why its events could not be read.
+    pub reason: String,
+}
+
+/// The query parameters of `event list`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct HistoryQuery {
+    /// Omits events before this time.
+    pub since: Option<Utc>,
+    /// Omits events at or after this time.
+    pub until: Option<Utc>,
+    /// Omits events that do not concern this site.
+    pub peer: Option<Fqdn>,
+    /// The maximum number of events.
+    pub limit: usize,
+}
+
+/// The default number of events for `event list`.
+pub const LIST_DEFAULT: u64 = 1000;
+
+/// The most events that a client may list at once. At their usual size, they fill an eighth of its response limit.
+pub const LIST_MAX: u64 = 10_000;
 
 /// The query parameters of `event tail`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -168,6 +168,7 @@ answers! { fake, asked;
         true => stream::iter([Ok(samples::event())]).chain(stream::pending()).boxed(),
         false => stream::iter([Ok(samples::event())]).boxed(),
     };
+    EventList => Self::default();
     SiteStatus => samples::site_status();
     RestartedVm => Self { uuid: samples::vm(), name: "web".to_owned(), node: samples::node_status().node };
     Vec<RestartedVm> => Vec::new();

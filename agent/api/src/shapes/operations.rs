@@ -47,6 +47,10 @@ macro_rules! declare {
             fn certificate_expiry(&self) -> Option<Utc> {
                 None
             }
+            /// Returns the log in which the server records each request that changes something.
+            fn event_log(&self) -> Option<crate::events::Events> {
+                None
+            }
             /// Reports to the operator that an unauthorized user tried to connect to the socket.
             fn stranger_refused(&self, stranger: Caller);
         }

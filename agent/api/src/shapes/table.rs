@@ -213,6 +213,9 @@ macro_rules! operations {
             /// Streams past events, oldest first, and then new ones. A slow client sees gaps in the IDs.
             GET "/v1/events" => "event tail"
             feed event_tail(query query: EventQuery) -> Result<Stream<Event>, Refusal>;
+            /// Lists the stored events of all hosts of the site, oldest first, and names the hosts that are missing.
+            GET "/v1/events/history" => "event list"
+            read event_list(query query: HistoryQuery) -> Result<EventList, Refusal>;
         }
     };
 }

@@ -4,6 +4,7 @@ mod alerts;
 mod batched_transfers;
 mod clocks;
 mod consecutive_commands;
+mod event_history;
 mod exclusions;
 mod failback_rounds;
 mod half_written;

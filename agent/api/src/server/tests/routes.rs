@@ -188,6 +188,8 @@ async fn invalid_http_request_gets_specific_error_and_calls_no_api_method() {
         ("GET", "/v1/settings/watch?from=x", "", 400, "invalid_value", Some("from"), "whole number"),
         ("GET", "/v1/settings/watch?from=1&from=2", "", 400, "invalid_value", Some("from"), "once"),
         ("GET", "/v1/events?recent=1001", "", 400, "invalid_value", Some("recent"), "0 to 1000"),
+        ("GET", "/v1/events/history?limit=0", "", 400, "invalid_value", Some("limit"), "1 to 10000"),
+        ("GET", "/v1/events/history?until=60d", "", 400, "invalid_value", Some("until"), "RFC 3339"),
         ("GET", "/v1/events?follow=maybe", "", 400, "invalid_value", Some("follow"), "true or false"),
     ];
     for (method, path, body, status, code, field, word) in wrong {
