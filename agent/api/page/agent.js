@@ -1,7 +1,7 @@
 // Sends requests to the agent: through Cockpit if the page runs there, otherwise through `landfall web` with its token.
 
 // tests/operations generates the module "Api" from docs/openapi.json, and checks the page against it.
-/** @import {ErrorBody, Event} from "Api" */
+/** @import {ErrorBody} from "Api" */
 /** An error that the page creates has no code. @typedef {Pick<ErrorBody, "message"> & Partial<ErrorBody>} Refusal */
 /** @typedef {{stream: (take: (piece: string) => void) => {then: (done: (value: unknown) => void, failed: (cause: unknown, text?: string) => void) => void}}} Request */
 /** @typedef {{http: (socket: string, options: object) => {request: (options: object) => Request}}} Cockpit */
@@ -92,17 +92,4 @@ export async function ask(path, method = "GET", body = undefined) {
   } catch (cause) {
     throw refusal(text, cause);
   }
-}
-
-/** Returns the host's latest events, newest first. @param {number} count @returns {Promise<Event[]>} */
-export async function recentEvents(count) {
-  let text = "";
-  await exchange("GET", `/v1/events?recent=${count}&follow=false`, "", piece => (text += piece)).catch(cause => {
-    throw refusal(text, cause);
-  });
-  const lines = text.split("\n").filter(line => line.startsWith("data:"));
-  return lines
-    .map(line => JSON.parse(line.slice(5)))
-    .filter(event => event.at)
-    .reverse();
 }

@@ -1,6 +1,6 @@
 // The overview: the verdict, four statistics, the sites, and what has gone wrong or happened lately.
 
-import { recentEvents } from "./agent.js";
+import { ask } from "./agent.js";
 import { sitesCard } from "./diagram.js";
 import { make } from "./dom.js";
 import { ago, clock, count, isolate, size, span } from "./format.js";
@@ -15,7 +15,7 @@ import { heroes } from "./verdict.js";
 import { rpoText, sparkline, stateOf } from "./vm-state.js";
 import { button, card, empty, faint, named, paged, pending, sentence, status, table, vmLink } from "./widgets.js";
 
-/** @import {Figure, NodeStatus} from "Api" */
+/** @import {EventList, Figure, NodeStatus} from "Api" */
 /** @import {Child} from "./dom.js" */
 /** @import {Icon} from "./icons.js" */
 /** @import {Known} from "./known.js" */
@@ -101,16 +101,18 @@ function eventsCard({ vms }) {
     className: "link inline",
     ariaExpanded: `${showsEvents}`,
   });
-  const frame = card.bind(null, "events", "Events on this host");
+  const frame = card.bind(null, "events", "Events");
   if (!showsEvents) return frame([toggle]);
-  const { value: events, fault } = want("events", 5, () => recentEvents(100));
-  const [shown, pager] = paged("events", events ?? [], 20);
-  const items = shown.map(({ at, severity, message, vm: uuid }) => {
+  const { value: list, fault } = want("events", 10, () => /** @type {Promise<EventList>} */ (ask("events/history?limit=100")));
+  const [shown, pager] = paged("events", [...(list?.events ?? [])].reverse(), 20);
+  const items = shown.map(({ at, severity, message, vm: uuid, recorded_by: host }) => {
     const vm = vms.find(one => one.uuid === uuid);
-    const text = sentence(vm ? message.split(vm.uuid).join(isolate(vm.name)) : message);
+    const text = sentence(`${host}: ${vm ? message.split(vm.uuid).join(isolate(vm.name)) : message}`);
     return make("li", "", faint(clock(at)), severity === "info" ? text : status(severity, make("span", "unseen", `${severity}: `), text));
   });
-  return frame([pager, toggle], !events ? pending(fault) : items.length > 0 ? make("ul", "log", ...items) : empty("No events"));
+  if (!list) return frame([pager, toggle], pending(fault));
+  const missing = list.missing.map(({ node, reason }) => make("p", "", status("warning", `Events of ${node} are missing: ${reason}`)));
+  return frame([pager, toggle], ...missing, items.length > 0 ? make("ul", "log", ...items) : empty("No events"));
 }
 
 /** @param {Known} known */

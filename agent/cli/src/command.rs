@@ -112,7 +112,7 @@ pub(super) enum Command {
     /// Show the disk usage of replicas, or delete unused ones.
     #[command(subcommand)]
     Storage(noun::storage::Verb),
-    /// Show this agent's event log.
+    /// Show the events of this site's hosts.
     #[command(subcommand)]
     Event(noun::event::Verb),
     /// Diagnose problems and suggest fixes. Checks this host, its site and all paired sites. Exits with 0 if no
