@@ -510,9 +510,16 @@ fn site_wide_failover_commands_and_messages_match_golden_bytes() {
     check_all("site_answer", &[site_answers(), vec![SiteAnswer::LeftOff(Form, vec![vm()], cancelled)]].concat());
     let (since, until) = (Some(UnixMillis(5)), Some(UnixMillis(6)));
     let page = EventPage { of_requests: true, before: Some((3, 4)), since, until, peer: None };
-    let later = vec![MemberRequest::QuotaUse(Form), MemberRequest::RemoveFiles(Form, vm(), cap()), MemberRequest::Events(Form, page)];
+    let later = vec![
+        MemberRequest::QuotaUse(Form),
+        MemberRequest::RemoveFiles(Form, vm(), cap()),
+        MemberRequest::Events(Form, page),
+    ];
     check_all("job_request", &[job_requests(), later].concat());
-    let later = vec![MemberAnswer::QuotaUse(Form, vec![(cap(), 4096)]), MemberAnswer::Events(Form, b"{}".to_vec(), Some((3, 2)))];
+    let later = vec![
+        MemberAnswer::QuotaUse(Form, vec![(cap(), 4096)]),
+        MemberAnswer::Events(Form, b"{}".to_vec(), Some((3, 2))),
+    ];
     check_all("job_answer", &[job_answers(), later].concat());
     check_all("moment", &[Moment::Begin, Moment::VmReady(vm()), Moment::End]);
     check_all(

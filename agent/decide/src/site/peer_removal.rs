@@ -69,8 +69,8 @@ pub fn findings(state: &State) -> Vec<Problem> {
         names.sort_unstable();
         let message = format!("the site is no longer paired, but its replicas remain: {}", summarize_names(&names));
         let remedy = format!(
-            "to pair the sites again, run `landfall peer invite` and accept its code at the other site; if that site \
-             has left for good, run `landfall peer remove {site} --delete-replicas`"
+            "to pair the sites again, run `landfall peer invite` and accept its code at the other site; if nobody \
+             will ever need these VMs from here, run `landfall peer remove {site} --delete-replicas`"
         );
         let problem = Problem::critical(codes::REPLICAS_UNPAIRED, site, message, remedy).with_peer(site);
         Some(Problem { vms: vms.iter().map(|vm| vm.id).collect(), ..problem })

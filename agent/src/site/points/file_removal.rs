@@ -23,8 +23,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::codes;
 use crate::decide::replica_host::leftover::FileStatus;
-use crate::decide::vms::selection::{Candidate, replica_owner, select};
 use crate::decide::site::peer_removal::is_left_by;
+use crate::decide::vms::selection::{Candidate, replica_owner, select};
 use crate::latest::Latest;
 use crate::node::quorum::confirm;
 use crate::node::quorum::no_quorum::no_quorum_error;
