@@ -23,6 +23,7 @@ use super::{destination, estimate};
 use crate::codes;
 use crate::decide::site;
 use crate::decide::site::replacement::{self, ElsewhereVm};
+use crate::decide::vms::selection::refuse_several;
 use crate::node::Node;
 use crate::node::workers::Wake;
 use crate::site::commands::resolve_all;
@@ -112,6 +113,9 @@ pub(super) async fn protect(
     }
     let mut stranded = if request.to.is_some() { stranded_vms(context, &state, &to) } else { Vec::new() };
     stranded.retain(|vm| !except.contains(&vm.uuid));
+    refuse_several(stranded.iter().filter_map(|vm| state.vm(vm.uuid).home())).map_err(|why| {
+        why.field("except").remedy(format!("exclude the failed-over VMs that {to} must not receive with --except"))
+    })?;
     // Without `--to`, the operator has not asked for another site, and may use several on purpose.
     let stays = |primary: &&Primary| {
         let is_handled = except.contains(&primary.vm.id) || stranded.iter().any(|entry| entry.uuid == primary.vm.id);
