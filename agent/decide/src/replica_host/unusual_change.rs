@@ -214,9 +214,14 @@ fn loss_finding(state: &State, vm: VmId, now: UnixMillis) -> Option<Problem> {
     let place = record.replica().filter(|_| !record.is_failed_over()).map(|replica| format!(" at {}", replica.primary));
     let place = place.unwrap_or_default();
     let points = points_before_loss(state, vm);
+    // The primary site must not be able to end this warning. But its restore may have replaced the held point's data
+    // on purpose, and a restore to that point would then undo the recovery.
+    let is_restored = record.labels(now).any(|label| label.undoes && label.point.sequence > loss.point.sequence);
+    let goal =
+        if is_restored { "only if the later restore has not brought the data back" } else { "to get the data back" };
     let mut steps = vec![match points.first() {
         Some(point) => format!(
-            "to get the data back, run `landfall vm restore {vm} --point {point}{}`{place}, which sets all of the VM's \
+            "{goal}, run `landfall vm restore {vm} --point {point}{}`{place}, which sets all of the VM's \
              disks back",
             overwrite_options(&loss.disks)
         ),
