@@ -15,7 +15,7 @@ use super::unusual_change::loss_note;
 use crate::codes;
 
 /// Returns true if a cancelled failover has listed the primary's last point again, as number `sequence`.
-fn is_forked_back(state: &State, vm: VmId, sequence: u64) -> bool {
+pub fn is_forked_back(state: &State, vm: VmId, sequence: u64) -> bool {
     state.vm(vm).fork().is_some_and(|fork| fork.number == sequence && fork.run.is_none() && !is_relisting(&fork))
 }
 

@@ -46,6 +46,8 @@ pub struct Observed {
     pub is_copying: bool,
     /// At the replica site after a reversal: when the VM left, if this site only has its disks from that time.
     pub old_disks_at: Option<UnixMillis>,
+    /// At the replica site: whether no recovery point has arrived since a failover was cancelled.
+    pub is_cancelled: bool,
     /// After a failover: whether the other site would accept reverse replication.
     pub reversal: ReversalStatus,
     /// After a failover: the progress of verifying its recovery point, while verification runs.
@@ -397,6 +399,13 @@ impl StepAdvisor<'_> {
             });
         }
         let unplanned = self.vm.is_startable().then_some(Action::Unplanned);
+        // The failover itself has made the points late, and another one would undo the cancellation.
+        if self.seen.may_be_down && self.seen.is_cancelled && !self.seen.peer_silent {
+            let (vm, at) = (self.vm.argument(), self.describe_site(Side::There));
+            let sentence =
+                format!("the failover was cancelled; if the VM is off, run `landfall vm start {vm}` at {at}");
+            return Some(with_alternatives(due_step(Side::There, None, sentence), unplanned));
+        }
         if self.seen.may_be_down && unplanned.is_some() {
             return Some(with_alternatives(
                 self.suggest_failover(Side::Here),

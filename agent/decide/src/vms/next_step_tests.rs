@@ -220,6 +220,15 @@ fn alert_about_stale_vm_at_primary_site_after_failover_does_not_ask_to_choose_a_
 }
 
 #[test]
+fn late_points_after_a_cancelled_failover_advise_another_only_if_the_primary_site_is_unreachable() {
+    let seen = Observed { may_be_down: true, is_cancelled: true, ..Observed::default() };
+    let step = Sites::new().next(1, &seen).unwrap();
+    assert!(step.sentence.ends_with("`landfall vm start web` at the other site (home.test)"), "{step:?}");
+    let silent = Observed { peer_silent: true, ..seen };
+    assert_eq!(Sites::new().next(1, &silent).unwrap().action, Some(Action::Unplanned));
+}
+
+#[test]
 fn split_brain_resolution_is_shown_as_waiting_for_other_site() {
     let chosen = Sites::new().after(1, Action::Unplanned).given(0, Action::KeepHere).unwrap();
     let step = chosen.next(0, &Observed::default()).unwrap();

@@ -26,6 +26,7 @@ use crate::decide::operations::unreachable_peer;
 use crate::decide::replica_host::points::{
     newest_reachable, newest_recoverable, recoverable_rpo, with_verification_warning,
 };
+use crate::decide::replica_host::reported_restores::is_forked_back;
 use crate::decide::vms::health::{self, ReplicaReports};
 use crate::decide::vms::health_rules::known_age_ms;
 use crate::decide::vms::next_step::{Observed, next_step};
@@ -234,6 +235,7 @@ async fn replica_status(
     // Detect a point that a reversal of replication created from the stopped VM's old disks at this site.
     let is_old = |point: &&Point| point.consistency == Consistency::Off && point.taken_at <= replica.created_at;
     reports.seen.old_disks_at = newest.filter(is_old).filter(|_| vm.lineage().is_some()).map(|point| point.taken_at);
+    reports.seen.is_cancelled = newest.is_some_and(|point| is_forked_back(state, vm.id, point.sequence));
     reports.seen.hops = hops::known(context, state, vm.id, newest.map(|point| point.taken_at));
     (reports.seen.may_be_down, reports.failover_loss) = (is_down, has_usable_point.then_some((rpo, loss_if_died)));
     let age = newest.as_ref().and_then(|point| known_age_ms(point.taken_at, now)).map(|age| age / 1000);
