@@ -75,7 +75,8 @@ pub(super) async fn answer(
 async fn find(context: &AgentContext, peer: &Fqdn) -> Result<Vec<VmId>, Refusal> {
     let (node, state) = (&context.node, context.node.state());
     let mut cancelled = cancelled_here(context, peer);
-    cancelled.retain(|failover| off_since(state.vm(failover.vm)).is_some());
+    // A site that does not answer cannot have reported that its VMs are off.
+    cancelled.retain(|failover| off_since(state.vm(failover.vm)).is_some() || context.monitor.is_cut_off(peer));
     if cancelled.is_empty() && !state.vms.primaries.keys().any(|vm| may_be_left_off(&state, *vm, peer)) {
         return Ok(Vec::new());
     }
@@ -119,10 +120,17 @@ async fn names_for(context: &AgentContext, peer: &Fqdn) -> (Fqdn, Option<Vec<Str
             let is_unheard = |failover: &CancelledFailover| {
                 failover.ended_ms_ago <= now.0.saturating_sub(since.0) && off_since(state.vm(failover.vm)).is_none()
             };
-            cancelled_here(context, peer).into_iter().filter(is_unheard).map(|failover| failover.vm).collect()
+            let was_off = context.monitor.lock().left_off.get(peer).cloned().unwrap_or_default();
+            let cancelled = cancelled_here(context, peer).into_iter();
+            let there = cancelled.filter(|failover| is_unheard(failover) || was_off.contains(&failover.vm));
+            let here = was_off.iter().copied().filter(|vm| may_be_left_off(&state, *vm, peer));
+            there.map(|failover| failover.vm).chain(here).collect()
         }
         None => match find(context, peer).await {
-            Ok(vms) => vms,
+            Ok(vms) => {
+                context.monitor.lock().left_off.insert(peer.clone(), vms.clone());
+                vms
+            }
             // That site cannot tell at all, or its refusal is a problem of its own.
             Err(why) if why.code == codes::OLDER_VERSION || context.monitor.is_cut_off(peer) => Vec::new(),
             Err(_) => return (peer.clone(), None),

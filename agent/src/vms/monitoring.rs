@@ -36,6 +36,8 @@ pub struct MonitorState {
     pub one_way: BTreeSet<Fqdn>,
     /// The paired sites that are up but refuse this node, each with its error.
     pub refusing: BTreeMap<Fqdn, Refusal>,
+    /// The VMs that were last found to be off both here and at each paired site.
+    pub left_off: BTreeMap<Fqdn, Vec<VmId>>,
     /// The site's alert conditions, tracked while this node is the leader.
     pub site_alerts: AlertTracker,
     /// The alert condition for a missing leader, which each node tracks on its own.

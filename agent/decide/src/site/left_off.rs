@@ -88,7 +88,7 @@ pub fn problem(state: &State, peer: &SitePeer) -> Option<Problem> {
     let (names, remedy) = (summarize_names(&peer.left_off), format!("run {start} to start the VMs in boot order"));
     let (message, remedy) = match peer.silent_since {
         Some(_) => (
-            format!("a failover was cancelled while {cap} was unreachable, so these VMs may run at no site: {names}"),
+            format!("a failover was cancelled, and {cap} is unreachable, so these VMs may run at no site: {names}"),
             format!("once {cap} is back, {remedy}"),
         ),
         None => (format!("these VMs have run at no site since their failover was cancelled: {names}"), remedy),

@@ -42,11 +42,20 @@ fn vms_left_off_by_a_failover_that_home_never_saw_are_reported_at_both_sites_unt
             assert!(said.contains("landfall site start"), "{said}");
             history.pass(A_WHILE).await;
             assert_eq!(history.left_off_at(1).await, json!(["web", "db"]));
+            history.expect(1, "site start --yes", 5).await;
 
             history.return_home_without_autostart().await;
             for site in [0, 1] {
                 assert_eq!(history.left_off_at(site).await, json!(["web", "db"]));
             }
+            history.cut_link(0, 1);
+            history.pass(A_WHILE).await;
+            for site in [0, 1] {
+                assert_eq!(history.left_off_at(site).await, json!(["web", "db"]));
+            }
+            history.world.cut_links.clear();
+            history.world.rewire();
+            history.pass(A_WHILE).await;
             let said = history.expect(1, "site start --yes", 3).await;
             assert!(said.contains(&format!("`landfall site start` at {}", cap(0))), "{said}");
             history.expect(0, "site start --dry-run", 0).await;
