@@ -424,6 +424,14 @@ fn restore_summary(
     }
 }
 
+/// Says how many of the `count` VMs that `run` would bring to the site `to` would start there.
+fn describe_planned_starts(run: &SiteRun, count: usize, to: &Fqdn) -> String {
+    let off = run.taking_part().filter(|row| run.goal.has_two_halves() && row.progress.stays_off);
+    let off = Vec::from_iter(off.map(|row| row.name.to_string()));
+    let starts = format!("{} would start at {to}.", format_vm_count(count.saturating_sub(off.len())));
+    if off.is_empty() { starts } else { format!("{starts} These would move, but stay off: {}.", summarize_names(&off)) }
+}
+
 fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: bool) -> String {
     let (vm_count, operation, to) = (format_vm_count(run.taking_part().count()), run.goal.word(), &status.to);
     let RunCounts { booted, unproven, failed, .. } = status.counts;
@@ -438,7 +446,7 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: b
         run.vms.iter().filter(|row| is_left_unprotected(&row.progress)).map(|row| row.name.to_string()).collect();
     let sentence = match (status.state, run.goal, run.fault.as_ref().filter(|_| hook_error.is_none())) {
         (RunState::Planned, ..) if all_stay_here => format!("{vm_count} would be protected by {} again.", status.from),
-        (RunState::Planned, ..) => format!("{} would start at {to}.", format_vm_count(succeeded)),
+        (RunState::Planned, ..) => describe_planned_starts(run, succeeded, to),
         (RunState::Running, ..) if run.cancelled => format!("The {operation} is being cancelled."),
         (RunState::Running, ..) => format!("The {operation} of {vm_count} is under way."),
         (RunState::Cancelled, ..) => format!("The {operation} was cancelled."),

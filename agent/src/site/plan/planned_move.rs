@@ -22,6 +22,7 @@ use crate::codes;
 use crate::decide::failover::shutdown_blockers;
 use crate::decide::plan::departure::group_notes;
 use crate::decide::plan::site::{Selection, bare_plan, leave_out};
+use crate::decide::site::left_off::off_since;
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::{network::rpc, vm_service::vm_locations};
 use crate::site::ask_peer;
@@ -153,6 +154,10 @@ pub(in crate::site) async fn plan_departure(
         storage_faults::adjust_failback(context, &mut plan, &mut choices).await;
     }
     Box::pin(old_copies.apply(context, &mut plan, filters.1.keeps_own, dry_run)).await?;
+    // The run itself decides this only when it stops each VM.
+    for row in plan.run.vms.iter_mut().filter(|row| dry_run && row.progress.step != RunStep::LeftOut) {
+        row.progress.stays_off = off_since(state.vm(row.vm)).is_some() && state.vm(row.vm).pending_start().is_none();
+    }
     if !dry_run && plan.blockers.is_empty() {
         place_missing_replicas(context, &run, &unknown_vms).await?;
         let arrive = SiteRequest::Arrive { run: compact_run(&run), check: false };
