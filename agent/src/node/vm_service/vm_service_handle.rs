@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::display::format_duration;
-use landfall_proto::id::{Revision, StorageName, VmId};
+use landfall_proto::id::{NodeName, Revision, StorageName, VmId};
 use landfall_proto::message::control::LocalVm;
 use landfall_proto::seam::{Clock, Time};
 use landfall_proto::{Class, Refusal};
@@ -336,6 +336,15 @@ impl VmSide {
     /// Returns the report for `vm`, or `None` if the VM is not on this host or there is no valid report.
     pub fn vm(&self, vm: VmId) -> Option<VmReport> {
         self.valid_report()?.entries_of(vm).next().cloned()
+    }
+
+    /// Returns an error if the service on this `host` has no valid report of its VMs.
+    pub fn unreachable_error(&self, host: &NodeName) -> Option<Refusal> {
+        self.vms().is_none().then(|| {
+            let message = format!("the VM service on {host} is not responding");
+            Refusal::new(Class::Unreachable, codes::VM_SERVICE_UNREACHABLE, message)
+                .remedy(format!("run `landfall doctor` on {host} to find the cause"))
+        })
     }
 
     /// Returns the VM's presence on this host, for choosing the host that replicates it. Returns `Some(None)` if the VM

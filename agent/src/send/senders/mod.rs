@@ -213,12 +213,14 @@ impl Senders {
         primary.sender == Some(self.node.me) && is_unblocked && !is_released
     }
 
-    /// Returns the status of a sender that the next pass will start. Without it, this host would seem to be down.
+    /// Returns the status of a sender that has yet to start. Without it, this host would seem to be down.
     pub(crate) fn starting_status(&self, vm: VmId) -> Option<SenderFigures> {
         let state = self.node.state();
         let primary = state.vm(vm).primary().filter(|primary| self.should_send(&state, primary))?;
-        self.node.vms.presence(vm).flatten()?;
-        let fault = self.broker_client(&state, &primary.to).err();
+        let fault = match self.node.vms.presence(vm).flatten() {
+            Some(_) => self.broker_client(&state, &primary.to).err(),
+            None => Some(self.node.vms.unreachable_error(&self.node.name)?),
+        };
         Some(SenderFigures { fault, ..self.initial_status(primary, None) })
     }
 

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
 use landfall_proto::message::reading::Note;
 use landfall_proto::message::site::{GuestSigns, Signs};
 use landfall_proto::model::{FailoverId, Goal, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
-use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_vm::service::VmState;
 use landfall_vm::site::{Addressed, Guest, GuestQuestion};
@@ -81,27 +81,18 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
             .or(write_status.fault.clone())
             .or(task.fault)
             .or(send_error.filter(|_| run.goal != Goal::Restore))
+            // Without its VM service, the host can neither stop an old copy nor check its images for use.
             .or_else(|| {
-                service_down_error(&context.node)
+                context
+                    .node
+                    .vms
+                    .unreachable_error(&context.node.name)
                     .filter(|_| state.vm(vm).inbound_step().is_some_and(|step| step < RunStep::Stopping))
             }),
         guest,
         note: adapter_warning.or(write_status.note),
         ..write_status
     }
-}
-
-/// Returns an error if the VM service is down, since the host then cannot stop an old copy or check its images for use.
-fn service_down_error(node: &Node) -> Option<Refusal> {
-    node.vms.vms().is_none().then(|| {
-        let host = crate::vms::census::member_name(&node.state(), node.me);
-        Refusal::new(
-            Class::Unreachable,
-            codes::VM_SERVICE_UNREACHABLE,
-            format!("the VM service on {host} is not responding"),
-        )
-        .remedy(format!("run `landfall doctor` on {host} to find the cause"))
-    })
 }
 
 /// Asks all hosts about departing VMs that appear to be off, and corrects `signs` if a VM just migrated or started
