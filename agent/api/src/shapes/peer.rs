@@ -44,8 +44,8 @@ pub struct PeerAccept {
     pub wait_seconds: Option<WaitSeconds>,
 }
 
-impl std::fmt::Debug for PeerAccept {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for PeerAccept {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("PeerAccept { code: <secret> }")
     }
 }

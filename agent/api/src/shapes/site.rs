@@ -17,7 +17,7 @@ use super::failover::{
 use super::failure::ErrorBody;
 use super::next::Need;
 use super::notice::{DeliveryReport, DeliveryStatus, HeartbeatDue, Silence};
-use super::peer::PeerLevel;
+use super::peer::{PeerLevel, PeerPurge, PeerPurged};
 use super::point::{
     JournalQuery, JournalStatus, PointChoice, PointCreate, PointHolds, PointRemove, PointStatus, PointsRemoved,
     VmExports, VmRestore, VmUnbar, VmUnbarred,

@@ -27,7 +27,7 @@ use crate::peer_name::{PeerName, resolve_peer};
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
 use crate::summary::Summary;
-use crate::table::printable;
+use crate::table::{ToText, printable};
 
 /// The timeout for sendmail or the hook program.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,11 +63,17 @@ fn parse_silence(text: &str) -> Result<Duration, Refusal> {
 async fn silence(length: Duration, peer: Option<PeerName>, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let request = SilenceRequest { seconds: length.as_secs(), peer: resolve_peer(peer, "peer", session).await? };
     let answer = session.request(Method::POST, "/v1/notices/silence", Some(&request), None, "silencing").await?;
-    session.report(&answer, |silences: Vec<Silence>| match silences.is_empty() {
-        true => Summary::new("No alert is silenced.".to_owned()),
-        false => Summary::new("Split brain, corruption and unusual change still alert.".to_owned())
-            .each("Now: ", silences.iter().map(ToString::to_string)),
-    })
+    session.print::<Vec<Silence>>(&answer)
+}
+
+impl ToText for Vec<Silence> {
+    fn text(&self, style: &Style) -> String {
+        let summary = match self.is_empty() {
+            true => Summary::new("No alert is silenced."),
+            false => Summary::new("Split brain, corruption and unusual change still alert.").each("Now: ", self),
+        };
+        summary.text(style)
+    }
 }
 
 /// Where notifications go.

@@ -256,12 +256,7 @@ async fn replica_status(
         wire_bytes: figures.as_ref().map_or(0, |figures| figures.received.wire_bytes),
         interval_seconds: Some(replica.frequency.into()),
         last_tested_at: replica.tested_at.map(Into::into),
-        last_verified_at: figures
-            .iter()
-            .flat_map(|figures| &figures.points)
-            .filter_map(|point| point.verified_at)
-            .max()
-            .map(Into::into),
+        last_verified_at: points.iter().filter_map(|point| point.verified_at).max().map(Into::into),
         ..base_status(state, &replica.vm, VmRole::Replica, build_view(state, &vm, &reports, verdict))
     };
     (status, figures)

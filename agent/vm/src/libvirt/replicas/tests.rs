@@ -30,6 +30,7 @@ static TERMS: Terms = Terms {
     primary: None,
     trusted: false,
     networks: landfall_proto::model::Networks(None),
+    taken_networks: BTreeSet::new(),
     retired: None,
     left_from_here: false,
     left_by: None,

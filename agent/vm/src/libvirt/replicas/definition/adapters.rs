@@ -259,10 +259,6 @@ impl<'a> Derivation<'a> {
         self.add_note(codes::ADAPTER_UNCONNECTED, message, &remedy);
     }
 
-    fn primary_name(&self) -> &str {
-        self.terms.primary.as_ref().map_or("PRIMARY", |primary| primary.as_str())
-    }
-
     fn note_forbidden(&mut self, mac: &str, why: &str) {
         let primary = self.primary_name();
         let remedy = format!(
