@@ -167,9 +167,8 @@ impl Membership {
         let (me, timing) = (enrolment.member, enrolment.found.timing);
         let (saved_members, _) = trust_view::restore_trust(&trust, &identity_files, &enrolment, &kv).await?;
         // Accept connections only now that trust is restored. Earlier, members would be rejected as unknown.
-        for alpn in [Alpn::Control, Alpn::Data] {
-            calls.endpoint(alpn).set_identity(identity.clone())?;
-        }
+        calls.endpoint(Alpn::Control).set_identity(identity.clone())?;
+        calls.endpoint(Alpn::Data).set_identity(identity.clone())?;
         let wire = RaftWire::new(calls.clone(), saved_members.clone());
         let (health, store) = (kv.health(), Arc::clone(&kv));
         let consensus = open_consensus(&enrolment, kv, wire.clone(), &outside).await?;

@@ -1,5 +1,6 @@
 //! Shows both hops of the VMs that have a third site, in `status`, `site status` and `vm show`.
 
+use landfall_api::client::route;
 use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::third_site::{ReplicaSiteStatus, VmHops};
 use landfall_api::shapes::vm::{VmSelector, VmStatus};
@@ -7,7 +8,6 @@ use landfall_proto::display::format_duration;
 use landfall_proto::id::Fqdn;
 use serde::Serialize;
 
-use super::point::rewind::vm_route;
 use crate::codes;
 use crate::session::{EarlyExit, Session};
 use crate::style::Style;
@@ -74,7 +74,7 @@ pub(super) async fn print_for_vm(vm: &VmSelector, session: &mut Session<'_>) -> 
     let mut all = if session.prints_tables() { fetch(session).await } else { Vec::new() };
     // Only the agent knows which VM `SITE/NAME` is.
     let id = match vm.to_string().contains('/') {
-        true => Some(session.fetch::<VmStatus>(&vm_route(vm, &[])).await?.uuid),
+        true => Some(session.fetch::<VmStatus>(&route(&["vms", &vm.to_string()])).await?.uuid),
         false => vm.resolve(all.iter().map(|hops| (hops.uuid, hops.name.as_str()))).ok(),
     };
     all.retain(|hops| Some(hops.uuid) == id);

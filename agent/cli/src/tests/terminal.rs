@@ -14,7 +14,7 @@ use crate::table::ToText;
 
 /// Every command that changes something, with words of its summary.
 const CHANGES: &str = "
-    cluster init --name C: Created site | cluster join T: has joined | cluster connect 10.1.0.2:7443: is connected
+    cluster init --name C: already belongs to | cluster join T: has joined | cluster connect 10.1.0.2:7443: is connected
     cluster leave: has left | cluster recover --yes: Recovered site | cluster rotate-ca: has a new CA
     node drain r2: no longer accepts new replicas | node restore r2: r2 accepts new replicas
     node remove r2: was removed | broker move r2: is now the leader | token revoke 000000000000001f: is revoked
