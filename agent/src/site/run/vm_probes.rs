@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_proto::level::Since;
 use landfall_proto::message::reading::Note;
 use landfall_proto::message::site::{GuestSigns, Signs};
-use landfall_proto::model::{FailoverId, Goal, RunStep, RunVm, SiteRun};
+use landfall_proto::model::{FailoverId, Goal, Primary, RunStep, RunVm, SiteRun};
 use landfall_proto::planted::{self, Bug};
 use landfall_store::State;
 use landfall_vm::service::VmState;
@@ -63,6 +64,10 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
     let has_point = sender.as_ref().is_some_and(|sender| sender.acknowledged.is_some());
     let sending = state.vm(vm).sending().filter(|_| is_outbound || state.vm(vm).primary().is_some());
     let departing_primary = sending.as_ref().filter(|_| !run.arrives);
+    // A failback through a replica has no rounds. It reverses the replication, so all of that traffic is its own.
+    let is_reversed = |primary: &&Primary| run.goal == Goal::Failback && primary.created_at >= run.begun_at;
+    let sent = state.vm(vm).primary().filter(is_reversed).and(sender.as_ref()).filter(|_| !run.arrives);
+    let sent_bytes = sent.map_or(0, |sender| sender.traffic.sent_bytes);
     let left_out = sender.as_ref().and_then(|sender| sender.reading.0.left_out.as_ref());
     let left_out =
         departing_primary.zip(left_out).map(|(primary, reason)| unsupported_disks::move_blocked_error(primary, reason));
@@ -91,6 +96,7 @@ pub(in crate::site) fn observe_vm(context: &AgentContext, vm: VmId) -> Signs {
             }),
         guest,
         note: adapter_warning.or(write_status.note),
+        copied_bytes: write_status.copied_bytes.max(Since(sent_bytes)),
         ..write_status
     }
 }
