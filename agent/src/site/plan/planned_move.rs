@@ -22,7 +22,6 @@ use crate::codes;
 use crate::decide::failover::shutdown_blockers;
 use crate::decide::plan::departure::group_notes;
 use crate::decide::plan::site::{Selection, bare_plan, leave_out};
-use crate::decide::site::left_off::off_since;
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::{network::rpc, vm_service::vm_locations};
 use crate::site::ask_peer;
@@ -154,9 +153,8 @@ pub(in crate::site) async fn plan_departure(
         storage_faults::adjust_failback(context, &mut plan, &mut choices).await;
     }
     Box::pin(old_copies.apply(context, &mut plan, filters.1.keeps_own, dry_run)).await?;
-    // The run itself decides this only when it stops each VM.
-    for row in plan.run.vms.iter_mut().filter(|row| dry_run && row.progress.step != RunStep::LeftOut) {
-        row.progress.stays_off = off_since(state.vm(row.vm)).is_some() && state.vm(row.vm).pending_start().is_none();
+    if dry_run {
+        mark_vms_that_stay_off(context, &state, &mut plan.run).await;
     }
     if !dry_run && plan.blockers.is_empty() {
         place_missing_replicas(context, &run, &unknown_vms).await?;
@@ -167,6 +165,15 @@ pub(in crate::site) async fn plan_departure(
         batching::commit_run(&context.node, run, &choices).await?;
     }
     Ok(plan)
+}
+
+/// Marks the VMs that are off now. The run itself decides that only when it stops each VM.
+async fn mark_vms_that_stay_off(context: &AgentContext, state: &State, run: &mut SiteRun) {
+    let local = collect_inventory(&context.node).await.vms;
+    for row in run.vms.iter_mut().filter(|row| row.progress.step != RunStep::LeftOut) {
+        let is_off = local.get(&row.vm).is_some_and(|(_, local)| !local.running);
+        row.progress.stays_off = is_off && state.vm(row.vm).pending_start().is_none();
+    }
 }
 
 /// Returns a note for each forwarded VM that fails back through a replica, which reverses its replication.
