@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use landfall_api::shapes::Utc;
 use landfall_kit::content::random_bytes;
-use landfall_kit::process::{Cluster, Node, as_soon_as, eventually};
+use landfall_kit::process::{Cluster, Node, VmFolder, as_soon_as, eventually};
 use landfall_kit::sim::SeededRandom;
 use landfall_kit::{rounds, seed};
 use landfall_proto::id::UnixMillis;
@@ -341,6 +341,33 @@ fn changes_that_exceed_the_quota_leave_the_rewind_points_of_other_vms() {
     let small = r1.cli(["vm", "show", "small"])["uuid"].clone();
     assert!(small.is_string() && events("trail_short").iter().all(|event| event["vm"] != small));
     assert_eq!(r1.cli(list)["rows"][0], oldest);
+}
+
+#[test]
+fn changes_that_fit_the_quota_without_the_rewind_points_of_other_vms_take_their_place() {
+    let story = Story::new(&["r1"], "minute_ms = 3000", "");
+    let (r1, p1) = (story.r.first(), story.p.first());
+    let disk = VmFolder::new("big").disk("vda", 8 << 20, 5).create_in(&p1.vm_path()).unwrap().join("vda.raw");
+    eventually(LONG, "its replication", || {
+        p1.try_cli(["vm", "enable", "big", "--to", R_CAP, "--recovery-points", "0", "--wait"])
+    });
+    run_command(p1, "vm pause big --wait");
+    (1..=8).for_each(|version| drop(story.write(version)));
+    run_command(p1, "vm pause VM --wait");
+
+    // Staging and applying the changes takes 12 MiB, and the other VM's logs have 16 MiB.
+    run_command(r1, &format!("authorization add {P_CAP} --quota 1G"));
+    let used = || r1.cli(["authorization", "list"])[0]["quota_use"]["used_bytes"].as_u64().unwrap();
+    let quota = used() + (4 << 20);
+    run_command(r1, &format!("authorization add {P_CAP} --quota {quota}"));
+    let content = random_bytes(6 << 20, 6);
+    fs::File::options().write(true).open(&disk).unwrap().write_all_at(&content, 0).unwrap();
+    run_command(p1, "vm resume big");
+    r1.wait_for_new_points(LONG, "big");
+    let restored = tempfile::tempdir().unwrap();
+    run_command(r1, &format!("point export big {}", restored.path().display()));
+    assert!(fs::read(restored.path().join("vda.raw")).unwrap().starts_with(&content));
+    eventually(LONG, "the journals to give way", || findings(r1).contains("trail_short") && used() <= quota);
 }
 
 #[test]

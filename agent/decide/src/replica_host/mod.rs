@@ -8,6 +8,7 @@ pub mod folder_import;
 pub mod folder_origin;
 pub mod former_replica;
 pub mod holds;
+pub mod journal_pruning;
 pub mod kept_points;
 pub mod leftover;
 pub mod placement;

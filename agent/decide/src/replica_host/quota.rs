@@ -77,8 +77,8 @@ pub fn quotas(state: &State) -> impl Iterator<Item = (&Fqdn, u64)> {
 pub fn low_quota_finding(primary: &Fqdn, usage: &QuotaUse) -> Option<Problem> {
     let message = format!("the site's replicas have nearly reached their quota: {usage}");
     let remedy = format!(
-        "run `landfall authorization add {primary} --quota SIZE` with a larger size, or keep fewer recovery points; at \
-         the quota, that site's replication stops"
+        "run `landfall authorization add {primary} --quota SIZE` with a larger size, or keep fewer recovery points; \
+         near the quota, that site's oldest rewind points are pruned, and then its replication stops"
     );
     (usage.used_bytes > 0 && usage.percent() >= WARNING_PERCENT)
         .then(|| Problem::warning(codes::QUOTA_LOW, primary, message, remedy))

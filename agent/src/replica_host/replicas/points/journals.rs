@@ -138,7 +138,8 @@ impl Points {
         };
         let (mut checked, mut notes) = (BTreeSet::new(), Vec::new());
         for replica in state.vms.replicas.values().filter(|replica| replica.is_kept_at(self.node.me)) {
-            if checked.insert((&replica.primary, &replica.storage)) {
+            // No quota applies to a failed-over VM, so its check does not stand for the site's other VMs.
+            if checked.insert((&replica.primary, &replica.storage, state.vm(replica.vm.id).makes_own_points())) {
                 self.space.prune_journals(replica, PruneFor::Stored, IfTooSmall::Remove, |limit| {
                     if let Limit::Quota(quota) = limit { quota / QUOTA_HEADROOM_DIVISOR } else { 1 }
                 });

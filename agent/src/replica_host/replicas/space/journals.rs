@@ -1,6 +1,5 @@
 //! Prunes rewind journals when disk space is short.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use landfall_api::events::Happening;
@@ -11,6 +10,8 @@ use landfall_replica::folder::journal::{Journal, Segment};
 use landfall_store::State;
 
 use super::Space;
+pub(crate) use crate::decide::replica_host::journal_pruning::PruneFor;
+use crate::decide::replica_host::journal_pruning::Shortfall;
 use crate::decide::replica_host::quota::Limit;
 use crate::latest::Latest;
 use crate::replica_host::replicas::stored::is_own_folder;
@@ -21,18 +22,6 @@ pub(crate) enum IfTooSmall {
     /// Prune them anyway, because merging their base points may free the rest.
     Remove,
     Spare,
-}
-
-/// The data for which journals are pruned.
-///
-/// The size of a transfer is known only at its end, and one that does not fit is dropped. Under a limit on one site, a
-/// transfer therefore takes space only from its own VM's journal. Otherwise it could erase all of them for nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PruneFor {
-    /// A transfer into the replica.
-    Transfer,
-    /// The recovery points and journals that are already stored.
-    Stored,
 }
 
 impl Space {
@@ -49,9 +38,16 @@ impl Space {
             .collect()
     }
 
+    /// Returns the space that pruning the journal of `replica` on this host would free at once. Performs blocking I/O.
+    pub(super) fn journal_bytes(&self, replica: &Replica) -> u64 {
+        let folder = self.stores.folder(&replica.storage, replica.vm.id).ok();
+        let journal = folder.filter(|_| replica.is_kept_at(self.node.me)).and_then(|folder| Journal::of(&folder).ok());
+        journal.map_or(0, |journal| journal.segments.iter().map(Segment::stored_bytes).sum())
+    }
+
     /// Returns the space that the unfinished transfers of the primary of `replica` use, except for the one that
     /// `purpose` names. Performs blocking I/O.
-    fn other_transfers(&self, state: &State, replica: &Replica, purpose: PruneFor) -> u64 {
+    pub(super) fn other_transfers(&self, state: &State, replica: &Replica, purpose: PruneFor) -> u64 {
         let of_site = state.vms.replicas.values().filter(|other| other.primary == replica.primary);
         let others = of_site.filter(|other| purpose == PruneFor::Stored || other.vm.id != replica.vm.id);
         others.map(|other| self.transfer_bytes(other)).fold(0, u64::saturating_add)
@@ -70,43 +66,24 @@ impl Space {
     ) {
         let (state, now) = (self.node.state(), self.node.outside.clock.wall());
         let is_reserve = matches!(limit, Limit::Reserve(_));
-        if !is_reserve {
-            bytes = bytes.saturating_sub(self.other_transfers(&state, replica, purpose));
-        }
         let usage = if is_reserve { self.usage_of_primaries(&state, replica) } else { BTreeMap::new() };
-        let site_usage = |vm: VmId| usage.get(&state.vm(vm).replica().unwrap_or(replica).primary).copied();
-        let may_prune = |vm: VmId| {
-            let yields = match purpose {
-                // A site that fills the storage must not take the history of smaller ones, unless its VMs run here.
-                _ if is_reserve => {
-                    site_usage(vm) >= site_usage(replica.vm.id) || state.vm(replica.vm.id).makes_own_points()
-                }
-                PruneFor::Transfer => vm == replica.vm.id,
-                PruneFor::Stored => state.vm(vm).replica().is_some_and(|other| other.primary == replica.primary),
-            };
-            // Skip a journal that is being replayed, or from which a failover may be about to choose a rewind point.
-            let is_needed = state.runs.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
-                || self.stores.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.latest().is_none());
-            yields && !is_needed
+        let shortfall = Shortfall { state: &state, replica, limit: *limit, purpose, usage };
+        // Skip a journal that is being replayed, or from which a failover may be about to choose a rewind point.
+        let is_needed = |vm: VmId| {
+            state.runs.run_of(vm).is_some_and(|(run, _)| run.options.before.is_some())
+                || self.stores.replays.lock().get(&vm).is_some_and(|(_, outcome)| outcome.latest().is_none())
         };
         let journals = self.scan_journals(|storage| *storage == replica.storage || matches!(limit, Limit::Quota(_)));
-        let segments = journals.iter().filter(|(vm, _)| may_prune(*vm));
-        let mut segments: Vec<(VmId, &Segment)> = segments
+        let segments = journals.iter().filter(|(vm, _)| !is_needed(*vm));
+        let segments: Vec<(VmId, &Segment)> = segments
             .flat_map(|(vm, journal)| journal.segments_using_space().iter().map(|segment| (*vm, segment)))
             .collect();
-        // Prune rewind points from after a failover first. The earlier points may be the only clean history.
-        let is_after_failover = |vm: VmId, segment: &Segment| state.vm(vm).is_own_point(segment.base);
-        if state.vm(replica.vm.id).makes_own_points() {
-            segments.retain(|(vm, segment)| is_after_failover(*vm, segment) || !state.vm(*vm).is_failed_over());
-        }
+        let segments = shortfall.pruning_order(segments, |segment| (segment.base, segment.first.at));
         if if_too_small == IfTooSmall::Spare
             && segments.iter().map(|(_, segment)| segment.stored_bytes()).sum::<u64>() < bytes
         {
             return;
         }
-        segments.sort_by_key(|(vm, segment)| {
-            (!is_after_failover(*vm, segment), Reverse(site_usage(*vm)), segment.first.at)
-        });
         let shares_limit = |other: &Replica| {
             (other.primary == replica.primary || is_reserve)
                 && (other.storage == replica.storage || matches!(limit, Limit::Quota(_)))

@@ -20,6 +20,7 @@ use parking_lot::MutexGuard;
 
 use super::Space;
 use super::journals::{IfTooSmall, PruneFor};
+use crate::decide::replica_host::journal_pruning::journals_yield_afterwards;
 use crate::decide::replica_host::quota::{Limit, SpaceAllowance};
 use crate::decide::replica_host::{quota, reserve};
 use crate::replica_host::replicas::statistics::Shortage;
@@ -96,7 +97,7 @@ impl Space {
     }
 
     /// Returns the space available to `vm` under its tightest limit, or `None` if there is no limit. `needed` is the
-    /// size of previously rejected changes.
+    /// size of previously rejected changes. Under a quota, the site's rewind journals count as available.
     pub(crate) fn available_space(&self, vm: VmId, needed: Option<u64>) -> Option<SpaceAllowance> {
         let state = self.node.state();
         let replica = state.vm(vm).replica()?;
@@ -104,8 +105,9 @@ impl Space {
             // Quotas limit a primary, so they do not apply to the points that this site creates for a failed-over VM.
             return self.space_above_reserve(&state, replica);
         }
-        let limits =
-            self.remaining_quota(&state, replica).into_iter().chain(self.remaining_fair_share(&state, replica, needed));
+        let lent = |other: &Replica| if journals_yield_afterwards(&state) { self.journal_bytes(other) } else { 0 };
+        let quota = self.quota_after(&state, replica, |other| self.used_bytes(other).saturating_sub(lent(other)));
+        let limits = quota.into_iter().chain(self.remaining_fair_share(&state, replica, needed));
         limits.chain(self.space_above_reserve(&state, replica)).min_by_key(|allowance| allowance.bytes)
     }
 
@@ -122,9 +124,15 @@ impl Space {
             return;
         }
         let _guard = self.prune_lock.lock();
+        // A transfer may be dropped while the usage is measured, so measure the transfers both before and after that.
+        let transfers = || self.other_transfers(&state, replica, purpose);
+        let earlier_transfers = transfers();
         let prune_for = |limit: Limit, space: u64, overdrawn: u64| {
             if let shortage @ 1.. = bytes_needed(&limit).saturating_sub(space) {
-                self.prune_segments(replica, &limit, shortage.saturating_add(overdrawn), (purpose, if_too_small));
+                let unfinished =
+                    if matches!(limit, Limit::Reserve(_)) { 0 } else { earlier_transfers.max(transfers()) };
+                let bytes = shortage.saturating_add(overdrawn).saturating_sub(unfinished);
+                self.prune_segments(replica, &limit, bytes, (purpose, if_too_small));
             }
         };
         let quota_subject = (!state.vm(replica.vm.id).makes_own_points()).then_some(replica);
@@ -241,8 +249,13 @@ impl Space {
     /// Returns the remaining quota on the fullest node that stores `replica`. The replica host enforces the quota on
     /// behalf of the second copies.
     fn remaining_quota(&self, state: &State, replica: &Replica) -> Option<SpaceAllowance> {
+        self.quota_after(state, replica, |other| self.used_bytes(other))
+    }
+
+    /// Like [`Self::remaining_quota`], but counts each of the site's replicas with `size`.
+    fn quota_after(&self, state: &State, replica: &Replica, size: impl Fn(&Replica) -> u64) -> Option<SpaceAllowance> {
         let quota = state.trust.allowance(&replica.primary).quota.0?;
-        let mut usage = quota::usage_by_node(state, &replica.primary, |other| self.used_bytes(other));
+        let mut usage = quota::usage_by_node(state, &replica.primary, size);
         let nodes = quota::storing_nodes(replica);
         usage.retain(|member, _| nodes.contains(member));
         let (member, usage) = usage.into_iter().max_by_key(|(_, usage)| *usage)?;
