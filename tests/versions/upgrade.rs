@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use landfall_kit::process::{Cluster, as_soon_as, eventually};
+use landfall_kit::process::{Cluster, Node, as_soon_as, eventually};
 use landfall_kit::rounds;
+use serde_json::json;
 
 use crate::stage::{
     LAST, LEVEL, LONG, NEW, WORK, at_level, change, quick, release, replicate, settled_level, wait_for_new_points,
@@ -49,6 +50,8 @@ fn upgraded(old: &Path, order: &[&str]) {
         wait_for_new_points(r.first());
         at_level(r.node(node), level);
     }
+    let upgraded_host = before.iter().map(|node| r.node(node)).find(|node| !node.is_witness()).unwrap();
+    check_new_commands(upgraded_host, last, p.cap());
     moves(&r);
     // Until the level is raised, each node may be downgraded.
     let back = r.node(before[0]);
@@ -72,12 +75,29 @@ fn upgraded(old: &Path, order: &[&str]) {
         });
     }
     assert_eq!(back.cli(TRUST)["trusted"], true);
+    upgraded_host.wait_for(LONG, "the events of all hosts", ["event", "list"], |list| list["missing"] == json!([]));
+    upgraded_host.cli(["notify", "--silence", "1h"]);
     // The primary's cluster still runs the older program.
     wait_for_new_points(r.first());
     moves(&r);
     change(p.first(), NEW);
     at_level(p.first(), LEVEL);
     wait_for_new_points(r.first());
+}
+
+/// Checks that the commands which the host `older` lacks say so at `node`, and leave the primary site `peer` alone.
+fn check_new_commands(node: &Node, older: &str, peer: &str) {
+    for command in [["notify", "--silence", "1h"].as_slice(), &["peer", "remove", peer, "--delete-replicas", "--yes"]] {
+        let refused = node.try_cli(command.iter().copied()).unwrap_err();
+        assert_eq!((refused.exit, refused.code.as_str()), (3, "older_version"), "{refused}");
+        assert!(refused.message.contains("needs Landfall 0.8.0"), "{refused}");
+    }
+    assert_eq!(node.cli(["peer", "list"])[0]["cap"], peer);
+    let list = node.wait_for(LONG, "only the older host's events to be missing", ["event", "list"], |list| {
+        matches!(&list["missing"].as_array().unwrap()[..], [host] if host["node"] == older
+            && host["reason"].to_string().contains("older version"))
+    });
+    assert!(list["events"].to_string().contains("failed (older_version)"), "{list}");
 }
 
 /// Moves the replica to another node.

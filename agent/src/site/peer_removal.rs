@@ -19,6 +19,7 @@ use landfall_store::State;
 use uuid::Uuid;
 
 use super::{ask_node, names};
+use crate::codes;
 use crate::decide::replica_host::reported_restores::refuse_removal;
 use crate::decide::site::peer_removal::{check_removable, held_points, is_left_by, replicas_from};
 use crate::decide::vms::condition::known_site_name;
@@ -61,7 +62,9 @@ pub async fn purge(context: &AgentContext, request: PeerPurge) -> Result<PeerPur
     let node = &context.node;
     confirm::catch_up(node).await?;
     if node.state().cluster.level < feature::FILES_BY_SITE {
-        return Err(Refusal::outdated("some hosts of this site are too old to delete another site's replicas"));
+        let message = "--delete-replicas needs Landfall 0.8.0 on every host of this site";
+        return Err(Refusal::new(Class::Refused, codes::OLDER_VERSION, message)
+            .remedy("upgrade the older hosts; run `landfall node list` to see the versions"));
     }
     let found = find_folders(node).await;
     let state = node.state();
