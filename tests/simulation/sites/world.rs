@@ -27,7 +27,7 @@ use crate::hypervisor::{Host, Shared};
 use crate::world::{config, is_free};
 
 /// The names of the sites. A host's name starts with its site's initial.
-pub const SITES: [&str; 3] = ["Home", "Away", "Third"];
+pub const SITES: [&str; 4] = ["Home", "Away", "Third", "Spare"];
 /// How often a VM gets a recovery point.
 pub const INTERVAL: Duration = Duration::from_secs(10);
 /// The length of a minute for the agents, which scales their timeouts.

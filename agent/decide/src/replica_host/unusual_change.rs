@@ -296,8 +296,9 @@ pub fn findings(state: &State, now: UnixMillis) -> Vec<Problem> {
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::Root;
-
-    use landfall_proto::model::{Command, FailoverId, FailoverStep, HoldReason, Loss, SiteChange};
+    use landfall_proto::level::Form;
+    use landfall_proto::model::{Command, FailoverId, FailoverStep, HoldReason, Label, Loss, SiteChange};
+    use landfall_proto::unusual_change::Replacement;
 
     use super::*;
     use crate::replica_host::holds::committed_holds;
@@ -462,6 +463,29 @@ mod tests {
         assert_eq!(after.message, before.message);
         assert!(after.remedy.contains(&format!("point export {VM} DIR --point 2`")), "{after:?}");
         assert_eq!(findings(&away, now), [after]);
+    }
+
+    #[test]
+    fn warning_about_lost_data_advises_a_restore_only_conditionally_after_a_later_restore() {
+        let [_, mut away] = Sites::at_level(landfall_proto::level::Level::OWN).states;
+        let (now, emptied) = (UnixMillis(1), vec!["vda".parse().unwrap()]);
+        let loss = Replacement { point: POINT, arrived_at: now, next: Some(POINT.sequence + 1), emptied };
+        commit(&mut away, Command::Site(Box::new(SiteChange::Changes(VM, ChangeStep::Replace(Form, loss))))).unwrap();
+        let mut remedy_after_label = |sequence: u64, undoes: bool| {
+            let point = PointName { sequence, root: Root([sequence as u8; 32]) };
+            let label = Label { point, text: "earlier".to_owned(), until: UnixMillis(DAY), undoes };
+            commit(&mut away, Command::Site(Box::new(SiteChange::Label(VM, label)))).unwrap();
+            finding(&away, VM, now).unwrap().remedy
+        };
+        let restore = format!(", run `landfall vm restore {VM} --point {} ", POINT.sequence);
+        // Neither an operator's label nor a restore from before the loss has brought the data back.
+        for (sequence, undoes) in [(POINT.sequence + 1, false), (POINT.sequence - 1, true)] {
+            let remedy = remedy_after_label(sequence, undoes);
+            assert!(remedy.starts_with(&format!("to get the data back{restore}")), "{remedy}");
+        }
+        let remedy = remedy_after_label(POINT.sequence + 2, true);
+        let condition = "only if the later restore has not brought the data back";
+        assert!(remedy.starts_with(&format!("{condition}{restore}")) && remedy.contains("vm acknowledge"), "{remedy}");
     }
 
     #[test]

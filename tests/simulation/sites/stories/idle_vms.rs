@@ -140,3 +140,45 @@ fn pause_at_one_site_is_known_at_the_other_where_resume_names_that_site() {
         .await
     });
 }
+
+#[test]
+fn plan_of_a_move_and_of_its_failback_says_that_a_vm_which_is_off_stays_off() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(0, "vm stop web", 0).await;
+            for (from, to, line) in [(0, 1, format!("site failover {}", cap(0))), (1, 0, "site failback".to_owned())] {
+                history.pass(2 * A_WHILE).await;
+                let plan = history.world.read(from, &format!("{line} --dry-run")).await;
+                let promise = format!("1 VM would start at {}. These would move, but stay off: web.", cap(to));
+                assert!(plan["summary"].to_string().contains(&promise), "{plan}");
+                history.expect(from, &format!("{line} --yes"), 0).await;
+                assert_eq!((history.runs_at(DB, to), history.runs_at(WEB, to), history.runs_at(WEB, from)), (1, 0, 0));
+            }
+        })
+        .await
+    });
+}
+
+#[test]
+fn restarted_host_whose_vm_service_is_down_names_that_service_and_advises_no_failover() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.world.kill_agent(0).await;
+            history.hypervisors().hosts[0].is_service_down = true;
+            history.world.start_agent(0).await;
+            history.pass(A_WHILE).await;
+            let shown = history.world.read(0, "vm show db").await;
+            assert!(shown.to_string().contains("the VM service on h1 is not responding"), "{shown}");
+            assert_ne!(shown["next"]["action"], "unplanned", "{shown}");
+            let said = history.world.call(0, "status").await.stdout + &shown.to_string();
+            for words in ["host does not answer", "site failover", "failover unplanned"] {
+                assert!(!said.contains(words), "{words:?} is in {said}");
+            }
+
+            history.repair_host(0).await;
+            history.pass(A_WHILE).await;
+            assert_eq!(history.protection_of_db(0).await, VmProtection::Protected);
+        })
+        .await
+    });
+}

@@ -59,7 +59,7 @@ impl History {
     /// Sites that are cut off together still reach each other, unless all are.
     fn cut_off_sites(&mut self, lost: &[usize]) {
         for [one, other] in self.world.pairs.clone() {
-            if lost.contains(&one) != lost.contains(&other) || lost.len() == SITES.len() {
+            if lost.contains(&one) != lost.contains(&other) || lost.len() == self.world.sites().len() {
                 self.cut_link(one, other);
             }
         }
