@@ -50,6 +50,7 @@ mod raw_disks;
 mod replicas;
 mod replication;
 mod restore;
+mod restore_as;
 mod scaling;
 mod selftest;
 mod service_contract;

@@ -12,7 +12,7 @@ use landfall_api::shapes::notice::{DeliveryReport, DeliveryStatus, HeartbeatDue}
 use landfall_api::shapes::peer::{PeerLevel, PeerPurge, PeerPurged};
 use landfall_api::shapes::point::{
     JournalQuery, JournalStatus, PointChoice, PointCreate, PointHolds, PointRemove, PointStatus, PointsRemoved,
-    VmExports, VmRestore, VmUnbar, VmUnbarred,
+    RestoreAs, RestoredAs, VmExports, VmRestore, VmUnbar, VmUnbarred,
 };
 use landfall_api::shapes::run::{
     ConnectionRequest, ConnectionStatus, RunRequest, SiteAdopt, SiteAdopted, SiteResolve, SiteResolved, SiteStart,
@@ -50,7 +50,7 @@ use crate::site::report::{free_space, runs};
 use crate::site::run::screenshots;
 use crate::site::{ask_node, commands};
 use crate::vms::actions::points::with_point;
-use crate::vms::actions::{replication_control, rewind_points, storage_move};
+use crate::vms::actions::{replication_control, restore_as, rewind_points, storage_move};
 use crate::vms::census::{member_name, resolve};
 use crate::vms::status::{history, hops, summaries};
 use crate::{Agent, codes, site};
@@ -325,6 +325,10 @@ impl SiteOperations for Agent {
         let overwrite = landfall_proto::level::Since(overwrite);
         let choices = RunChoices { in_place, no_undo, discard_damaged, image_dir, overwrite, ..RunChoices::default() };
         site::plan::restore::begin(&context, &vm, restore, choices, format!("{caller} at {}", context.node.name)).await
+    }
+
+    async fn vm_restore_as(&self, vm: VmSelector, request: RestoreAs) -> Result<RestoredAs, Refusal> {
+        Box::pin(restore_as::restore_as(&self.context()?, &vm, request)).await
     }
 
     async fn point_holds(&self, vm: VmSelector) -> Result<Vec<PointHolds>, Refusal> {

@@ -25,6 +25,8 @@ pub struct Abilities {
     pub defines_vms: bool,
     /// The adapters of a test VM can be connected to the agent's test network.
     pub connects_tests: bool,
+    /// The service implements [`VmService::define_new_vm`](crate::VmService::define_new_vm).
+    pub defines_new_vms: bool,
 }
 
 impl Abilities {

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use landfall_proto::id::{DiskTarget, Epoch, Fqdn, Revision, StorageName, VmId};
+use landfall_proto::id::{DiskTarget, Epoch, Fqdn, Revision, StorageName, VmId, VmName};
 use landfall_proto::message::control::Consistency;
 use landfall_proto::model::{FailoverId, GuestNetwork, StepOutcome, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
@@ -71,6 +71,13 @@ pub trait VmService: Send + Sync + 'static {
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         let _ = terms;
         self.register(registration).await
+    }
+
+    /// Defines an ordinary, stopped VM with the UUID `vm` from a copy of a recovery point. It shares nothing with the
+    /// original, and its adapters are disconnected. Returns notes on what it lacks.
+    async fn define_new_vm(&self, vm: VmId, new: &NewVm) -> Result<Vec<Note>, Refusal> {
+        let _ = (vm, new);
+        Err(unsupported_error("make a recovery point into a new VM", "VmService::define_new_vm"))
     }
 
     /// Unregisters a replica and keeps its files. Succeeds if the replica is not registered.
@@ -359,7 +366,16 @@ pub struct Startup {
     pub seed: Option<PathBuf>,
 }
 
-/// One disk of a [`Startup`].
+/// A VM to be defined from a copy of a recovery point.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewVm {
+    /// The VM's name, which must be free on this host.
+    pub name: VmName,
+    /// Standalone images of all the point's disks, in a directory that belongs to this VM alone.
+    pub images: Vec<StartupImage>,
+}
+
+/// One disk of a [`Startup`] or a [`NewVm`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartupImage {
     /// The disk.

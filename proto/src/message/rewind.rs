@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{DiskTarget, NodeName, Root, UnixMillis, VmId};
+use crate::id::{DiskTarget, NodeName, Root, UnixMillis, VmId, VmName};
 use crate::level::Form;
 use crate::message::point::Point;
 use crate::model::RunChoices;
@@ -60,6 +60,39 @@ pub enum RewindRequest {
     Behind(Option<crate::model::BehindReport>),
     /// Lets the replica's points replace newer ones at the VM's third site. Only a member may send this.
     ForwardOlder(Form<10>),
+    /// Makes a recovery point into a new VM on the node. Only a member may send this.
+    NewVm(Form<10>, Box<NewVmRequest>),
+}
+
+/// A recovery point to make into a new VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewVmRequest {
+    /// The new VM's name.
+    pub name: VmName,
+    /// The recovery point.
+    pub point: PointName,
+    /// The point's disks and their root hashes.
+    pub disks: Vec<(DiskSpec, Root)>,
+    /// Whether the node stores the point. Otherwise it has the VM, whose replica site stores the point.
+    pub is_local: bool,
+    /// The directory in which the new VM gets its own, if the operator has chosen one.
+    pub image_dir: Option<String>,
+    /// Whether to stop after the checks.
+    pub dry_run: bool,
+}
+
+/// A new VM that was made from a recovery point, or the plan for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewVmReport {
+    /// The new VM's UUID, or `None` after a dry run.
+    pub id: Option<VmId>,
+    /// The directory of the new VM's files.
+    pub folder: String,
+    /// The estimated disk space of its images.
+    pub needed_bytes: u64,
+    /// What the operator should know, such as the devices that the new VM lacks.
+    #[serde(deserialize_with = "crate::received_text::clean")]
+    pub notes: Vec<String>,
 }
 
 /// The answer to a [`RewindRequest`].
@@ -80,6 +113,8 @@ pub enum RewindAnswer {
     SameDisks(Root, Vec<SameDisk>),
     /// The response to `Holds`, oldest first.
     Holds(Vec<HeldPoint>),
+    /// The response to `NewVm`.
+    NewVm(Form<10>, NewVmReport),
 }
 
 /// A VM's rewind journal and recovery points on one node.

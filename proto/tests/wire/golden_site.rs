@@ -5,7 +5,8 @@ use landfall_proto::level::{Form, Since};
 use landfall_proto::message::admission::{Admission, Demand, Freshness, Supply, Verdict};
 use landfall_proto::message::control::{ControlAnswer, ControlRequest};
 use landfall_proto::message::rewind::{
-    Gap, JournalFigures, JournalListing, RestoreRequest, RewindAnswer, RewindRequest, RewindRow, Which, Window,
+    Gap, JournalFigures, JournalListing, NewVmReport, NewVmRequest, RestoreRequest, RewindAnswer, RewindRequest,
+    RewindRow, Which, Window,
 };
 use landfall_proto::message::site::{
     CancelledFailover, ConnectionNews, ConnectionVerb, EventPage, ExportFigures, FilesRequest, FoundFiles, FreeSpace,
@@ -543,6 +544,17 @@ fn label() -> Label {
     Label { point: point_name(), text: "before the update".into(), until: UnixMillis(70), undoes: true }
 }
 
+fn new_vm_request() -> NewVmRequest {
+    NewVmRequest {
+        name: "db-old".parse().unwrap(),
+        point: point_name(),
+        disks: vec![(DiskSpec { target: "vda".parse().unwrap(), bytes: 1 << 20 }, point_name().root)],
+        is_local: true,
+        image_dir: Some("/srv".into()),
+        dry_run: false,
+    }
+}
+
 fn listing() -> RewindAnswer {
     let (from, to) = (UnixMillis(31), UnixMillis(32));
     let (gaps, rows) =
@@ -571,6 +583,7 @@ fn point_in_time_recovery_messages_match_golden_bytes() {
         RewindRequest::Restore(RestoreRequest::Pin(point_name())),
         RewindRequest::Behind(Some(landfall_proto::model::BehindReport { point: 7, newest: 8 })),
         RewindRequest::ForwardOlder(Form),
+        RewindRequest::NewVm(Form, Box::new(new_vm_request())),
     ];
     check_all("rewind_request", &requests);
     let overlap = Some(Overlap { kept_bytes: 3, differing_bytes: 2, new_bytes: 1 });
@@ -584,6 +597,10 @@ fn point_in_time_recovery_messages_match_golden_bytes() {
         RewindAnswer::Notes(vec!["a note".into()]),
         RewindAnswer::SameDisks(point_name().root, vec![same]),
         RewindAnswer::Holds(vec![held]),
+        RewindAnswer::NewVm(
+            Form,
+            NewVmReport { id: Some(vm()), folder: "/srv/db-old".into(), needed_bytes: 9, notes: vec!["a note".into()] },
+        ),
     ];
     check_all("rewind_answer", &answers);
     use HoldReason::{

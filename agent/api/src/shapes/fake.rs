@@ -205,6 +205,10 @@ answers! { fake, asked;
     FailbackAllowed => read(&json!({"uuid": samples::VM, "summary": "It may come home unencrypted."}));
     PeerLevel => read(&json!({"level": 9}));
     VmAcknowledged => Self::new(samples::vm(), vec![5]);
+    RestoredAs => read(&json!({
+        "uuid": (asked[1]["dry_run"] != true).then_some(samples::VM), "name": asked[1]["name"], "node": "r1", "point": 5,
+        "taken_at": samples::at(), "dir": "/srv/vms/old", "needed_bytes": 4096, "notes": []
+    }));
     VmUnbarred => read(&json!({"uuid": samples::VM, "summary": "It may start."}));
     JournalStatus => read(&json!({
         "uuid": samples::VM, "node": "r1", "ticks": 0, "stored_bytes": 0, "gaps": [], "rows": [], "points": [], "labels": []

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use landfall_proto::Refusal;
-use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis, VmId};
+use landfall_proto::id::{DiskTarget, Fqdn, NodeName, UnixMillis, VmId, VmName};
 use landfall_proto::message::control::{Consistency, Point, PointState};
 use landfall_proto::message::rewind::{JournalListing, ROWS_MAX, Which, Window};
 use landfall_proto::model::{Advice, HeldPoint, HoldReason};
@@ -524,6 +524,46 @@ pub struct RestoreStart {
     /// The disks to overwrite although other disks had their names at that point.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub overwrite: Vec<DiskTarget>,
+}
+
+/// The request of `vm restore --as`, which makes a point into a new VM and leaves the original alone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RestoreAs {
+    /// The new VM's name, which no VM of this site may have.
+    pub name: VmName,
+    /// The point.
+    pub from: PointChoice,
+    /// The absolute path of the directory in which the new VM gets its own. Defaults to that of the original's images,
+    /// or else of libvirt's default pool.
+    #[serde(default)]
+    pub image_dir: Option<PathBuf>,
+    /// Returns the plan, without making the VM.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The response to `vm restore --as`, sent once the new VM is defined and its images are verified.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RestoredAs {
+    /// The new VM's UUID, or `None` after a dry run.
+    pub uuid: Option<VmId>,
+    /// The new VM's name.
+    pub name: VmName,
+    /// The new VM's host.
+    pub node: NodeName,
+    /// The recovery point.
+    pub point: u64,
+    /// When the point was taken.
+    pub taken_at: Utc,
+    /// The directory of the new VM's files.
+    pub dir: PathBuf,
+    /// The estimated disk space of its images.
+    pub needed_bytes: u64,
+    /// What the operator should know, such as the devices that the new VM lacks.
+    pub notes: Vec<String>,
 }
 
 /// Whether to export or import a seed.

@@ -20,7 +20,7 @@ use super::notice::{DeliveryReport, DeliveryStatus, HeartbeatDue, Silence};
 use super::peer::{PeerLevel, PeerPurge, PeerPurged};
 use super::point::{
     JournalQuery, JournalStatus, PointChoice, PointCreate, PointHolds, PointRemove, PointStatus, PointsRemoved,
-    VmExports, VmRestore, VmUnbar, VmUnbarred,
+    RestoreAs, RestoredAs, VmExports, VmRestore, VmUnbar, VmUnbarred,
 };
 use super::run::{
     ConnectionRequest, ConnectionStatus, NodeMemory, RunCancel, RunReport, RunRequest, RunSelector, RunStatus,

@@ -368,6 +368,9 @@ macro_rules! site_operations {
         PUT "/v1/vms/{vm}/restore" => "vm restore --no-undo"
         read restore_start(path vm: VmSelector, body request: RestoreStart, caller caller: Caller)
             -> Result<RunStatus, Refusal>;
+        /// Makes a point into a new VM beside the original. It is off, and its adapters are disconnected.
+        POST "/v1/vms/{vm}/restore/as" => "vm restore --as"
+        call vm_restore_as(path vm: VmSelector, body request: RestoreAs) -> Result<RestoredAs, Refusal>;
         /// Returns why each of a VM's recovery points is retained. A primary also asks the replica site.
         GET "/v1/vms/{vm}/points/holds"
         call point_holds(path vm: VmSelector) -> Result<Vec<PointHolds>, Refusal>;

@@ -9,12 +9,14 @@
 //! | this module | persists the state of the images, and indexes them |
 //! | `leaf_comparison` | finds the leaves that differ from a recovery point |
 //! | `old_copy` | saves the images' previous content as a branch at the other site |
+//! | `prefill` | fills a new image from a similar disk on this host |
 //! | `rounds` | logs, verifies and writes the differences |
 //! | `restore` | lets a restore fetch its log while the VM still runs |
 //! | `sources` | serves rounds at the other site |
 
 mod leaf_comparison;
 mod old_copy;
+mod prefill;
 pub mod restore;
 mod rounds;
 pub mod sources;

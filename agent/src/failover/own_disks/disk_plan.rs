@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::id::{DiskTarget, VmId, VmName};
 use landfall_proto::model::{DiskSpec, RunChoices, RunStep, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{USE_UNKNOWN, Uses};
@@ -193,15 +193,7 @@ impl PlanRequest {
         pool: Option<PathBuf>,
         uses: &Uses,
     ) -> Result<Option<NewImageLocation>, Refusal> {
-        let mut mount_points = mounts::in_fstab(&std::fs::read_to_string("/etc/fstab").unwrap_or_default());
-        mount_points.extend(self.mount_points.iter().cloned());
-        let is_usable = |folder: &PathBuf| {
-            let is_folder = folder.is_absolute()
-                && check_responds(folder).is_ok()
-                && folder.read_dir().is_ok_and(|mut names| names.next().is_none_or(|name| name.is_ok()))
-                && !folder.starts_with("/dev");
-            is_folder && !mounts::awaits_mount(folder, &mount_points)
-        };
+        let is_usable = |folder: &PathBuf| is_usable_folder(folder, &self.mount_points);
         let images = disk.image.iter().chain(self.disks.iter().filter_map(|other| other.image.as_ref()));
         let sibling_folders = images.map(|image| durable::folder_of(stored_in(&image.path)).to_owned());
         let image_dir = self.choices.image_dir.as_ref().map(PathBuf::from);
@@ -241,11 +233,27 @@ pub(super) fn file_usage(image: &Image) -> Result<Option<FileUsage>, Refusal> {
     }))
 }
 
-/// Returns a path in `folder` that neither exists nor appears in a VM definition. Sanitizes the VM's name, which comes
-/// from another site. Performs blocking I/O.
-fn unused_path(folder: &Path, vm: &VmSpec, target: &DiskTarget, uses: &Uses) -> PathBuf {
+/// Returns true if new images can be created in `folder`. Its file system may have to be mounted at one of the recorded
+/// `mount_points`, or one of `/etc/fstab`. Performs blocking I/O.
+pub(super) fn is_usable_folder(folder: &Path, mount_points: &[PathBuf]) -> bool {
+    let mut expected = mounts::in_fstab(&std::fs::read_to_string("/etc/fstab").unwrap_or_default());
+    expected.extend(mount_points.iter().cloned());
+    let is_folder = folder.is_absolute()
+        && check_responds(folder).is_ok()
+        && folder.read_dir().is_ok_and(|mut names| names.next().is_none_or(|name| name.is_ok()))
+        && !folder.starts_with("/dev");
+    is_folder && !mounts::awaits_mount(folder, &expected)
+}
+
+/// Sanitizes a VM's name, which may come from another site, for use in a file name.
+pub(super) fn file_stem(name: &VmName) -> String {
     let sanitize = |letter: char| if letter.is_ascii_alphanumeric() || letter == '-' { letter } else { '_' };
-    let name: String = vm.name.as_str().trim_start_matches('-').chars().map(sanitize).take(NAME_MAX).collect();
+    name.as_str().trim_start_matches('-').chars().map(sanitize).take(NAME_MAX).collect()
+}
+
+/// Returns a path in `folder` that neither exists nor appears in a VM definition. Performs blocking I/O.
+fn unused_path(folder: &Path, vm: &VmSpec, target: &DiskTarget, uses: &Uses) -> PathBuf {
+    let name = file_stem(&vm.name);
     let is_taken =
         |path: &Path| path.symlink_metadata().is_ok() || uses.iter().flatten().any(|file_use| file_use.path == path);
     let mut path = folder.join(format!("{name}-{target}.qcow2"));

@@ -17,7 +17,7 @@
 //! - `space_needs` estimates the disk space for a move, and `progress` holds each VM's in-memory state.
 //!
 //! In addition, `growth` reserves disk space, `encryption` guards encrypted disks, and `deletion` reserves the images
-//! that `storage remove` deletes.
+//! that `storage remove` deletes. `new_vm` uses the same rounds to make a recovery point into a separate VM.
 
 mod damage;
 mod deletion;
@@ -28,6 +28,7 @@ mod fetch_session;
 mod growth;
 pub(super) mod image_mounts;
 pub(super) mod image_selection;
+mod new_vm;
 mod other_definitions;
 mod other_hosts;
 pub(super) mod progress;

@@ -14,6 +14,7 @@ pub(crate) mod port_check;
 pub(crate) mod power;
 pub(crate) mod relationships;
 pub(crate) mod replication_control;
+pub(crate) mod restore_as;
 pub mod rewind_points;
 pub(crate) mod seeds;
 pub(crate) mod selftest;

@@ -15,6 +15,7 @@ use landfall_store::State;
 use landfall_store::state::check_label_limit;
 use landfall_vm::launching::is_disk_of_guest;
 
+use super::exports::NO_DEADLINE;
 use super::points::{POINT_DEADLINE, resolve_including_former};
 use crate::codes;
 use crate::decide::replica_host::arrival_times;
@@ -49,6 +50,9 @@ pub(crate) async fn handle_member_request(
         RewindRequest::Holds => RewindAnswer::Holds(context.replicas.points.list_holds(vm).await?),
         RewindRequest::ForwardOlder(_) => {
             super::replication_control::forward_older_points(context, vm).await.map(|()| RewindAnswer::Done)?
+        }
+        RewindRequest::NewVm(form, request) => {
+            RewindAnswer::NewVm(form, Box::pin(context.failover.disks.make_new_vm(vm, *request)).await?)
         }
         RewindRequest::Plan(_) => {
             return Err(Refusal::outdated("the other site has a host that is older than 0.7.0"));
@@ -165,6 +169,7 @@ pub(crate) async fn send_to_member(
     }
     let deadline = match request {
         RewindRequest::Create(..) => POINT_DEADLINE,
+        RewindRequest::NewVm(..) => NO_DEADLINE,
         RewindRequest::Restore(RestoreRequest::Plan(..)) => PLAN_DEADLINE,
         _ => rewind::REQUEST_TIMEOUT / 2,
     };
@@ -227,7 +232,7 @@ pub(crate) async fn check_label_capacity(
 }
 
 /// Returns the node of this site that stores the recovery points of `vm`, and those points.
-async fn find_points_host(context: &AgentContext, vm: VmId) -> Result<(MemberId, Vec<Point>), Refusal> {
+pub(super) async fn find_points_host(context: &AgentContext, vm: VmId) -> Result<(MemberId, Vec<Point>), Refusal> {
     let state = context.node.state();
     if let Some(replica) = state.vm(vm).replica() {
         return Ok((replica.host, release::replica_report(context, &state, replica).await?.points));

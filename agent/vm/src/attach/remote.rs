@@ -20,8 +20,8 @@ use crate::config::{VmServiceConfig, VmServiceKind};
 use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note};
 use crate::run_events::{self, EVENTS_DIR, RunEvent};
 use crate::service::{
-    FreezeId, Frozen, Image, KnownImage, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms, Thawed,
-    VmReport, VmService,
+    FreezeId, Frozen, Image, KnownImage, NewVm, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms,
+    Thawed, VmReport, VmService,
 };
 use crate::site::{Addressed, Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Reservation, Resources};
 use crate::steps::StepCall;
@@ -38,6 +38,8 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout for running a program in a guest, including the queries before and after.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout for defining a new VM. It is long because the request is not repeated, and follows hours of copying.
+const NEW_VM_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for copying a file out of a guest.
 const FILE_COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
@@ -127,6 +129,10 @@ impl VmService for Remote {
     async fn register_with(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         let body = wire::RegisterBody { registration: registration.clone(), terms: terms.clone() };
         self.call(Method::PUT, wire::VMS, Some(&body), CHANGE_TIMEOUT).await
+    }
+
+    async fn define_new_vm(&self, vm: VmId, new: &NewVm) -> Result<Vec<Note>, Refusal> {
+        self.call(Method::POST, &vm_route(wire::NEW_VM, vm), Some(new), NEW_VM_TIMEOUT).await
     }
 
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {

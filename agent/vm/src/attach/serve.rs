@@ -142,6 +142,7 @@ fn router() -> Router<Arc<dyn VmService>> {
         .route(wire::RESERVATION, put(on_vm!(|service, vm, reservation| service.reserve_images(vm, &reservation))))
         .route(wire::OPEN_IMAGES, put(on_vm!(|service, vm, opening| service.open_image(vm, &opening))))
         .route(wire::OPEN_IMAGES, delete(on_vm!(|service, vm| service.close_images(vm))))
+        .route(wire::NEW_VM, post(on_vm!(|service, vm, new| service.define_new_vm(vm, &new))))
         .route(wire::GENERATION, put(on_vm!(|service, vm, generation| service.set_generation(vm, generation))))
         .route(wire::REPLACED_IMAGE, put(on_vm!(|service, vm, image| service.replace_image(vm, &image))))
         .route(wire::DISK_ORIGINS, get(on_vm!(|service, vm| service.disk_origins(vm))))

@@ -77,6 +77,8 @@ pub const RESERVATION: &str = "/v1/vms/{vm}/reservation";
 /// Service route: PUT takes an [`Opening`](crate::site::Opening) and returns a [`View`](crate::instant::View). DELETE
 /// closes all of the VM's open images.
 pub const OPEN_IMAGES: &str = "/v1/vms/{vm}/open-images";
+/// Service route: POST takes a [`NewVm`](crate::service::NewVm), defines it, and returns a list of notes.
+pub const NEW_VM: &str = "/v1/vms/{vm}/new";
 /// Service route: PUT sets the VM's generation ID.
 pub const GENERATION: &str = "/v1/vms/{vm}/generation";
 /// Service route: GET returns the origins of a VM's disks.

@@ -6,6 +6,7 @@
 //! | test failover | the placeholder, plus an isolated domain with its own UUID |
 //! | failed over | the VM's UUID and name, derived from the definition in the recovery point ([`definition`]) |
 //! | adopted as a primary | the failed-over domain without its role metadata |
+//! | restored as a new VM | a domain like that of a test, with new MAC addresses and without role metadata |
 //!
 //! Defining the domain is the last step of a registration, and its role metadata names the images that it is for. So an
 //! interrupted registration is repeated, while a completed one is left alone, including any later edits.

@@ -35,7 +35,8 @@ use crate::admission::{Candidate, Verdict};
 use crate::aside::{aside, blocking};
 use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note, View};
 use crate::service::{
-    FreezeId, Frozen, Image, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole, VmService,
+    FreezeId, Frozen, Image, NewVm, Registration, SettingsView, StorageReport, Terms, Thawed, VmReport, VmRole,
+    VmService,
 };
 use crate::shared_scan::SharedScan;
 use crate::site::{Addressed, Bars, FileUse, Guest, GuestQuestion, Opening, Reservation, Resources};
@@ -268,7 +269,12 @@ impl VmService for Libvirt {
     }
 
     async fn abilities(&self) -> Result<Abilities, Refusal> {
-        Ok(Abilities { defines_vms: true, connects_tests: true, ..Abilities::reading_by_instants(true) })
+        Ok(Abilities {
+            defines_vms: true,
+            connects_tests: true,
+            defines_new_vms: true,
+            ..Abilities::reading_by_instants(true)
+        })
     }
 
     async fn freeze(&self, vm: VmId, hold: Duration) -> Result<Frozen, Refusal> {
@@ -420,6 +426,13 @@ impl VmService for Libvirt {
         let registered = self.inner.replicas.register(registration, &terms).await;
         self.inner.refresh_vm(registration.vm.id).await;
         registered
+    }
+
+    async fn define_new_vm(&self, vm: VmId, new: &NewVm) -> Result<Vec<Note>, Refusal> {
+        self.inner.home.check_unchanged()?;
+        let defined = self.inner.replicas.define_new_vm(vm, new).await;
+        self.inner.refresh_vm(vm).await;
+        defined
     }
 
     async fn unregister(&self, vm: VmId) -> Result<(), Refusal> {

@@ -44,7 +44,7 @@ pub(crate) enum Verb {
     },
     /// Restore a VM to an earlier point in time. The VM is stopped and restarted from that point. Its current state is
     /// saved first, as a recovery point for undo or as a branch. Run at the site where the VM is running, even after a
-    /// failover or move.
+    /// failover or move. With --as, the point becomes a new VM instead, at either site.
     Restore(restore::RestoreArgs),
     /// End the warning that a VM has changed an unusual amount of data. The held recovery point stays until it
     /// expires. Run at the replica site.

@@ -1,5 +1,5 @@
-//! `landfall vm restore`, which restores a VM's disks to an earlier point, and `vm unbar`, which abandons a restore
-//! that cannot finish.
+//! `landfall vm restore`, which restores a VM's disks to an earlier point or makes that point into a new VM, and
+//! `vm unbar`, which abandons a restore that cannot finish.
 
 use std::path::PathBuf;
 
@@ -7,14 +7,17 @@ use clap::Args;
 use hyper::Method;
 use landfall_api::client::Answer;
 use landfall_api::shapes::Utc;
-use landfall_api::shapes::point::{RestoreStart, VmRestore, VmUnbar, VmUnbarred};
+use landfall_api::shapes::point::{PointChoice, RestoreAs, RestoreStart, RestoredAs, VmRestore, VmUnbar, VmUnbarred};
 use landfall_api::shapes::run::{RunState, RunStatus};
 use landfall_api::shapes::vm::VmSelector;
+use landfall_proto::display::{format_size, shell_word};
+use landfall_proto::id::VmName;
 use landfall_proto::{Class, Refusal};
 
 use super::behind;
 use crate::codes;
 use crate::noun::confirmation::Confirmation;
+use crate::noun::point::exports::watch_progress;
 use crate::noun::point::rewind::vm_route;
 use crate::noun::site::run;
 use crate::session::{EarlyExit, Session};
@@ -37,6 +40,14 @@ pub(crate) struct RestoreArgs {
     /// Restore this recovery point from `point list`. Default: none. Example: --point 41
     #[arg(long, value_name = "POINT", conflicts_with = "before")]
     point: Option<u64>,
+    /// Leave the VM alone, and make the point into a new VM of this name, which is off and has disconnected adapters.
+    /// Works at either site. Default: none. Example: --as db-old
+    #[arg(
+        long = "as",
+        value_name = "NAME",
+        conflicts_with_all = ["behind", "in_place", "no_undo", "discard_damaged", "overwrite", "name", "no_wait"]
+    )]
+    new_name: Option<VmName>,
     /// Write to the images in batches if the VM's host lacks the disk space to stage all changes. The VM is then off
     /// during the transfer, and the restore cannot be cancelled. Default: off.
     #[arg(long)]
@@ -44,8 +55,8 @@ pub(crate) struct RestoreArgs {
     /// Do not replicate the VM's current state first. Changes that have not been replicated are lost. Default: off.
     #[arg(long)]
     no_undo: bool,
-    /// Directory on the VM's host for new images that replace damaged ones. Default: the directory of the damaged
-    /// images. Example: --image-dir /srv/vms
+    /// Directory on the VM's host for new images that replace damaged ones, or for the directory of a new VM. Default:
+    /// the directory of the VM's images, or else of libvirt's default pool. Example: --image-dir /srv/vms
     #[arg(long, value_name = "DIR")]
     image_dir: Option<PathBuf>,
     /// Delete damaged images to free disk space for the new ones. Default: off.
@@ -90,6 +101,9 @@ impl RestoreArgs {
 
 pub(super) async fn restore(args: RestoreArgs, session: &mut Session<'_>) -> Result<(), EarlyExit> {
     let Some(vm) = &args.vm else { return restore_waiting(&args, session).await };
+    if let Some(name) = &args.new_name {
+        return restore_as(vm, name, &args, session).await;
+    }
     let RestoreArgs { before, point, sure: Confirmation { yes, ref name }, dry_run, no_wait, .. } = args;
     let mut request = VmRestore { before, point, name: name.clone(), yes, dry_run };
     if !yes && !dry_run && request.name.is_none() && session.console().can_prompt() {
@@ -114,6 +128,40 @@ pub(super) async fn restore(args: RestoreArgs, session: &mut Session<'_>) -> Res
         return session.print::<RunStatus>(&answer);
     }
     run::watch(answer.shape()?, session).await
+}
+
+/// Makes a point of `vm` into the new VM `name`. That loses no data, so it needs no confirmation.
+async fn restore_as(
+    vm: &VmSelector,
+    name: &VmName,
+    args: &RestoreArgs,
+    session: &mut Session<'_>,
+) -> Result<(), EarlyExit> {
+    let request = RestoreAs {
+        name: name.clone(),
+        from: PointChoice { before: args.before, point: args.point },
+        image_dir: args.image_dir.as_deref().map(crate::amount::absolute_dir).transpose()?,
+        dry_run: args.dry_run,
+    };
+    watch_progress(vm, session);
+    let label = if args.dry_run { "checking" } else { "restoring" };
+    let answer = session.request_export(&vm_route(vm, &["restore", "as"]), &request, None, label).await?;
+    session.print::<RestoredAs>(&answer)
+}
+
+impl ToText for RestoredAs {
+    fn text(&self, style: &crate::style::Style) -> String {
+        let Self { uuid, name, node, point, taken_at, dir, needed_bytes, notes } = self;
+        let (dir, size) = (dir.display(), format_size(*needed_bytes));
+        let what =
+            format!("the VM {name} on {node} from recovery point {point} ({taken_at}), with its images in {dir}");
+        let sentence = match uuid {
+            Some(_) => format!("Created {what}. It is off, and is not replicated."),
+            None => format!("Would create {what}. They need about {size}."),
+        };
+        let start = uuid.map(|_| format!("`virsh start {}` on {node}", shell_word(name.as_str())));
+        Summary::new(sentence).each("Note: ", notes).each("Next: ", start).text(style)
+    }
 }
 
 /// Restores all VMs that are behind their replicas, after one confirmation. The restores run concurrently.

@@ -1,4 +1,4 @@
-//! Derives the domain for a test or a failover from a VM's replicated definition.
+//! Derives the domain for a test, a failover or a new VM from a VM's replicated definition.
 //!
 //! | step | purpose |
 //! |---|---|
@@ -69,7 +69,7 @@ pub struct Wanted {
     pub name: String,
     /// The domain UUID on this host.
     pub id: VmId,
-    /// The role: a test VM or a failed-over VM.
+    /// The role: a test VM, a failed-over VM, or `Primary` for a new VM, whose domain gets no role metadata.
     pub role: Role,
     /// The backing chain of each disk, by target, starting with the writable image.
     pub disks: BTreeMap<String, Vec<Layer>>,
@@ -155,7 +155,7 @@ pub(super) fn derive_with_extras(
     size: FileSize<'_>,
     extras: &HostExtras,
 ) -> Result<Derived, Refusal> {
-    let is_test = wanted.role.part == VmRole::Test;
+    let is_isolated = wanted.role.part != VmRole::FailedOver;
     let derivation = |is_persistent| Derivation {
         machine,
         terms,
@@ -163,16 +163,16 @@ pub(super) fn derive_with_extras(
         host,
         file_size: size,
         extras,
-        // A test runs alongside the production VM, and must share nothing with that VM or with this host.
-        trusted: terms.trusted && terms.retired.is_none() && !is_test,
-        is_local: terms.retired.is_some() && !is_test,
+        // A test or new VM runs alongside the production VM, and must share nothing with that VM or with this host.
+        trusted: terms.trusted && terms.retired.is_none() && !is_isolated,
+        is_local: terms.retired.is_some() && !is_isolated,
         is_persistent,
         local_adapters: BTreeSet::new(),
         loader: None,
         result: Derived::default(),
     };
     let mut derived = derivation(false).run()?;
-    if terms.retired.is_some() && !is_test {
+    if terms.retired.is_some() && !is_isolated {
         derived.lasting = Some(derivation(true).run()?.xml).filter(|lasting| *lasting != derived.xml);
     }
     Ok(derived)
@@ -210,8 +210,18 @@ impl Derivation<'_> {
         Ok(Derived { xml: domain.to_string(), ..self.result })
     }
 
-    fn is_test(&self) -> bool {
-        self.wanted.role.part == VmRole::Test
+    /// Returns true for a test VM or a new VM, which may run alongside the production VM.
+    fn is_isolated(&self) -> bool {
+        self.wanted.role.part != VmRole::FailedOver
+    }
+
+    /// Returns what messages call the VM.
+    fn subject(&self) -> &'static str {
+        match self.wanted.role.part {
+            VmRole::Primary => "the new VM",
+            VmRole::Test => "the test VM",
+            VmRole::FailedOver | VmRole::Replica => "the failed-over VM",
+        }
     }
 
     /// Returns true for the persistent definition on the VM's original host, where missing resources may return.
@@ -269,7 +279,7 @@ impl Derivation<'_> {
     fn note_left_out(&mut self, left_out: &BTreeSet<String>, domain: &Element) {
         let (metadata, rest): (Vec<_>, Vec<_>) = left_out.iter().partition(|path| path.starts_with("metadata/"));
         let remedy = self.trust_remedy();
-        if !metadata.is_empty() && !self.is_test() {
+        if !metadata.is_empty() && !self.is_isolated() {
             let message =
                 format!("other programs' metadata is left out of the VM's definition: {}", format_list(metadata));
             self.add_note(codes::METADATA_LEFT_OUT, message, &remedy);
@@ -277,12 +287,15 @@ impl Derivation<'_> {
         if rest.is_empty() {
             return;
         }
-        if self.is_test() {
-            let message = format!("the test VM starts without these parts of the definition: {}", format_list(rest));
+        if self.is_isolated() {
+            let subject = self.subject();
+            let message = format!("{subject} starts without these parts of the definition: {}", format_list(rest));
             self.add_note(
                 codes::TEST_LEFT_OUT,
                 message,
-                "no action is needed; these parts could connect the test VM to the production VM or to the host",
+                &format!(
+                    "no action is needed; these parts could connect {subject} to the production VM or to the host"
+                ),
             );
         } else {
             let message = format!(
@@ -324,6 +337,8 @@ mod failback_tests;
 mod firmware_tests;
 #[cfg(test)]
 mod foreign_tests;
+#[cfg(test)]
+mod new_vm_tests;
 #[cfg(test)]
 mod other_host_tests;
 #[cfg(test)]

@@ -1,9 +1,12 @@
-//! Defines the domain of a test or failover from a recovery point, and installs its files next to its images.
+//! Defines the domain of a test, failover or new VM from a recovery point, and installs its files next to its images.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use landfall_proto::Refusal;
+use landfall_proto::id::VmId;
+use landfall_proto::refusal::quoted;
+use landfall_proto::{Class, Refusal};
 use landfall_replica::image::durable::folder_of;
 
 use super::cpu_features;
@@ -19,9 +22,11 @@ use super::machine_disk::{self, Machine, under_root};
 use super::role::Role;
 use super::{Replicas, run_files, uefi_variables};
 use crate::aside::blocking;
-use crate::launching;
+use crate::instant::Note;
 use crate::libvirt::pacemaker;
-use crate::service::{Registration, Startup, Terms, VmRole};
+use crate::service::{NewVm, Registration, Startup, StartupImage, Terms, VmRole};
+use crate::vm_path::privacy;
+use crate::{codes, launching};
 
 impl Replicas {
     pub(super) async fn register_instance(
@@ -88,6 +93,52 @@ impl Replicas {
         }
         let baseline = self.domains.require(id).await?.xml;
         blocking(move || origin.save_baseline(baseline)).await
+    }
+
+    /// Implements [`VmService::define_new_vm`](crate::VmService::define_new_vm).
+    pub(in crate::libvirt) async fn define_new_vm(&self, id: VmId, new: &NewVm) -> Result<Vec<Note>, Refusal> {
+        let image = new.images.iter().find(|image| image.target.as_str() == machine_disk::TARGET);
+        let image = image.ok_or_else(|| Refusal::not_found("disk", machine_disk::TARGET))?.path.clone();
+        let (name, _naming) = self.domains.unique_name(new.name.as_str(), id).await?;
+        if name != new.name.as_str() || self.domains.find(id).await?.is_some() {
+            let message = format!("this host already has a VM named {}, or with UUID {id}", quoted(new.name.as_str()));
+            return Err(Refusal::new(Class::Refused, codes::VM_EXISTS, message).remedy("choose another name"));
+        }
+        let (folder, images) = (folder_of(&image).to_owned(), new.images.clone());
+        let role = Role { part: VmRole::Primary, folder: folder.to_string_lossy().into_owned(), autostart: false };
+        let (wanted, machine) = blocking(move || {
+            let machine = machine_disk::read(&image)?;
+            Ok((unpack_domain_files(id, &images, &machine, (name, role))?, machine))
+        })
+        .await?;
+        // The default terms trust nothing: even at the primary site, the definition has come from the other site.
+        let (terms, disks) = (Terms::default(), wanted.disks.clone());
+        let host = self.query_host(&machine, &terms).await?;
+        let (derived, machine) = self.derive_on(host, machine, &terms, wanted).await?;
+        let Derived { xml, keeps_variables, notes, missing, obstacles, .. } = derived;
+        obstacles.into_iter().next().map_or(Ok(()), Err)?;
+        let (readers, user) = (self.readers().await?, self.qemu_user().await?);
+        let dirs = guest_state::StateDirs { root: self.root.clone(), images: folder, replaced: None };
+        let domain_xml = xml.clone();
+        blocking(move || {
+            let flash = if keeps_variables { uefi_variables::point_flash(&machine)? } else { None };
+            dirs.install_variables(&domain_xml, flash.as_deref(), None)?;
+            disks.values().flatten().try_for_each(|layer| run_files::chown_to_qemu(&layer.path, user))?;
+            // A NAS may refuse these changes and let QEMU in anyway. The files are private in any case.
+            _ = run_files::chown_tpm_state(&dirs.root, &dirs.images);
+            _ = privacy::protect(&dirs.images, &readers);
+            dirs.install_tpm_state(&domain_xml, &machine.tpm)
+        })
+        .await?;
+        if let Err(why) = self.domains.define(id, xml.clone()).await {
+            // The TPM state has the guest's keys, and is not in the directory that the caller deletes.
+            if why.class != Class::Unreachable {
+                let root = self.root.clone();
+                _ = blocking(move || run_files::write_tpm_state(&root, &xml, &BTreeMap::new())).await;
+            }
+            return Err(why);
+        }
+        Ok([missing, notes].concat())
     }
 
     /// Starts a VM at its home site with the fallback XML, which omits missing resources. Returns false if it has none.
@@ -163,33 +214,43 @@ impl Replicas {
     }
 }
 
-/// Extracts the boot files next to the images, and describes the domain to derive. Performs blocking I/O.
+/// Like `unpack_domain_files`, with the addresses that a test or failover gives the guest.
 fn prepare_domain_files(
     registration: &Registration,
     run: &Startup,
     machine: &Machine,
-    (name, role): (String, Role),
+    identity: (String, Role),
     is_home: bool,
 ) -> Result<Wanted, Refusal> {
-    let (id, images) = (registration.vm.id, Path::new(&role.folder).to_owned());
     let addressed = registration.vm.adapters.iter().filter(|adapter| !adapter.network.is_empty());
     let addresses = addressed.map(|adapter| (adapter.mac.to_ascii_lowercase(), adapter.network.clone()));
-    let addresses: std::collections::BTreeMap<_, _> = addresses.collect();
+    let addresses: BTreeMap<_, _> = addresses.collect();
     // At the home site, the guest's own cloud-init seed has its addresses. Landfall's seed would select DHCP instead.
     let seed = run
         .seed
         .clone()
         .filter(|_| !(is_home && addresses.is_empty() && run_files::has_own_seed(machine, &run.images)));
+    Ok(Wanted { seed, addresses, ..unpack_domain_files(registration.vm.id, &run.images, machine, identity)? })
+}
+
+/// Extracts the boot files next to the images, and describes the domain to derive. Performs blocking I/O.
+fn unpack_domain_files(
+    id: VmId,
+    images: &[StartupImage],
+    machine: &Machine,
+    (name, role): (String, Role),
+) -> Result<Wanted, Refusal> {
+    let folder = Path::new(&role.folder).to_owned();
     Ok(Wanted {
         name,
         id,
         role,
-        disks: run_files::backing_chains(&run.images)?,
-        direct_io: run.images.iter().all(|image| run_files::has_direct_io(&image.path)),
-        variables: run_files::variables_path(&images),
-        files: run_files::extract_boot_files(&images, machine, run)?,
-        seed,
-        addresses,
-        generation: run_files::generation_id(&images, id),
+        disks: run_files::backing_chains(images)?,
+        direct_io: images.iter().all(|image| run_files::has_direct_io(&image.path)),
+        variables: run_files::variables_path(&folder),
+        files: run_files::extract_boot_files(&folder, machine, images)?,
+        seed: None,
+        addresses: BTreeMap::new(),
+        generation: run_files::generation_id(&folder, id),
     })
 }

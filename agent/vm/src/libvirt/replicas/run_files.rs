@@ -25,7 +25,7 @@ use super::machine_disk::{self, Machine, gather, tpm_folder, under_root};
 use super::origin::Origin;
 use super::qemu_access::SWTPM_LOG_DIR;
 use crate::launching::is_disk_of_guest;
-use crate::service::{Startup, StartupImage};
+use crate::service::StartupImage;
 
 /// The size of the largest disk that is considered as a cloud-init seed.
 const MAX_SEED_BYTES: u64 = 64 << 20;
@@ -54,11 +54,16 @@ fn read_layers(image: &Path) -> Result<Vec<Layer>, Refusal> {
 /// Makes QEMU's `user` the owner of the writable overlays. libvirt does not, because relabeling is disabled.
 pub(super) fn chown_overlays(disks: &BTreeMap<String, Vec<Layer>>, user: u32) -> Result<(), Refusal> {
     let mut tops = disks.values().filter(|layers| layers.len() > 1 && user != 0).map(|layers| &layers[0].path);
-    tops.try_for_each(|top| match chown(top, Some(user), None) {
+    tops.try_for_each(|top| chown_to_qemu(top, user))
+}
+
+/// Makes QEMU's `user` the owner of `image`.
+pub(super) fn chown_to_qemu(image: &Path, user: u32) -> Result<(), Refusal> {
+    match chown(image, Some(user), None) {
         // A NAS that maps all users to one account refuses this, and lets QEMU write anyway.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
-        result => result.map_err(|error| fault("change", top, &error)),
-    })
+        result => result.map_err(|error| fault("change", image, &error)),
+    }
 }
 
 /// Derives the VM generation ID from the image directory, so it is unique per failover but stable across retries.
@@ -111,10 +116,10 @@ pub(super) fn chown_tpm_state(root: &Path, images: &Path) -> Result<bool, Refusa
 pub(super) fn extract_boot_files(
     images: &Path,
     machine: &Machine,
-    run: &Startup,
+    disks: &[StartupImage],
 ) -> Result<BTreeMap<String, PathBuf>, Refusal> {
     let destination = |name: &str| boot_file(images, name);
-    let disk = run.images.iter().find(|image| image.target.as_str() == boot_disk::TARGET);
+    let disk = disks.iter().find(|image| image.target.as_str() == boot_disk::TARGET);
     let large = disk.map(|disk| boot_disk::unpack(&disk.path, destination)).transpose()?.unwrap_or_default();
     let small = extract_small_files(images, machine)?;
     Ok(large.iter().chain(&small).map(|name| (name.clone(), destination(name))).collect())

@@ -96,7 +96,7 @@ impl<'a> Derivation<'a> {
         let (kind, mac) = (adapter.get("type").unwrap_or_default().to_owned(), mac_address(adapter));
         let is_local = self.is_local && self.local_adapters.contains(&mac);
         let keeps_attachment = is_local && self.is_persistent;
-        if self.is_test() {
+        if self.is_isolated() {
             return self.connect_test(adapter, &mac);
         }
         if let Some(filter) = self.missing_filter(adapter).filter(|_| !keeps_attachment) {
@@ -270,7 +270,7 @@ impl<'a> Derivation<'a> {
 
     /// Adds a note about a disconnected adapter. `network` is its network's name at the other site.
     pub(super) fn note_unconnected(&mut self, mac: &str, why: &str, network: Option<&str>) {
-        if self.is_test() {
+        if self.is_isolated() {
             return;
         }
         // The adapter still has a tap device, which can be added to any bridge while the VM runs.

@@ -43,8 +43,8 @@ impl Derivation<'_> {
             _ => true,
         });
         self.check_nvme_disks(devices);
-        if self.is_test() && !self.terms.in_drill && devices.child("interface").is_some() {
-            let message = "the test VM's adapters are not connected to any network".to_owned();
+        if self.is_isolated() && !self.terms.in_drill && devices.child("interface").is_some() {
+            let message = format!("{}'s adapters are not connected to any network", self.subject());
             self.add_note(
                 codes::TEST_UNCONNECTED,
                 message,
@@ -130,7 +130,7 @@ impl Derivation<'_> {
             false => (codes::DISK_LEFT_OUT, "the VM starts without it"),
         };
         // A test VM's own UUID has no recovery points, so print a placeholder.
-        let vm = if self.is_test() { "VM".to_owned() } else { self.wanted.id.to_string() };
+        let vm = if self.is_isolated() { "VM".to_owned() } else { self.wanted.id.to_string() };
         let remedy =
             format!("if you need that disk's data, run `landfall point list {vm}` and choose another recovery point");
         self.add_note(code, format!("disk {} is not in the recovery point, so {what}", quoted(&target)), &remedy);

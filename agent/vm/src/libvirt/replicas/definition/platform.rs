@@ -6,6 +6,7 @@ use super::Derivation;
 use super::tree::Element;
 use crate::codes;
 use crate::libvirt::replicas::addresses;
+use crate::service::VmRole;
 
 impl Derivation<'_> {
     pub(super) fn adapt_platform(&mut self, domain: &mut Element) {
@@ -26,9 +27,15 @@ impl Derivation<'_> {
         domain
             .children
             .splice(0..0, [Element::new("name").with_text(&wanted.name), Element::new("uuid").with_text(&id)]);
-        let metadata = domain.ensure("metadata");
-        metadata.children.push(wanted.role.to_element(wanted.id));
-        metadata.children.extend(addresses::metadata_element(&wanted.addresses, self.terms.retired.is_none()));
+        if wanted.role.part == VmRole::Primary {
+            // libvirt generates new MAC addresses. Management tools would show the original's title as the name.
+            domain.all_mut("devices/interface").into_iter().for_each(|adapter| adapter.remove(&["mac"]));
+            domain.remove(&["title"]);
+        } else {
+            let metadata = domain.ensure("metadata");
+            metadata.children.push(wanted.role.to_element(wanted.id));
+            metadata.children.extend(addresses::metadata_element(&wanted.addresses, self.terms.retired.is_none()));
+        }
         // A VM that fails back to its original images was not rolled back, so it keeps its generation ID.
         for generation in domain.all_mut("genid").into_iter().filter(|_| self.terms.own_disks.is_empty()) {
             generation.text = wanted.generation.to_string();

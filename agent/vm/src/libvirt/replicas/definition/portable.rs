@@ -72,7 +72,7 @@ impl Derivation<'_> {
             return;
         }
         domain.all_mut("memoryBacking").into_iter().for_each(|backing| backing.remove(&["locked"]));
-        if !self.is_test() {
+        if !self.is_isolated() {
             let message = "the VM's memory is not locked, so this host may swap it out".to_owned();
             let remedy = format!("no action is needed unless the guest depends on it; {}", self.trust_remedy());
             self.add_note(codes::MEMORY_UNLOCKED, message, &remedy);
@@ -113,7 +113,7 @@ impl Derivation<'_> {
         let detail = detail.or_else(|| usb_product(device).map(|product| format!("USB {product}")));
         let detail = detail.or_else(|| device.of_child("target", "dir").map(quoted));
         let detail = detail.map(|detail| format!(" ({detail})")).unwrap_or_default();
-        let message = format!("{description}{detail} is not replicated, so the failed-over VM starts without it");
+        let message = format!("{description}{detail} is not replicated, so {} starts without it", self.subject());
         let remedy = format!(
             "if the VM needs it, attach a replacement on this host with `virsh attach-device {} FILE`",
             self.wanted.id
