@@ -2,6 +2,7 @@
 //! itself may be gone when someone searches for it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use landfall_api::shapes::event::Event;
 use landfall_proto::id::{Fqdn, VmId};
@@ -18,18 +19,27 @@ pub(super) struct Subjects {
     vms: BTreeMap<VmId, (String, Fqdn)>,
     /// The name of each site.
     sites: BTreeMap<Fqdn, String>,
+    /// The state that was remembered last. Its tables share their unchanged rows with the next one.
+    previous: Arc<State>,
 }
 
 impl Subjects {
-    /// Adds the VMs and sites of `state`.
-    pub(super) fn remember(&mut self, state: &State) {
+    /// Adds the VMs and sites of `state` that have changed since the previous call.
+    pub(super) fn remember(&mut self, state: &Arc<State>) {
         if self.vms.len() + self.sites.len() > REMEMBERED_MAX {
             *self = Self::default();
         }
-        let replicas = state.vms.replicas.values().map(|replica| (&replica.vm, &replica.primary));
-        let primaries = state.vms.primaries.values().map(|primary| (&primary.vm, &primary.to));
-        self.vms.extend(replicas.chain(primaries).map(|(vm, peer)| (vm.id, (vm.name.to_string(), peer.clone()))));
-        self.sites.extend(state.peers.iter().map(|(cap, peer)| (cap.clone(), peer.cluster.to_string())));
+        let previous = std::mem::replace(&mut self.previous, Arc::clone(state));
+        let replicas = state.vms.replicas.changed_since(&previous.vms.replicas);
+        for vm in replicas.into_iter().chain(state.vms.primaries.changed_since(&previous.vms.primaries)) {
+            let subject = state.vm(vm).spec().zip(state.vm(vm).peer());
+            self.vms.extend(subject.map(|(spec, peer)| (vm, (spec.name.to_string(), peer.clone()))));
+        }
+        for (cap, peer) in state.peers.iter() {
+            if self.sites.get(cap).is_none_or(|name| name != peer.cluster.as_str()) {
+                self.sites.insert(cap.clone(), peer.cluster.to_string());
+            }
+        }
     }
 
     /// Returns the name of the VM that `event` is about.
