@@ -127,7 +127,7 @@ impl Agent {
         let calls = bind(&seams.outside, &config, tcp_listen, &trust, &identity)?;
         let clock = Arc::clone(&seams.outside.clock);
         let (events, supervisor, tasks) = (Events::new(Arc::clone(&clock)), Supervisor::default(), TaskSet::default());
-        let history = History::new(config.node.clone(), events.clone(), files);
+        let history = History::new(config.node.clone(), events.clone(), files, Arc::clone(&clock));
         tasks.spawner().spawn(supervisor.supervise("event-writer", &history, History::store_events));
         let inner = Inner {
             _state_reservation: StateReserve::keep(&config.data_dir)?,
@@ -424,7 +424,7 @@ impl Agent {
         }
         let [control, data] = [Alpn::Control, Alpn::Data].map(|alpn| self.inner.calls.endpoint(alpn));
         tokio::join!(control.shut_down(), data.shut_down());
-        drop(timeout(LAST_EVENTS_DEADLINE, self.inner.history.flush()).await);
+        drop(timeout(LAST_EVENTS_DEADLINE, self.inner.history.flush_all()).await);
     }
 
     /// Returns the node's configuration.

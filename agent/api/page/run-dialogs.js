@@ -3,13 +3,13 @@
 import { ask } from "./agent.js";
 import { confirmation, runsNowhere, sheet, show, warnings, work } from "./dialog.js";
 import { make } from "./dom.js";
-import { field } from "./form.js";
+import { field, options } from "./form.js";
 import { count, names, time } from "./format.js";
 import { siteName } from "./known.js";
 import { cancelLabel, goalNoun, lines, planTable, takingPart } from "./run-table.js";
 import { alert, button, refused, sentence } from "./widgets.js";
 
-/** @import {RunReport, RunRequest, RunStatus, SitePeer} from "Api" */
+/** @import {MonthReport, RunReport, RunRequest, RunStatus, SitePeer} from "Api" */
 /** @import {Known} from "./known.js" */
 /** @typedef {{title: string, verb: string, says: string, effect?: (vms: string) => string, danger?: string, request: RunRequest}} Offer */
 
@@ -177,10 +177,42 @@ export function cancel(known, run) {
   });
 }
 
+/** @param {string} name @param {string} html */
+const saveHtml = (name, html) =>
+  make("a", { href: URL.createObjectURL(new Blob([html], { type: "text/html" })), download: `${name}.html` }).click();
+
 /** @param {Pick<RunStatus, "goal" | "id">} run */
 export const downloadReport = run =>
   work("Download report", "Generating…", async () => {
     /** @type {RunReport} */
     const { html } = await ask(`site/runs/${run.id}/report`);
-    make("a", { href: URL.createObjectURL(new Blob([html], { type: "text/html" })), download: `${run.goal}-${run.id}.html` }).click();
+    saveHtml(`${run.goal}-${run.id}`, html);
   });
+
+/** The months for which the hosts keep records, including the current one. */
+const REPORT_MONTHS = 14;
+
+/** Asks for a site, a month and a target, and downloads their report. @param {SitePeer[]} peers */
+export function monthlyReport(peers) {
+  const [title, now] = ["Monthly report", new Date()];
+  const monthsAgo = (/** @type {number} */ back) => new Date(Date.UTC(now.getFullYear(), now.getMonth() - back)).toISOString().slice(0, 7);
+  const months = Array.from({ length: REPORT_MONTHS }, (_, back) => make("option", { value: monthsAgo(back) }, monthsAgo(back)));
+  const peer = make("select", { id: "report-peer" }, ...options(peers.map(({ cap, cluster }) => [cap, cluster])));
+  const month = make("select", { id: "report-month" }, ...months);
+  const rpo = make("input", { id: "report-rpo", type: "number", min: "1" });
+  const download = async () => {
+    const target = rpo.value && `&rpo_seconds=${60 * Number(rpo.value)}`;
+    /** @type {MonthReport} */
+    const report = await ask(`site/report?month=${month.value}&peer=${peer.value}${target}`);
+    saveHtml(`${report.peer}-${report.month}`, report.html);
+  };
+  const next = () => rpo.reportValidity() && work(title, "Generating…", download, () => show(content));
+  const fields = [
+    peers.length > 1 && field("Site", peer),
+    field("Month", month),
+    field("RPO target in minutes", rpo, "By default 15, or 30 if a VM replicates every 15 minutes"),
+  ];
+  /** @type {HTMLElement} */
+  const content = sheet(title, fields, button("Download", next, { type: "submit", className: "primary" }));
+  show(content);
+}

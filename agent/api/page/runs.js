@@ -4,7 +4,7 @@ import { sheet, show } from "./dialog.js";
 import { make } from "./dom.js";
 import { clock, count, isolate, names, span, time } from "./format.js";
 import { runs, siteName } from "./known.js";
-import { cancel, downloadReport } from "./run-dialogs.js";
+import { cancel, downloadReport, monthlyReport } from "./run-dialogs.js";
 import { cancelLabel, outcome, progressBar, progressTable } from "./run-table.js";
 import { drillAction } from "./situation.js";
 import { need, want } from "./store.js";
@@ -95,10 +95,11 @@ export function runsView(known, chosen) {
   const { value: all, fault } = runs();
   const peers = known.site.peers.filter(peer => peer.received + peer.sent > 0);
   const start = peers.length === 1 && actionButton("runs", drillAction(known, peers[0]));
+  const report = known.site.peers.length > 0 && button("Monthly report…", () => monthlyReport(known.site.peers), { id: "monthly-report" });
   if (!all) return [card("runs", "Runs", [], pending(fault))];
   const id = Number(chosen) || all[0]?.id;
-  if (!id) return [card("runs", "Runs", [start], empty(NO_RUNS))];
+  if (!id) return [card("runs", "Runs", [start, report], empty(NO_RUNS))];
   const [shown, pager] = paged("runs", all, RUNS_PER_PAGE);
-  const list = card("runs", "Runs", [start], make("ul", "picker", ...shown.map(run => runItem(run, run.id === id))), pager);
+  const list = card("runs", "Runs", [start, report], make("ul", "picker", ...shown.map(run => runItem(run, run.id === id))), pager);
   return [make("div", "split", list, make("div", "stack", ...runCards(known, id)))];
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use landfall_api::shapes::event::{MonthQuery, MonthReport};
 use landfall_api::shapes::failover::{
     BranchExport, BranchExported, BranchStatus, FailbackAllow, FailbackAllowed, LostHost, Restart, RestartedVm,
 };
@@ -158,8 +159,10 @@ impl SiteOperations for Agent {
         crate::vms::actions::host_change::restart(&self.context()?, request).await
     }
 
-    async fn run_detail(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
-        commands::status(&self.context()?, run)
+    async fn run_detail(&self, run: RunSelector, peer: Option<Fqdn>) -> Result<RunStatus, Refusal> {
+        let context = self.context()?;
+        let (id, _) = runs::find(&context.node.state(), run, peer.as_ref(), |_| true)?;
+        commands::status(&context, RunSelector(Some(id)))
     }
 
     async fn run_in_place(&self, run: RunSelector) -> Result<RunStatus, Refusal> {
@@ -170,10 +173,14 @@ impl SiteOperations for Agent {
         commands::cancel(&self.context()?, run, request).await
     }
 
-    async fn run_report(&self, run: RunSelector) -> Result<RunReport, Refusal> {
+    async fn month_report(&self, query: MonthQuery) -> Result<MonthReport, Refusal> {
+        Box::pin(super::history::month_report(self, query)).await
+    }
+
+    async fn run_report(&self, run: RunSelector, peer: Option<Fqdn>) -> Result<RunReport, Refusal> {
         let context = &self.context()?;
         let state = context.node.state();
-        let (id, run) = commands::find_run(&state, run, has_result)?;
+        let (id, run) = runs::find(&state, run, peer.as_ref(), has_result)?;
         if !has_result(run) {
             let refusal = Refusal::new(
                 Class::Refused,

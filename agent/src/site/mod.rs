@@ -11,7 +11,7 @@
 //! - `run`: executes runs.
 //! - `protection`: keeps VMs replicated and ready for a failover during normal operation.
 //! - `points`: retains and removes recovery points.
-//! - `report`: site status, charts and free space.
+//! - `report`: site status, charts, free space and the records of the RPO.
 //! - `consent`: `failover allow`.
 //! - `resolution`: `site resolve`.
 //! - `requests`: handles requests from other hosts and sites.
@@ -63,6 +63,7 @@ pub fn start_workers(context: &AgentContext) {
     points::default_retention::start_worker(context);
     points::retention::start_arrival_worker(context);
     report::charts::start(context);
+    report::rpo::start(context);
 }
 
 /// Returns a duration of `count` minutes. Tests can shorten a minute in the configuration file.

@@ -285,11 +285,23 @@ pub enum MemberRequest {
 /// A position in a log of events: the number of a segment, and a byte offset in it.
 pub type EventCursor = (u64, u64);
 
-/// Selects a page of one of a node's two logs of events, which are read from the newest event backwards.
+/// The logs of a node's history. Each has its own size limit, so none can displace another's entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EventLog {
+    /// The events that belong to no other log.
+    #[default]
+    Other,
+    /// Users' requests, and the results of runs.
+    Requests,
+    /// The records of each VM's RPO.
+    Rpo,
+}
+
+/// Selects a page of one of a node's logs of events, which are read from the newest event backwards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventPage {
-    /// Whether to read the log of users' requests instead of that of all other events.
-    pub of_requests: bool,
+    /// The log to read.
+    pub log: EventLog,
     /// Where the previous page ended, or `None` for the first page.
     pub before: Option<EventCursor>,
     /// Omits events before this time.

@@ -9,8 +9,9 @@ use landfall_proto::message::rewind::{
     RewindRow, Which, Window,
 };
 use landfall_proto::message::site::{
-    CancelledFailover, ConnectionNews, ConnectionVerb, EventPage, ExportFigures, FilesRequest, FoundFiles, FreeSpace,
-    GuestSigns, KeptBranch, MemberAnswer, MemberRequest, RunPlan, Sample, SharedFile, Signs, SiteAnswer, SiteRequest,
+    CancelledFailover, ConnectionNews, ConnectionVerb, EventLog, EventPage, ExportFigures, FilesRequest, FoundFiles,
+    FreeSpace, GuestSigns, KeptBranch, MemberAnswer, MemberRequest, RunPlan, Sample, SharedFile, Signs, SiteAnswer,
+    SiteRequest,
 };
 use landfall_proto::message::space::{DiskLoad, HostSpace, SiteSpace, SpaceNeed, VmLoad, VmUsage, Writes};
 use landfall_proto::model::{
@@ -510,7 +511,7 @@ fn site_wide_failover_commands_and_messages_match_golden_bytes() {
     check_all("site_request", &[site_requests(), later].concat());
     check_all("site_answer", &[site_answers(), vec![SiteAnswer::LeftOff(Form, vec![vm()], cancelled)]].concat());
     let (since, until) = (Some(UnixMillis(5)), Some(UnixMillis(6)));
-    let page = EventPage { of_requests: true, before: Some((3, 4)), since, until, peer: None };
+    let page = EventPage { log: EventLog::Requests, before: Some((3, 4)), since, until, peer: None };
     let later = vec![
         MemberRequest::QuotaUse(Form),
         MemberRequest::RemoveFiles(Form, vm(), cap()),

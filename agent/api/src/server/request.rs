@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use landfall_proto::display::format_duration;
-use landfall_proto::id::Revision;
+use landfall_proto::id::{Fqdn, Revision};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use serde::de::DeserializeOwned;
@@ -17,7 +17,7 @@ use super::limits::{BODY_MAX, BODY_TIMEOUT, REPORT_MAX};
 use super::response::ErrorResponse;
 use super::user::User;
 use crate::codes;
-use crate::shapes::event::{EventQuery, HistoryQuery, LIST_DEFAULT, LIST_MAX};
+use crate::shapes::event::{EventQuery, HistoryQuery, LIST_DEFAULT, LIST_MAX, MonthQuery};
 use crate::shapes::run::RunSelector;
 use crate::shapes::{Caller, WaitSeconds};
 
@@ -157,6 +157,32 @@ impl FromQuery for HistoryQuery {
         }
         let (since, until) = (parameters.take_parsed("since")?, parameters.take_parsed("until")?);
         Ok(Self { since, until, peer: parameters.take_parsed("peer")?, limit: limit as usize })
+    }
+}
+
+impl FromQuery for Option<Fqdn> {
+    const PARAMETERS: &[Parameter] =
+        &[Parameter { name: "peer", kind: "string", description: "Considers only runs with the site of this CAP." }];
+
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
+        parameters.take_parsed("peer")
+    }
+}
+
+impl FromQuery for MonthQuery {
+    const PARAMETERS: &[Parameter] = &[
+        Parameter { name: "month", kind: "string", description: "The month, such as 2026-12. Required." },
+        Parameter { name: "peer", kind: "string", description: "The other site's CAP. Required if there are several." },
+        Parameter { name: "rpo_seconds", kind: "integer", description: "The target. Default: 900, or two intervals." },
+    ];
+
+    fn take(parameters: &mut Parameters) -> Result<Self, Refusal> {
+        let month = parameters.take_parsed("month")?.map_or_else(|| "".parse(), Ok)?;
+        let rpo_seconds = parameters.take_number("rpo_seconds")?;
+        if rpo_seconds == Some(0) {
+            return Err(Refusal::invalid("rpo_seconds", "0", "specify a target of at least one second"));
+        }
+        Ok(Self { month, peer: parameters.take_parsed("peer")?, rpo_seconds })
     }
 }
 

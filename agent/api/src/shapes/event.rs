@@ -1,11 +1,14 @@
 //! Types for the agent's event log, which `event tail` prints, and for the stored history of `event list`.
 
+mod month;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_proto::Refusal;
 use landfall_proto::id::{Fqdn, NodeName, VmId};
 use serde::{Deserialize, Serialize};
 
+pub use self::month::{GapCause, Month, MonthQuery, MonthReport, ReportedDay, ReportedRun, ReportedVm, RpoGap};
 use crate::shapes::Utc;
 
 /// The severity of an event.
@@ -45,6 +48,9 @@ pub struct Event {
 
 /// The kind of the event that records a user's request to change something.
 pub const REQUEST_KIND: &str = "request";
+
+/// The kind of the event that records the result of a run.
+pub const RUN_ENDED_KIND: &str = "run_ended";
 
 impl Event {
     /// Returns true if the event records a user's request.

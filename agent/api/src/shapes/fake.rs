@@ -191,6 +191,11 @@ answers! { fake, asked;
     Vec<StorageSpace> => Vec::new();
     Vec<SettingDeclaration> => Vec::new();
     RunReport => Self { id: 7, html: "<!doctype html>\n".to_owned() };
+    MonthReport => read(&json!({
+        "month": "2026-12", "time_zone": "UTC", "site": samples::run_status().to, "peer": samples::run_status().from,
+        "from": samples::at(), "until": samples::at(), "rpo_seconds": 900, "vms": [], "days": [], "runs": [],
+        "missing": [], "html": "<!doctype html>\n"
+    }));
     VmBoot => Self { uuid: samples::vm(), name: read(&asked[0]), order: 1, port: None };
     GuestStatus => Self::default();
     Screenshot => Self { run: 7, started_at: samples::at(), png: String::new() };

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::display::{Headline, Tallies};
 use super::doctor::Problem;
+use super::event::{MonthQuery, MonthReport};
 use super::failover::{
     BranchExport, BranchExported, BranchStatus, FailbackAllow, FailbackAllowed, LostHost, Restart, RestartedVm,
 };

@@ -291,7 +291,7 @@ macro_rules! site_operations {
         call run_list() -> Result<Vec<RunSummary>, Refusal>;
         /// Returns the status of a run.
         GET "/v1/site/runs/{run}" => "site status ID"
-        call run_detail(path run: RunSelector) -> Result<RunStatus, Refusal>;
+        call run_detail(path run: RunSelector, query peer: Option<Fqdn>) -> Result<RunStatus, Refusal>;
         /// Cancels a run.
         POST "/v1/site/runs/{run}/cancel" => "site cancel"
         call run_cancel(path run: RunSelector, body request: RunCancel) -> Result<RunStatus, Refusal>;
@@ -303,7 +303,10 @@ macro_rules! site_operations {
         call failback_start(body request: FailbackStart, caller caller: Caller) -> Result<RunStatus, Refusal>;
         /// Returns the HTML report of a run that has a result.
         GET "/v1/site/runs/{run}/report" => "site report"
-        call run_report(path run: RunSelector) -> Result<RunReport, Refusal>;
+        call run_report(path run: RunSelector, query peer: Option<Fqdn>) -> Result<RunReport, Refusal>;
+        /// Returns a month's RPO and runs for one other site, as figures and as HTML.
+        GET "/v1/site/report" => "site report --month"
+        read month_report(query query: MonthQuery) -> Result<MonthReport, Refusal>;
         /// Sets a VM's boot order and the port that indicates readiness.
         PATCH "/v1/vms/{vm}/boot" => "vm set"
         call vm_boot(path vm: VmSelector, body request: BootSet) -> Result<VmBoot, Refusal>;

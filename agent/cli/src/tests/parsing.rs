@@ -42,6 +42,8 @@ const LINES: &str = "
     network map add 10.1.0.0/16 10.9.0.0/16 --peer p-broker-cap.contoso.com | network map list
     network map remove 10.1.0.0/16
     site selftest | site selftest --like web --pool vms --to Away --timeout 10m | site selftest --clean
+    site report | site report 3 | site report --peer Acme | site status last --peer Acme
+    site report --month 2026-12 | site report --month 2026-12 --peer Acme --rpo 15m
     storage list | storage remove web | storage remove web --yes
     storage import | storage import web db --trusted --home home.example.com | storage import --dry-run
     storage rebuild | storage rebuild web db --yes | storage rebuild --dry-run

@@ -1,4 +1,11 @@
-//! Renders the report of a site operation for auditors, as a single HTML file without scripts.
+//! Renders the report of a site operation for auditors, as a single HTML file without scripts. The monthly
+//! report shares its layout.
+
+pub mod month;
+mod month_html;
+#[cfg(test)]
+mod month_tests;
+pub mod records;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -18,7 +25,11 @@ table{border-collapse:collapse;width:100%}th,td{text-align:left;vertical-align:t
 border-bottom:1px solid #ccc;overflow-wrap:anywhere}th{white-space:nowrap;width:1%}h2,h3{break-after:avoid}\
 section,tr,footer{break-inside:avoid}img{display:block;max-width:100%;max-height:20em;margin-top:.6em;border:1px solid #888}\
 pre{white-space:pre-wrap;overflow-wrap:anywhere}.verdict{font-size:1.2em;padding:.5em .8em;border:2px solid}.good{color:#17602b}.bad{color:#a3140c}\
-footer p{margin-top:3.5em;border-top:1px solid}@media print{body{margin:0;max-width:none;font-size:10.5pt}}";
+.grid{font-size:.9em}.grid th{width:auto}.grid td+td{overflow-wrap:normal}.grid td:first-child{min-width:7em}\
+svg{font-size:10px;text-anchor:middle}path{stroke:currentColor;stroke-width:14}path.good{opacity:.5}line{stroke:#bbb}\
+.target{stroke:#000;stroke-dasharray:5}footer p{margin-top:3.5em;border-top:1px solid}@media print{body{margin:0;max-width:none;font-size:10.5pt}}";
+
+const FOOTER: &str = "<footer><p>Name, date and signature</p></footer>\n</html>\n";
 
 /// The data shown in a report.
 #[derive(Debug)]
@@ -44,6 +55,15 @@ fn escape_html(text: impl Display) -> String {
     text.to_string().replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
+fn render_head(title: &str) -> String {
+    let title = escape_html(title);
+    format!(
+        "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
+         content=\"width=device-width\">\n<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; \
+         img-src data:; style-src 'unsafe-inline'\">\n<title>{title}</title>\n<style>{STYLE}</style>\n<h1>{title}</h1>\n"
+    )
+}
+
 fn format_time(time: Utc) -> String {
     format!("{:.19} UTC", time.to_string().replace('T', " "))
 }
@@ -65,7 +85,7 @@ impl Report<'_> {
     /// Renders the report as an HTML document.
     pub fn html(&self) -> String {
         let run = self.run;
-        let title = escape_html(format!("Landfall {} {}: {}", run.goal.word(), run.id.unwrap_or_default(), run.from));
+        let title = format!("Landfall {} {}: {}", run.goal.word(), run.id.unwrap_or_default(), run.from);
         let (taking_part, left_out): (Vec<_>, Vec<_>) =
             run.vms.iter().partition(|vm| vm.step != landfall_proto::model::RunStep::LeftOut);
         let left_out = left_out.iter().map(|vm| format!("{}: {}", vm.name, vm.words));
@@ -76,11 +96,7 @@ impl Report<'_> {
             .iter()
             .map(|vm| format!("<tr><td>{}<td>{}<td>{}\n", vm.order, escape_html(&vm.name), escape_html(&vm.words)));
         [
-            format!(
-                "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
-                 content=\"width=device-width\">\n<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; \
-                 img-src data:; style-src 'unsafe-inline'\">\n<title>{title}</title>\n<style>{STYLE}</style>\n<h1>{title}</h1>\n"
-            ),
+            render_head(&title),
             self.render_verdict(),
             self.render_scenario(),
             format!("<h2>Results</h2>\n<table>\n<tr><th>Order<th style=\"width:30%\">VM<th style=\"width:69%\">Result\n{}</table>\n", rows.collect::<String>()),
@@ -90,7 +106,7 @@ impl Report<'_> {
             render_list("Open findings", self.findings.iter().map(finding)),
             render_list("Closed since the last report", closed_findings.map(finding)),
             render_list("Not tested", self.untested_items()),
-            "<footer><p>Name, date and signature</p></footer>\n</html>\n".to_owned(),
+            FOOTER.to_owned(),
         ]
         .concat()
     }

@@ -2,6 +2,7 @@
 //!
 //! [`Events`] queues each event, and a task of its own writes it. A full or hung disk therefore delays only that task.
 
+pub mod rpo;
 mod segments;
 mod subjects;
 
@@ -13,11 +14,13 @@ use landfall_api::events::Events;
 use landfall_api::shapes::event::{Event, StoredEvent};
 use landfall_proto::id::{NodeName, UnixMillis};
 use landfall_proto::level::Form;
-use landfall_proto::message::site::{EventPage, MemberAnswer};
+use landfall_proto::message::site::{EventLog, EventPage, MemberAnswer};
+use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::files::Files;
 use parking_lot::Mutex;
+use rpo::RpoRecords;
 pub use segments::parse_page;
 use subjects::Subjects;
 use tokio::sync::watch;
@@ -34,8 +37,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// A shared handle to this host's stored events.
 #[derive(Clone)]
 pub struct History {
+    /// The records of the RPO that are not in their log yet.
+    pub rpo: Arc<RpoRecords>,
     host: NodeName,
     events: Events,
+    clock: Arc<dyn Clock>,
     /// The lock orders the writes, and lets a hung disk occupy only one thread.
     files: Arc<tokio::sync::Mutex<Arc<dyn Files>>>,
     site: Arc<Mutex<Site>>,
@@ -51,8 +57,9 @@ struct Site {
 
 impl History {
     /// Creates the history of `host`, which stores `events` in `files`.
-    pub fn new(host: NodeName, events: Events, files: Arc<dyn Files>) -> Self {
-        Self { host, events, files: Arc::new(tokio::sync::Mutex::new(files)), site: Arc::default() }
+    pub fn new(host: NodeName, events: Events, files: Arc<dyn Files>, clock: Arc<dyn Clock>) -> Self {
+        let files = Arc::new(tokio::sync::Mutex::new(files));
+        Self { rpo: Arc::default(), host, events, clock, files, site: Arc::default() }
     }
 
     /// Stores events as they are recorded. Never returns.
@@ -77,10 +84,33 @@ impl History {
         .await
     }
 
+    /// Stores the events that are waiting and the records of the RPO, before the agent stops.
+    pub async fn flush_all(&self) -> Result<(), Refusal> {
+        self.flush().await.and(self.save_rpo().await)
+    }
+
+    /// Takes over the records of the RPO that were open when the agent last ran.
+    pub async fn load_rpo(&self) -> Result<(), Refusal> {
+        let rpo = Arc::clone(&self.rpo);
+        self.with_files(move |files| rpo.load(files)).await
+    }
+
+    /// Stores the records of the RPO.
+    pub async fn save_rpo(&self) -> Result<(), Refusal> {
+        let (rpo, now) = (Arc::clone(&self.rpo), self.clock.wall().0);
+        let retention_time = self.site.lock().retention_time;
+        self.with_files(move |files| rpo.save(files, now, retention_time)).await
+    }
+
     /// Reads a page of the stored events. Works on a full disk too.
     pub async fn read_page(&self, page: EventPage) -> Result<MemberAnswer, Refusal> {
         drop(self.flush().await);
-        let (lines, next) = self.with_files(move |files| segments::read_page(files, &page)).await?;
+        let (rpo, now) = (Arc::clone(&self.rpo), self.clock.wall().0);
+        let reading = self.with_files(move |files| match page.log {
+            EventLog::Rpo => rpo.read_page(files, &page, now),
+            EventLog::Other | EventLog::Requests => segments::read_page(files, &page),
+        });
+        let (lines, next) = reading.await?;
         Ok(MemberAnswer::Events(Form, lines, next))
     }
 

@@ -1,4 +1,4 @@
-//! The files of the event history: two logs of JSON lines, one for users' requests and one for all other events.
+//! The files of the event history: a log of JSON lines for each [`EventLog`].
 //!
 //! Each log has its own size limit, so a flood of other events cannot displace a request. A log is a folder of segments,
 //! which are named by their number and the retention time at which they were begun. Only whole segments are deleted,
@@ -6,9 +6,9 @@
 
 use std::io::{self, ErrorKind};
 
-use landfall_api::shapes::event::StoredEvent;
+use landfall_api::shapes::event::{RUN_ENDED_KIND, StoredEvent};
 use landfall_proto::id::UnixMillis;
-use landfall_proto::message::site::{EventCursor, EventPage};
+use landfall_proto::message::site::{EventCursor, EventLog, EventPage};
 use landfall_store::files::Files;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -16,8 +16,6 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 const RETENTION_MS: u64 = 400 * DAY_MS;
 /// How long a segment takes events, unless it reaches the 1 MiB of a small file first.
 const SEGMENT_SPAN_MS: u64 = 7 * DAY_MS;
-/// The number of segments in a log, which limits it to 64 MiB. The retention period needs 59 that are not full.
-const SEGMENTS_MAX: usize = 64;
 
 /// The limits of an event's texts in bytes, and of its number of fields. They keep its JSON below 40 KiB.
 const MESSAGE_MAX: usize = 2000;
@@ -39,8 +37,18 @@ impl Segment {
     }
 }
 
-fn folder(of_requests: bool) -> &'static str {
-    if of_requests { "events/requests" } else { "events/other" }
+fn folder(log: EventLog) -> &'static str {
+    match log {
+        EventLog::Other => "events/other",
+        EventLog::Requests => "events/requests",
+        EventLog::Rpo => "events/rpo",
+    }
+}
+
+/// Returns the number of segments in `log`, and so its size in MiB. The retention period needs 59 that are not full.
+/// The records of 500 VMs need about 80, and nearly all if every record is full.
+pub(super) fn segments_max(log: EventLog) -> usize {
+    if log == EventLog::Rpo { 512 } else { 64 }
 }
 
 /// Lists the segments in `folder`, oldest first.
@@ -65,16 +73,22 @@ fn clean(stored: &mut StoredEvent) {
     }
 }
 
-/// Appends an event at the retention time `now`. Without that time, nothing expires. Only a request is synced.
+/// Appends an event to its log. The monthly report lists runs, so their results are kept like requests.
 pub(super) fn append(files: &dyn Files, mut stored: StoredEvent, now: Option<UnixMillis>) -> io::Result<()> {
-    let (is_request, now) = (stored.event.is_request(), now.unwrap_or_default().0);
+    let is_kept = stored.event.is_request() || stored.event.kind == RUN_ENDED_KIND;
     clean(&mut stored);
     // The line break comes first, so that a line which a power cut or a full disk has torn does not spoil this one.
     let line = format!("\n{}", serde_json::to_string(&stored)?);
-    let segments = list(files, folder(is_request))?;
+    append_lines(files, if is_kept { EventLog::Requests } else { EventLog::Other }, &line, now)
+}
+
+/// Appends `lines` at the retention time `now`. Without that time, nothing expires. Ordinary events are not synced.
+pub(super) fn append_lines(files: &dyn Files, log: EventLog, lines: &str, now: Option<UnixMillis>) -> io::Result<()> {
+    let (is_durable, now) = (log != EventLog::Other, now.unwrap_or_default().0);
+    let segments = list(files, folder(log))?;
     let last = segments.last().copied();
     if let Some(last) = last.filter(|last| now.saturating_sub(last.begun_at) < SEGMENT_SPAN_MS) {
-        match files.append(&last.path(), line.as_bytes(), is_request) {
+        match files.append(&last.path(), lines.as_bytes(), is_durable) {
             Err(error) if error.kind() == ErrorKind::FileTooLarge => {}
             result => return result,
         }
@@ -82,38 +96,46 @@ pub(super) fn append(files: &dyn Files, mut stored: StoredEvent, now: Option<Uni
     for (index, segment) in segments.iter().enumerate() {
         // A segment's events are all older than the next segment.
         let has_expired = segments.get(index + 1).is_some_and(|next| now.saturating_sub(next.begun_at) > RETENTION_MS);
-        if has_expired || segments.len() - index >= SEGMENTS_MAX {
+        if has_expired || segments.len() - index >= segments_max(log) {
             files.remove(&segment.path())?;
         }
     }
     let (number, begun_at) = last.map_or((0, now), |last| (last.number.saturating_add(1), now.max(last.begun_at)));
-    files.append(&Segment { folder: folder(is_request), number, begun_at }.path(), line.as_bytes(), is_request)
+    files.append(&Segment { folder: folder(log), number, begun_at }.path(), lines.as_bytes(), is_durable)
 }
 
 /// Parses the lines of a page, and skips those that are damaged.
-pub fn parse_page(lines: &[u8]) -> impl Iterator<Item = StoredEvent> {
+pub fn parse_page(lines: &[u8]) -> Vec<StoredEvent> {
     let events = lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok());
-    events.map(|mut stored: StoredEvent| {
-        clean(&mut stored);
-        stored
-    })
+    let mut events: Vec<StoredEvent> = events.collect();
+    events.iter_mut().for_each(clean);
+    events
 }
 
-/// Returns the lines of a page, newest first, and where the next page begins. Reads one segment at most, so a page
-/// may be empty although more follow.
+/// Reads a page of events.
 pub(super) fn read_page(files: &dyn Files, page: &EventPage) -> io::Result<(Vec<u8>, Option<EventCursor>)> {
-    let (number, offset) = page.before.unwrap_or((u64::MAX, u64::MAX));
-    let segments = list(files, folder(page.of_requests))?;
-    let Some(segment) = segments.iter().rfind(|segment| segment.number <= number) else {
-        return Ok((Vec::new(), None));
-    };
-    let content = files.read_appended(&segment.path())?.unwrap_or_default();
-    let mut end = if segment.number == number { offset.min(content.len() as u64) as usize } else { content.len() };
     let is_selected = |stored: StoredEvent| {
         page.since.is_none_or(|since| stored.event.at.0 >= since)
             && page.until.is_none_or(|until| stored.event.at.0 < until)
             && page.peer.as_ref().is_none_or(|peer| stored.peers.contains(peer))
     };
+    read_lines(files, page, |line| serde_json::from_slice(line).is_ok_and(is_selected))
+}
+
+/// Returns the selected lines of a page, newest first, and where the next page begins. Reads one segment at most, so a
+/// page may be empty although more follow.
+pub(super) fn read_lines(
+    files: &dyn Files,
+    page: &EventPage,
+    is_selected: impl Fn(&[u8]) -> bool,
+) -> io::Result<(Vec<u8>, Option<EventCursor>)> {
+    let (number, offset) = page.before.unwrap_or((u64::MAX, u64::MAX));
+    let segments = list(files, folder(page.log))?;
+    let Some(segment) = segments.iter().rfind(|segment| segment.number <= number) else {
+        return Ok((Vec::new(), None));
+    };
+    let content = files.read_appended(&segment.path())?.unwrap_or_default();
+    let mut end = if segment.number == number { offset.min(content.len() as u64) as usize } else { content.len() };
     let mut lines = Vec::new();
     // After a power cut, zeroes can follow the last whole line.
     for line in content[..end].rsplit(|byte| matches!(byte, b'\n' | 0)) {
@@ -121,7 +143,7 @@ pub(super) fn read_page(files: &dyn Files, page: &EventPage) -> io::Result<(Vec<
             return Ok((lines, Some((segment.number, end as u64))));
         }
         end = end.saturating_sub(line.len() + 1);
-        if serde_json::from_slice(line).is_ok_and(is_selected) {
+        if is_selected(line) {
             lines.extend_from_slice(line);
             lines.push(b'\n');
         }
@@ -153,7 +175,7 @@ mod tests {
         loop {
             let (lines, next) = read_page(files, &page).unwrap();
             assert!(lines.len() < CONTROL_FRAME_MAX - 100, "{} bytes", lines.len());
-            ids.extend(parse_page(&lines).map(|stored| stored.event.id));
+            ids.extend(parse_page(&lines).iter().map(|stored| stored.event.id));
             page.before = next;
             if next.is_none() {
                 return ids.into_iter().rev().collect();
@@ -184,17 +206,19 @@ mod tests {
     fn flood_is_limited_in_size_and_displaces_no_request() {
         let files = MemoryFiles::new();
         append(&files, event(0, REQUEST_KIND), day(1)).unwrap();
+        append(&files, event(1, RUN_ENDED_KIND), day(1)).unwrap();
         let filler = vec![b' '; landfall_store::limits::FILE_BYTES as usize - 2000];
         for id in 0..100 {
             let mut flood = event(id, "flood");
             flood.event.message = "x".repeat(1000);
             append(&files, flood, day(1)).unwrap();
-            let last = *list(&files, folder(false)).unwrap().last().unwrap();
+            let last = *list(&files, folder(EventLog::Other)).unwrap().last().unwrap();
             files.append(&last.path(), &filler, false).unwrap();
         }
-        let numbers = Vec::from_iter(list(&files, folder(false)).unwrap().iter().map(|segment| segment.number));
+        let numbers =
+            Vec::from_iter(list(&files, folder(EventLog::Other)).unwrap().iter().map(|segment| segment.number));
         assert_eq!(numbers, Vec::from_iter(36..100));
-        assert_eq!(ids(&files, EventPage { of_requests: true, ..EventPage::default() }), [0]);
+        assert_eq!(ids(&files, EventPage { log: EventLog::Requests, ..EventPage::default() }), [0, 1]);
     }
 
     #[test]
@@ -214,7 +238,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let files = DiskFiles::open(root.path()).unwrap();
         append(&files, event(1, "before"), day(1)).unwrap();
-        let path = list(&files, folder(false)).unwrap()[0].path();
+        let path = list(&files, folder(EventLog::Other)).unwrap()[0].path();
         files.append(&path, b"\0\0\0\n{\"id\":2,\"at", false).unwrap();
         append(&files, event(3, "after"), day(1)).unwrap();
         assert_eq!(ids(&files, EventPage::default()), [1, 3]);

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::obstacles::Obstacles;
 use super::retention::arrival_times::ArrivalTimes;
-use crate::node::Node;
+use crate::node::{Node, history};
 
 /// How long a statistics query waits for a staged change set to be committed. Shorter than the callers' timeouts.
 const COMMIT_WAIT: Duration = Duration::from_secs(1);
@@ -118,6 +118,7 @@ impl Statistics {
     pub fn refresh_stats(&self, vm: VmId, epoch: Epoch, store: &ReplicaStore) {
         let points = self.points(store);
         self.arrival_times.update(&self.node.state(), vm, &points, self.node.outside.clock.wall());
+        history::rpo::observe_stored(&self.node, vm, &points);
         let fault = store.fault().map(ToString::to_string);
         let damage = store.damage().map(|damage| self.with_repair_error(vm, damage));
         let damage = damage.or_else(|| store.doubt().map(str::to_owned));

@@ -198,10 +198,7 @@ impl Spool {
     /// Publishes the newest confirmed point, and any unconfirmed point after it.
     pub(super) fn publish_points(&self) {
         let (newest, unconfirmed) = self.record.newest_points();
-        self.reporter.status.send_modify(|status| {
-            status.acknowledged = newest.cloned();
-            status.unconfirmed = unconfirmed.cloned();
-        });
+        self.reporter.set_points(newest, unconfirmed);
     }
 
     /// Publishes the change set that is about to be sent, unless it is only a part (batch).

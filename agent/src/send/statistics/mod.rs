@@ -11,7 +11,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::values::Activity;
 use landfall_proto::id::{DiskTarget, NodeName};
 use landfall_proto::message::broker::Location;
-use landfall_proto::message::control::{Compared, SenderFigures, Traffic};
+use landfall_proto::message::control::{Compared, Point, SenderFigures, Traffic};
 use landfall_proto::model::Primary;
 use landfall_proto::seam::Time;
 use tokio::sync::watch;
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use self::counters::Counters;
 use crate::decide::send::cycle::CycleSchedule;
 use crate::decide::send::monitoring_window::CompletedCycle;
-use crate::node::Node;
+use crate::node::{Node, history};
 use crate::send::context::SenderContext;
 
 /// Publishes the status and the counters of one sender. Clones share both.
@@ -72,6 +72,15 @@ impl Reporter {
         self.status.send_modify(|status| {
             status.receiver = Some(receiver);
             status.assignment = Some(location.epoch);
+        });
+    }
+
+    /// Publishes the `newest` confirmed point, and any `unconfirmed` point after it.
+    pub(super) fn set_points(&self, newest: Option<&Point>, unconfirmed: Option<&Point>) {
+        history::rpo::observe_acknowledged(&self.node, &self.primary, newest);
+        self.status.send_modify(|status| {
+            status.acknowledged = newest.cloned();
+            status.unconfirmed = unconfirmed.cloned();
         });
     }
 

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use landfall_api::events::Happening;
 use landfall_api::shapes::WaitSeconds;
+use landfall_api::shapes::event::{RUN_ENDED_KIND, ReportedRun};
 use landfall_api::shapes::failover::{FailoverAction, FailoverRequest};
 use landfall_api::shapes::run::RunState;
 use landfall_proto::id::{MemberId, VmId};
@@ -193,7 +194,13 @@ impl<'p> RunExecutor<'p> {
         if let Some(run) = state.runs.get(&self.number).filter(|run| run.ended_at.is_some()) {
             let status = run_view::run_status(&state, Some(self.number), run, None);
             let happening = if status.state == RunState::Failed { Happening::warning } else { Happening::info };
-            node.events.record(happening("run_ended", status.summary).with("run", &self.number));
+            let mut event = happening(RUN_ENDED_KIND, status.summary.clone()).with("run", &self.number);
+            if !state.vm_records().is_selftest_run(run) {
+                for (field, value) in ReportedRun::new(status, run.peer.clone()).to_fields() {
+                    event = event.with(&field, &value);
+                }
+            }
+            node.events.record(event);
         }
     }
 

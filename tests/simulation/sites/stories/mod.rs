@@ -12,6 +12,7 @@ mod home_images;
 mod hubs;
 mod idle_vms;
 mod migrations;
+mod monthly_report;
 mod moves_and_lost_hosts;
 mod namesakes;
 mod old_copies;

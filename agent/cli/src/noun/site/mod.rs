@@ -3,6 +3,7 @@
 mod adopt;
 mod connect;
 mod estimate;
+mod report;
 mod resolve;
 pub(crate) mod run;
 mod start;
@@ -12,7 +13,7 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use landfall_api::shapes::Utc;
 use landfall_api::shapes::failover::LostHost;
-use landfall_api::shapes::run::{Goal, RunReport, RunRequest, RunSelector, RunStatus};
+use landfall_api::shapes::run::{Goal, RunRequest, RunSelector, RunStatus};
 use landfall_api::shapes::site::SiteProtected;
 use landfall_api::shapes::site::{SiteProtect, SiteStatus};
 use landfall_api::shapes::third_site::ReplicaSites;
@@ -26,7 +27,7 @@ use crate::peer_name::{PeerName, resolve_peer};
 use crate::session::{EarlyExit, Session};
 use crate::time_argument;
 use estimate::{PROTECTION_PATH, request_protection};
-use run::{Confirmation, run_path};
+use run::Confirmation;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -114,6 +115,9 @@ pub(crate) enum Verb {
         /// Run number, or `last`. Default: show the whole site.
         #[arg(value_name = "ID")]
         run: Option<RunSelector>,
+        /// Name or CAP of the run's other site. Default: any site. Example: --peer Acme
+        #[arg(long, value_name = "CAP", requires = "run")]
+        peer: Option<PeerName>,
     },
     /// Cancel a run (a failover, failback, drill or restore). Cancelling a failover stops the VMs that it started, in
     /// reverse boot order, and saves their changes as branches until you discard them. A failback can be cancelled
@@ -137,13 +141,9 @@ pub(crate) enum Verb {
     },
     /// Start the VMs that a cancelled failover has left off at every site, in boot order. Run at the VMs' own site.
     Start(start::Start),
-    /// Print the report of a run, such as a drill or failover, as a single HTML file. Example: landfall site report >
-    /// drill.html
-    Report {
-        /// Run number. Default: the last run with a result.
-        #[arg(value_name = "ID", default_value = "last", hide_default_value = true)]
-        run: RunSelector,
-    },
+    /// Print the report of a run, such as a drill or failover, or of a whole month, as a single HTML file. Example:
+    /// landfall site report > drill.html
+    Report(report::Report),
 }
 
 #[derive(Debug, Args)]
@@ -262,10 +262,13 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
         Verb::Connect(args) => return connect::run(args, session).await,
         Verb::Selftest(args) => return Box::pin(selftest::run(args, session)).await,
         Verb::Protect(args) => return protect(args, session).await,
-        Verb::Status { run: None } => return super::hops::print_site_status(session).await,
-        Verb::Status { run: Some(run) } => return session.fetch_and_print::<RunStatus>(&run_path(run, "")).await,
+        Verb::Status { run: None, .. } => return super::hops::print_site_status(session).await,
+        Verb::Status { run: Some(run), peer } => {
+            let path = report::path_with_peer(run, "", peer, session).await?;
+            return session.fetch_and_print::<RunStatus>(&path).await;
+        }
         Verb::Cancel { run, peer, dry_run, sure, .. } => return run::cancel(run, peer, dry_run, sure, session).await,
-        Verb::Report { run } => return session.fetch_and_print::<RunReport>(&run_path(run, "/report")).await,
+        Verb::Report(args) => return report::run(args, session).await,
     };
     let RunOptions { except, peer, dry_run, overcommit, no_wait, .. } = common;
     let peer = resolve_peer(peer, "peer", session).await?;
