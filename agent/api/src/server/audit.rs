@@ -19,10 +19,11 @@ const UNRECORDED: &str = "point_diff point_verify site_estimate retention_previe
 const OPERANDS: &str = "action goal vm site node cap primary id run vms settings";
 
 /// The arguments that are recorded with their names.
-const OPTIONS: &str = "peer to from home host except with keep before point points older_than_seconds branch label dir \
-    image_dir storage trust_group trusted quota_bytes networks witness replaces finish frequency_seconds \
-    recovery_points limit exclude include extend_to move adapter addresses order port seconds for_seconds force skip_verify \
-    take_over decrypted unencrypted in_place no_undo overwrite discard_old_copy discard_damaged delete_replicas";
+const OPTIONS: &str = "peer name to from home host except with keep before point points older_than_seconds branch \
+    label dir image_dir storage trust_group trusted quota_bytes networks witness replaces finish frequency_seconds \
+    recovery_points limit exclude include extend_to move adapter addresses order port seconds for_seconds force \
+    skip_verify take_over decrypted unencrypted in_place no_undo overwrite discard_old_copy discard_damaged \
+    delete_replicas";
 
 fn is_listed(list: &str, name: &str) -> bool {
     list.split(' ').any(|listed| listed == name)
