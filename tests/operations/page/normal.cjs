@@ -190,6 +190,11 @@ async function aDrillOfASelectionHasAReport(away) {
   assert.match(readFileSync(await report.path(), "utf8"), /No VM was confirmed to boot\. Unproven/);
   assert.deepEqual(await away.locator("#run tbody a").allInnerTexts(), ["dns", "db", "web-1"]);
   assert.doesNotMatch(await away.innerText("#run .facts"), /Recovery time|Time until/, "a drill without a boot has a time");
+  await click(away, "Monthly report…");
+  await inspect(away, "dialog-monthly-report");
+  const [month] = await Promise.all([away.waitForEvent("download"), click(away, "Download")]);
+  assert.match(month.suggestedFilename(), /-\d{4}-\d\d\.html$/);
+  assert.match(readFileSync(await month.path(), "utf8"), /web-1[^]*[Dd]rill/);
   await tour(away, "drilled-away");
 }
 
