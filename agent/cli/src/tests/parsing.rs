@@ -64,7 +64,7 @@ fn every_supported_command_line_parses() {
         }
         count += 1;
     }
-    assert_eq!(count, 105, "a line was lost");
+    assert_eq!(count, 111, "a line was lost");
 }
 
 #[test]
