@@ -62,7 +62,12 @@ fn point_becomes_a_new_vm_at_either_site_while_the_original_keeps_replicating() 
     machine.write("vda", 8, "16M 1M");
     machine.write("vda", 9, "1M 1M");
     machine.io("vda", "flush");
-    let definition = || [home.virsh(&["dumpxml", "--inactive", MAIL]), home.virsh(&["domid", MAIL])];
+    let definition = || {
+        let xml = home.virsh(&["dumpxml", "--inactive", MAIL]);
+        // Each recovery point changes the marks in the metadata.
+        let lines = xml.lines().filter(|line| !line.contains("landfall-marks")).map(str::to_owned);
+        (Vec::from_iter(lines), home.virsh(&["domid", MAIL]))
+    };
     let before = definition();
 
     let restore = format!("vm restore {MAIL} --point {point} --as");

@@ -224,4 +224,6 @@ pub enum RestoreRequest {
     KeepNewest(PointName),
     /// Reports that the VM's disks contain this point, whether or not it can be listed again.
     Finished(PointName),
+    /// Retains the point from which a new VM is made for a week, or releases it if the flag is false.
+    PinSource(Form<10>, PointName, bool),
 }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Command, FailoverId, PointName, SiteChange};
 use crate::id::{Epoch, UnixMillis, VmId};
+use crate::level::Form;
 
 /// A primary's report that a VM's disks are older than its replica, and that replication waits for an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +41,8 @@ pub enum RecoveryStep {
     KeepPrevious(PointName, UnixMillis),
     /// Records the VM's latest restore, or forgets it.
     Restore(Option<ReportedRestore>),
+    /// Pins the point that `vm restore --as` reads until the given time, in place of an earlier one.
+    PinSource(Form<10>, PointName, UnixMillis),
 }
 
 impl RecoveryStep {

@@ -1,6 +1,7 @@
 //! Golden bytes of a failback in rounds, and of a restore in place.
 
 use landfall_proto::id::{MemberId, Root, UnixMillis};
+use landfall_proto::level::Form;
 use landfall_proto::message::data::DataRequest;
 use landfall_proto::message::rewind::{FetchUse, RestoreRequest};
 use landfall_proto::message::rounds::{KnownLeaf, OfferedPoint, OldCopyBranch, RoundAnswer, RoundRequest};
@@ -88,7 +89,7 @@ pub fn choices() -> RunChoices {
 
 #[test]
 fn vm_restore_requests_and_commands_match_golden_bytes() {
-    use RestoreRequest::{Finished, KeepNewest, Pin, Plan, Postpone, Release, Relist};
+    use RestoreRequest::{Finished, KeepNewest, Pin, PinSource, Plan, Postpone, Release, Relist};
     let (point, until) = (point_name(), UnixMillis(5));
     check_all(
         "restore_request",
@@ -100,6 +101,7 @@ fn vm_restore_requests_and_commands_match_golden_bytes() {
             Postpone(point),
             KeepNewest(point),
             Finished(point),
+            PinSource(Form, point, true),
         ],
     );
     let relist = RecoveryStep::Relist { epoch: Default::default(), from: point, number: 9, previous: point, until };
@@ -112,6 +114,7 @@ fn vm_restore_requests_and_commands_match_golden_bytes() {
             RecoveryStep::ForgetImages(failover_id()),
             RecoveryStep::KeepPrevious(point, until),
             RecoveryStep::Restore(Some(ReportedRestore { target: point, replaced: point, finished_at: Some(until) })),
+            RecoveryStep::PinSource(Form, point, until),
         ],
     );
 }

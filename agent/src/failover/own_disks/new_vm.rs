@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landfall_proto::id::{DiskTarget, UnixMillis, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::message::rewind::{NewVmReport, NewVmRequest, RestoreRequest};
 use landfall_proto::message::rounds::{OfferedPoint, RoundRequest};
 use landfall_proto::model::{DiskSpec, Primary, Round, SiteChange};
@@ -340,7 +341,9 @@ impl Job {
         for _ in 0..RECONNECTS_MAX {
             match self.fetch(primary, &mut disks, export, done) {
                 Err(why) if why.class == Class::Unreachable => export.check_not_aborted()?,
-                fetched => return fetched,
+                // A restore of the VM itself ends the session.
+                Err(why) => return refuse_restoring(&node.state(), self.vm).and(Err(why)),
+                Ok(()) => return Ok(()),
             }
             wait(async { sleep(RECONNECT_PAUSE).await });
         }
@@ -357,8 +360,7 @@ impl Job {
     fn pin(&self, primary: &Primary) -> Result<(), Refusal> {
         let (node, point) = (&self.host.node, self.request.point);
         refuse_restoring(&node.state(), self.vm)?;
-        wait(notify_restore_step(node, primary, RestoreRequest::Pin(point)))?;
-        wait(notify_restore_step(node, primary, RestoreRequest::Postpone(point)))
+        wait(notify_restore_step(node, primary, RestoreRequest::PinSource(Form, point, true)))
     }
 
     /// Fetches and writes what the images still lack, in one session. `done` is the progress before the first session.
@@ -394,10 +396,7 @@ impl Job {
             disks.write(&Ok(Vec::new()), &|_| ())?;
             done += PART_BYTES;
         }
-        // A restore of the VM itself may need the same pin, also afterwards if its result is not replicated yet.
-        if refuse_restoring(&node.state(), vm).is_ok() && self.host.senders.ensure_not_paused(vm).is_ok() {
-            _ = wait(notify_restore_step(node, primary, RestoreRequest::Release(name)));
-        }
+        _ = wait(notify_restore_step(node, primary, RestoreRequest::PinSource(Form, name, false)));
         Ok(())
     }
 }

@@ -188,7 +188,7 @@ impl Receiver {
         let replica = assignment::replica_readable_by(&state, home.site, home.vm)?;
         let may_read = replica.in_sync.contains(&self.node.me)
             && assignment::peer_ca_fingerprint(&state, home.site, &home.key).is_some()
-            && state.vm(home.vm).pinned_points().next().is_some();
+            && state.vm(home.vm).readable_points().next().is_some();
         may_read.then(|| replica.clone()).ok_or_else(|| Refusal::not_found("replica", &home.vm.to_string()))
     }
 
@@ -203,7 +203,7 @@ impl Receiver {
             return self.read_open_point(home.vm, session, request).await;
         };
         let state = self.node.state();
-        state.vm(home.vm).pinned_points().find(|pinned| *pinned == point).ok_or_else(out_of_order_error)?;
+        state.vm(home.vm).readable_points().find(|pinned| *pinned == point).ok_or_else(out_of_order_error)?;
         let pinned = self.replicas.store(&replica).await?.lock().await.pin(Some(point.sequence))?;
         session.lock().offer = Some(offer_renamed(pinned, &names)?);
         Ok(RoundAnswer::Target(has_all_copies(&state, &replica)))

@@ -54,7 +54,13 @@ pub async fn restore_as(context: &AgentContext, vm: &VmSelector, request: Restor
             .remedy("upgrade the older hosts; run `landfall node list` to see the versions"));
     }
     let (point, disks) = match primary {
-        Some(primary) => build_point(which, |request| ask_replica_site(node, primary, request)).await?,
+        Some(primary) => {
+            let built = build_point(which, |request| ask_replica_site(node, primary, request)).await;
+            built.map_err(|why| match why.code == codes::NOT_REPLICATING {
+                true => why.remedy(format!("run this command at {}, which stores the points", primary.to)),
+                false => why,
+            })?
+        }
         None => build_point(which, |request| send_to_member(context, host, vm, request)).await?,
     };
     if point.state == PointState::Damaged {

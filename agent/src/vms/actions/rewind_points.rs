@@ -68,6 +68,9 @@ pub(crate) async fn handle_member_request(
                         .map(RewindAnswer::Notes);
                 }
                 RestoreRequest::Pin(point) => context.replicas.points.pin_target(vm, point).await?,
+                RestoreRequest::PinSource(_, point, is_needed) => {
+                    context.replicas.points.pin_source(vm, point, is_needed).await?
+                }
                 RestoreRequest::KeepNewest(target) => context.replicas.points.keep_newest(vm, target).await?,
                 RestoreRequest::Relist(point) => context.replicas.points.relist_target(vm, point).await?,
                 RestoreRequest::Finished(point) => context.replicas.points.record_finished(vm, point).await?,
@@ -145,6 +148,7 @@ pub(crate) async fn handle_primary_request(
         | RewindRequest::SameDisks(..)
         | RewindRequest::Restore(
             RestoreRequest::Pin(_)
+            | RestoreRequest::PinSource(..)
             | RestoreRequest::KeepNewest(_)
             | RestoreRequest::Relist(_)
             | RestoreRequest::Finished(..)

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use landfall_api::events::Happening;
 use landfall_proto::id::{UnixMillis, VmId};
+use landfall_proto::level::Form;
 use landfall_proto::model::{Label, PointName, RecoveryStep, ReportedRestore};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -27,20 +28,7 @@ impl Points {
 
     /// Pins `point` as the target of a restore. Each session of the restore renews the pin.
     pub(crate) async fn pin_target(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
-        let listed = self.stores.stats(vm).await.map(|stats| stats.points).unwrap_or_default();
-        if listed.iter().all(|candidate| point_name(candidate) != point) {
-            return Err(Refusal::not_found("point", &point.sequence.to_string()));
-        }
-        let state = self.node.state();
-        if let Some(replica) =
-            state.vm(vm).replica().filter(|_| state.vm(vm).pinned_points().all(|pinned| pinned != point))
-        {
-            let message = format!(
-                "{} is downloading recovery point {} of {} for a restore",
-                replica.primary, point.sequence, replica.vm.name
-            );
-            self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
-        }
+        self.announce_download(vm, point).await?;
         if planted::is(Bug::TargetNotPinned) {
             return Ok(());
         }
@@ -49,6 +37,34 @@ impl Points {
             .commit(RecoveryStep::Pin(point, self.days_from_now(Label::DAYS_MAX)).command(vm))
             .await
             .map(drop)
+    }
+
+    /// Pins the `point` from which the primary site makes a new VM, or releases it.
+    pub(crate) async fn pin_source(&self, vm: VmId, point: PointName, is_needed: bool) -> Result<(), Refusal> {
+        if is_needed {
+            self.announce_download(vm, point).await?;
+        }
+        let until = if is_needed { self.days_from_now(Label::DAYS) } else { UnixMillis::default() };
+        self.node.proposer.commit(RecoveryStep::PinSource(Form, point, until).command(vm)).await.map(drop)
+    }
+
+    /// Records that the primary site begins to download `point`. Fails if there is no such point.
+    async fn announce_download(&self, vm: VmId, point: PointName) -> Result<(), Refusal> {
+        let listed = self.stores.stats(vm).await.map(|stats| stats.points).unwrap_or_default();
+        if listed.iter().all(|candidate| point_name(candidate) != point) {
+            return Err(Refusal::not_found("point", &point.sequence.to_string()));
+        }
+        let state = self.node.state();
+        if let Some(replica) =
+            state.vm(vm).replica().filter(|_| state.vm(vm).readable_points().all(|pinned| pinned != point))
+        {
+            let message = format!(
+                "{} is downloading recovery point {} of {} for a restore",
+                replica.primary, point.sequence, replica.vm.name
+            );
+            self.node.events.record(Happening::info("point_fetched", message).vm(vm).node(&self.node.name));
+        }
+        Ok(())
     }
 
     /// Releases the pin on `point`, immediately or after `days` days.

@@ -1,6 +1,7 @@
 //! What a primary's restore can and cannot do to the points at the replica site.
 
 use landfall_proto::id::{Root, UnixMillis};
+use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, Label, PointName, RecoveryStep, SiteChange};
 
 use crate::state::fixture::{Bench, HOUR, vm};
@@ -54,6 +55,22 @@ fn only_two_newest_restore_targets_stay_protected_and_they_evict_no_labelled_rec
     }
     assert_eq!(labelled(&bench, TARGET_LABEL, UnixMillis(0)), [19, 20]);
     assert_eq!(labelled(&bench, "other", UnixMillis(0)), Vec::from_iter(1..=8));
+}
+
+#[test]
+fn source_of_a_new_vm_neither_displaces_nor_releases_the_target_of_a_restore() {
+    let mut bench = replica_site();
+    bench.state.cluster.level = Level::OWN;
+    let source = |sequence, until| RecoveryStep::PinSource(Form, point(sequence), until).command(vm(1).id);
+    let readable = |bench: &Bench| Vec::from_iter(bench.state.vm(vm(1).id).readable_points().map(|it| it.sequence));
+    for command in [pin(8), pin(9), source(1, LATER), source(2, LATER)] {
+        bench.ok(command);
+    }
+    assert_eq!(readable(&bench), [8, 9, 2]);
+    assert_eq!(bench.refused(relist(&bench, 2, 9)), "run_moved_on");
+    bench.ok(source(9, LATER));
+    bench.ok(source(9, UnixMillis(0)));
+    assert_eq!(readable(&bench), [8, 9]);
 }
 
 #[test]

@@ -45,12 +45,15 @@ pub(super) const TARGET_LABEL: &str = "the target of a restore";
 
 pub(super) const PREVIOUS_LABEL: &str = "the last point before a restore";
 
-/// The maximum number of labels per VM with each reserved text.
+/// Has a single slot of its own, so that a new VM never displaces a point that the original needs.
+const SOURCE_LABEL: &str = "the source of `vm restore --as`";
+
+/// The maximum number of labels per VM with each of the other reserved texts.
 const RESERVED_SLOTS: usize = 2;
 
 /// Returns true if `label` uses a slot that is reserved for restores.
 pub(crate) fn is_reserved(label: &Label) -> bool {
-    [TARGET_LABEL, PREVIOUS_LABEL].contains(&label.text.as_str())
+    [TARGET_LABEL, PREVIOUS_LABEL, SOURCE_LABEL].contains(&label.text.as_str())
 }
 
 /// Returns true if `fork` relists a restore's target. Other forks to the primary always follow a failover's fork.
@@ -87,6 +90,12 @@ impl<'a> VmRecord<'a> {
     /// Returns the points pinned by restores of the VM, in the order they were pinned.
     pub fn pinned_points(self) -> impl Iterator<Item = PointName> {
         self.all_labels().into_iter().flatten().filter(|label| label.text == TARGET_LABEL).map(|label| label.point)
+    }
+
+    /// Returns the points that the VM's primary site may download.
+    pub fn readable_points(self) -> impl Iterator<Item = PointName> {
+        let sources = self.all_labels().into_iter().flatten().filter(|label| label.text == SOURCE_LABEL);
+        self.pinned_points().chain(sources.map(|label| label.point))
     }
 
     /// Returns the labels that pin a point for a restore of the VM at `now`, including those of older versions.
@@ -219,6 +228,12 @@ impl VmEditor<'_> {
             // Ignore full label slots: they must not block a restore (invariant R22), nor be evicted by it (R17).
             RecoveryStep::KeepPrevious(point, until) => drop(self.label_previous_point(vm, point, until)),
             RecoveryStep::Restore(restore) => self.vms.reported_restores.set(vm, restore),
+            RecoveryStep::PinSource(_, point, until) => {
+                let others = self.vm(vm).labels(self.entry.at).filter(|label| label.text != SOURCE_LABEL).cloned();
+                let pin = Label { point, text: SOURCE_LABEL.to_owned(), until, undoes: false };
+                let labels = others.chain((until > self.entry.at).then_some(pin)).collect();
+                self.vms.labels.put(vm, labels);
+            }
         }
         Ok(())
     }
