@@ -11,6 +11,7 @@ use crate::state::State;
 use crate::state::cluster::Entry;
 use crate::state::cluster::members::JoinRequest;
 use crate::state::cluster::tickets::Purpose;
+use crate::state::trust::Trust;
 use crate::state::vms::outgoing::primary::EnableRequest;
 use crate::state::vms::replica::placement::PlaceRequest;
 use crate::state::vms::spec::check_points;
@@ -45,12 +46,14 @@ impl State {
             Command::Remove(member) => self.remove_member(entry, *member),
             Command::Set { changes, expect, by } => self.change_settings(entry, changes, *expect, by),
             Command::Authorize(row) => {
+                let before = self.trust.clone();
                 self.trust.authorize(&self.resolved_settings(), row)?;
-                Ok(self.follow_authorization(entry))
+                Ok(self.follow_authorization(entry, &before))
             }
             Command::Amend(primary, amendment) => {
+                let before = self.trust.clone();
                 self.trust.amend_authorization(&self.resolved_settings(), primary, amendment)?;
-                Ok(self.follow_authorization(entry))
+                Ok(self.follow_authorization(entry, &before))
             }
             Command::Deauthorize(pattern) => {
                 let before = self.trust.clone();
@@ -272,7 +275,8 @@ impl State {
     }
 
     /// Stops the replicas that an authorization entry's new trust group excludes.
-    fn follow_authorization(&mut self, entry: Entry) -> Outcome {
+    fn follow_authorization(&mut self, entry: Entry, before: &Trust) -> Outcome {
+        self.edit(entry).reassign_networks(before);
         let stopped = self.edit(entry).reconcile_stops();
         if stopped.is_empty() { Outcome::Done } else { Outcome::Stopped(stopped) }
     }

@@ -93,6 +93,8 @@ facts! {
         Replication: imports: Table<VmId, Imported> = 155 => imported: Option<&'a Imported>;
         /// The networks in each VM's definition that another site had first.
         Replication: withheld_networks: Table<VmId, BTreeSet<String>> = 168 level 10 => withheld_networks: Option<&'a BTreeSet<String>>;
+        /// The networks that a VM, started by this failover, could join before its site's networks were changed.
+        Replication: earlier_networks: Table<VmId, (FailoverId, BTreeSet<String>)> = 170 level 10 => earlier_networks: Option<&'a (FailoverId, BTreeSet<String>)>;
         /// The storage location to which each replica was last moved. The row outlasts the replica, as its files do.
         Pruned: chosen_locations: Table<VmId, StorageName> = 158 => chosen_location: Option<&'a StorageName>;
     }

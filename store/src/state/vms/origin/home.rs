@@ -37,6 +37,12 @@ impl<'a> VmRecord<'a> {
         self.origin().and_then(|origin| origin.home.as_ref()).or(self.peer().filter(|_| came_by_failover))
     }
 
+    /// Returns the other site that the VM belongs to, whether this site stores or runs it.
+    pub(crate) fn tenant(self) -> Option<&'a Fqdn> {
+        let sender = self.replica().map(|replica| &replica.primary);
+        sender.or_else(|| self.home()).filter(|_| !self.is_home() && !self.is_selftest())
+    }
+
     /// Returns true if the home site of the VM was reinitialized under the same name after the VM left.
     pub fn is_home_founded_again(self) -> bool {
         let saved_ca = self.origin().and_then(|origin| origin.home_ca);
@@ -152,6 +158,22 @@ impl<'a> VmRecords<'a> {
     pub fn guests(self) -> impl Iterator<Item = (VmId, &'a Fqdn)> {
         let vms = self.vms.primaries.keys().chain(self.vms.failovers.keys()).map(move |vm| self.vm(*vm));
         vms.filter(|vm| !vm.is_selftest()).filter_map(|vm| Some((vm.id, vm.home()?)))
+    }
+
+    /// Returns true if this site is a hub with other sites than `site`, and sends `site` only that site's own VMs. The
+    /// hub's VMs are then never offered to `site`, or named to it.
+    pub fn is_only_tenant(self, site: &Fqdn) -> bool {
+        let sent = || self.vms.primaries.values().map(move |primary| (&primary.to, self.vm(primary.vm.id)));
+        let its_vms = || {
+            let vms = sent().map(|(_, vm)| vm).chain(self.vms.replicas.keys().map(move |vm| self.vm(*vm)));
+            vms.filter(|vm| vm.tenant() == Some(site))
+        };
+        let is_its_third_site =
+            |other: &Fqdn| its_vms().filter_map(VmRecord::live_cascade).any(|cascade| cascade.has_replica_site(other));
+        self.site.peers.keys().any(|other| other != site && !is_its_third_site(other))
+            && its_vms().next().is_some()
+            && sent().all(|(to, vm)| to != site || vm.is_selftest() || vm.tenant() == Some(site))
+            && self.site.peers.protection.as_ref().is_none_or(|rule| rule.to != *site)
     }
 
     /// Returns the old copies left by finished failovers of VMs that ran or were replicated here. This site keeps

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use landfall_proto::feature;
 use landfall_proto::id::{Fqdn, VmId};
-use landfall_proto::model::{Attachment, Profile, VmPlan};
+use landfall_proto::model::{Attachment, FailoverId, Networks, Profile, VmPlan};
 
 use crate::state::trust::Trust;
 use crate::state::vms::record::{VmEditor, VmRecord, VmRecords};
@@ -29,14 +29,26 @@ fn networks_of(profile: &Profile) -> BTreeSet<String> {
 }
 
 impl<'a> VmRecord<'a> {
-    /// Returns the other site that the VM belongs to, whether this site stores or runs it.
-    fn tenant(self) -> Option<&'a Fqdn> {
-        let sender = self.replica().map(|replica| &replica.primary);
-        sender.or_else(|| self.home()).filter(|_| !self.is_home() && !self.is_selftest())
-    }
-
     fn networks(self) -> BTreeSet<String> {
         self.plan().map(|plan| networks_of(&plan.profile)).unwrap_or_default()
+    }
+
+    /// Returns the failover by which the VM has come to run here, if it does.
+    fn running_failover(self) -> Option<FailoverId> {
+        self.home().and(self.failover().map(|failover| failover.id).or(self.lineage()))
+    }
+
+    /// Returns the networks that the VM may join if its site is `allowed` those.
+    fn networks_under(self, allowed: &Networks) -> BTreeSet<String> {
+        let withheld = self.withheld_networks().filter(|_| allowed.0.is_none());
+        let wanted = || self.networks().into_iter().filter(|name| withheld.is_none_or(|names| !names.contains(name)));
+        allowed.local_names().unwrap_or_else(|| wanted().collect())
+    }
+
+    /// Returns the networks that the VM may still be on, because it has not been defined again since they were changed.
+    fn kept_networks(self) -> impl Iterator<Item = String> {
+        let current = self.earlier_networks().filter(|(failover, _)| Some(*failover) == self.running_failover());
+        current.into_iter().flat_map(|(_, names)| names.iter().cloned())
     }
 
     /// Returns the networks that the VM must not join here, because another site has them.
@@ -51,16 +63,10 @@ impl<'a> VmRecords<'a> {
         let mut sites = BTreeMap::<&Fqdn, SiteNetworks>::new();
         for vm in self.vms.plans.keys().map(|vm| self.vm(*vm)) {
             let Some(site) = vm.tenant() else { continue };
-            let (networks, wanted) = (sites.entry(site).or_default(), vm.networks());
-            networks.joined.extend(wanted.difference(vm.withheld_networks().unwrap_or(&BTreeSet::new())).cloned());
-            networks.wanted.extend(wanted);
-        }
-        for (site, networks) in &mut sites {
-            let allowed = self.site.trust.allowance(site).networks;
+            let (networks, allowed) = (sites.entry(site).or_default(), self.site.trust.allowance(site).networks);
+            networks.joined.extend(vm.networks_under(&allowed).into_iter().chain(vm.kept_networks()));
+            networks.wanted.extend(vm.networks());
             networks.is_configured = allowed.0.is_some();
-            if networks.is_configured {
-                networks.joined = allowed.local_names().unwrap_or_else(|| networks.wanted.clone());
-            }
         }
         sites
     }
@@ -86,22 +92,28 @@ impl VmEditor<'_> {
         plans.into_iter().for_each(|(vm, plan)| self.vms.plans.put(vm, plan));
     }
 
-    /// Treats as newcomers the sites whose authorization named their networks `before`, and no longer does.
+    /// Follows a change of the authorizations. VMs that run here keep the networks that they had `before`, and a site
+    /// whose authorization no longer names its networks is treated as a newcomer.
     pub(crate) fn reassign_networks(&mut self, before: &Trust) {
-        let is_named = |trust: &Trust, site: &Fqdn| trust.allowance(site).networks.0.is_some();
-        let mut sites = BTreeMap::<Fqdn, Vec<(VmId, BTreeSet<String>)>>::new();
+        if self.site.level < feature::SEPARATE_NETWORKS {
+            return;
+        }
+        let (mut running, mut newcomers) = (Vec::new(), BTreeMap::<Fqdn, Vec<(VmId, BTreeSet<String>)>>::new());
         for vm in self.vms.plans.keys().map(|vm| self.vm(*vm)) {
-            if let Some(site) = vm.tenant().filter(|site| is_named(before, site) && !is_named(self.site.trust, site)) {
-                sites.entry(site.clone()).or_default().push((vm.id, vm.networks()));
+            let Some(site) = vm.tenant() else { continue };
+            let (old, new) = (before.allowance(site).networks, self.site.trust.allowance(site).networks);
+            if let Some(failover) = vm.running_failover().filter(|_| old != new) {
+                let kept = vm.networks_under(&old).into_iter().chain(vm.kept_networks());
+                running.push((vm.id, (failover, kept.collect())));
+            }
+            if old.0.is_some() && new.0.is_none() {
+                newcomers.entry(site.clone()).or_default().push((vm.id, vm.networks()));
             }
         }
-        sites.into_iter().for_each(|(site, vms)| self.withhold_from_newcomer(&site, vms));
-    }
-
-    fn withhold_from_newcomer(&mut self, site: &Fqdn, vms: Vec<(VmId, BTreeSet<String>)>) {
-        if self.site.level >= feature::SEPARATE_NETWORKS {
+        running.into_iter().for_each(|(vm, kept)| self.vms.earlier_networks.put(vm, kept));
+        for (site, vms) in newcomers {
             vms.iter().for_each(|(vm, networks)| self.vms.withheld_networks.put(*vm, networks.clone()));
-            self.withhold_networks(site, vms);
+            self.withhold_networks(&site, vms);
         }
     }
 

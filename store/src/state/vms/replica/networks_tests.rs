@@ -3,10 +3,13 @@
 use std::collections::BTreeSet;
 
 use landfall_proto::level::Level;
-use landfall_proto::model::{Amendment, Attachment, Command, Networks, Profile, SiteChange, VmPlan};
+use landfall_proto::model::{
+    Amendment, Attachment, Command, FailoverId, FailoverStep, Loss, Networks, Profile, SiteChange, VmPlan,
+};
 use proptest::prelude::*;
 
 use crate::state::fixture::{Bench, R1, cap, entry, name, peer, vm};
+use crate::state::vms::operation::reversal_tests::POINT;
 
 const SITES: [char; 3] = ['p', 'q', 's'];
 
@@ -81,6 +84,20 @@ fn mapping_frees_the_original_network_and_reserves_the_new_one_until_it_is_remov
     assert_eq!(["br0", "br10"].map(|network| hub.may_join(1, network)), [true, false]);
     hub.ok(Command::Deauthorize(name(cap('p').as_str())));
     assert_eq!([0, 1].map(|number| hub.may_join(number, "br0")), [false, true]);
+}
+
+#[test]
+fn failed_over_vm_keeps_other_sites_off_the_networks_that_its_site_had_when_it_started() {
+    let mut hub = hub();
+    hub.attach(0, &["br0"]);
+    let (vm, epoch, id) = (vm(0).id, hub.replica(0).epoch, FailoverId(1));
+    hub.ok(Command::Acknowledged { vm, epoch });
+    let step = FailoverStep::Unplanned { epoch, id, point: POINT, loss: Loss::default(), if_died: Default::default() };
+    hub.ok(Command::Failover { vm, step: Box::new(step) });
+    hub.allow_networks('p', name("br0=br10"));
+    hub.allow_networks('p', name("br0=br11"));
+    hub.attach(1, &["br0", "br10", "br11", "br12"]);
+    assert_eq!(["br0", "br10", "br11", "br12"].map(|network| hub.may_join(1, network)), [false, false, false, true]);
 }
 
 proptest! {
