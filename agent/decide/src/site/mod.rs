@@ -235,7 +235,8 @@ pub fn advice(state: &State, site: &SiteStatus, runs_commands: bool) -> Vec<Prob
     let mut findings = Vec::new();
     let staying_vms: Vec<String> =
         site.unprotected.iter().filter(|vm| !vm.is_exempt).map(|vm| vm.name.clone()).collect();
-    if let Some((_, home)) = state.vm_records().guests().next().filter(|_| !staying_vms.is_empty()) {
+    let guest = state.vm_records().guests().next().filter(|(_, home)| !state.vm_records().is_only_tenant(home));
+    if let Some((_, home)) = guest.filter(|_| !staying_vms.is_empty()) {
         let message = format!(
             "a failback to that site would leave these VMs behind without a replica: {}",
             summarize_names(&staying_vms)

@@ -250,7 +250,7 @@ impl ReadinessInputs<'_> {
             self.state.peers.unexempt.get(cap).map_or(peer.unprotected.len(), |count| *count as usize);
         let (count, site) =
             if receives { (peer_unprotected, peer.cluster.as_str()) } else { (local_unprotected.count(), "this site") };
-        if count > 0 {
+        if count > 0 && (receives || !self.state.vm_records().is_only_tenant(cap)) {
             let remedy =
                 format!("run `landfall site protect` at {site}, or `vm disable` for each VM that needs no replica");
             let message = format!("there is no replica of {} of {site}", format_vm_count(count));
@@ -341,13 +341,14 @@ impl ReadinessInputs<'_> {
 
     fn check_drills(&self, peer: &SitePeer, vms: &[&VmStatus], receives: bool, reasons: &mut Vec<Problem>) {
         let cap = &peer.cap;
-        let remedy =
-            format!("run `landfall site drill` at {}", if receives { "this site" } else { peer.cluster.as_str() });
+        let option = if receives && self.state.peers.len() > 1 { format!(" --peer {cap}") } else { String::new() };
+        let place = if receives { "this site" } else { peer.cluster.as_str() };
+        let remedy = format!("run `landfall site drill{option}` at {place}");
         let drill = peer.drill.as_ref().filter(|drill| receives && drill.state == RunState::Failed);
         let failed =
             drill.iter().flat_map(|drill| super::failed_drill_vms(drill, |id| vms.iter().any(|vm| vm.uuid == id)));
         let failed: Vec<String> = failed.collect();
-        let report = "run `landfall site report` for the cause";
+        let report = format!("run `landfall site report{option}` for the cause");
         let reason = Problem::critical(codes::DRILL_FAILED, cap, "the last drill failed for", report);
         reasons.extend(for_vms(reason.caused_by(codes::DRILL_FAILED), failed.iter()));
         let is_in_use = |vm: &VmStatus| !is_long_off(self.state.vm(vm.uuid), self.facts.now, self.facts.day_ms);

@@ -126,7 +126,7 @@ pub(in crate::site) async fn left_behind_warning(context: &AgentContext, run: &S
     let names: Vec<String> =
         unprotected.filter(|vm| !vm.is_exempt && run.row(vm.uuid).is_none()).map(|vm| vm.name).collect();
     let here = context.node.state().cap()?.clone();
-    (!names.is_empty()).then(|| {
+    (!names.is_empty() && !context.node.state().vm_records().is_only_tenant(&run.peer)).then(|| {
         format!(
             "These VMs will remain at {here} without a replica: {}. To include one in the failback, run {} at that \
              site.",

@@ -76,6 +76,7 @@ fn has_forgotten_replicas(state: &State, peer: &Fqdn) -> bool {
 
 /// Builds the complete set of updates for `peer`, as requests that each fit into one protocol frame.
 fn build_updates(state: &State, peer: &Fqdn, unprotected: &Unprotected) -> Vec<SiteRequest> {
+    let unprotected = if state.vm_records().is_only_tenant(peer) { &Unprotected::default() } else { unprotected };
     // A third site needs the same metadata as the destination.
     let has_replica = |primary: &&Primary| {
         primary.to == *peer

@@ -87,7 +87,8 @@ pub(in crate::site) fn effective_rule(state: &State, to: &Fqdn) -> Protection {
 /// Returns the site to which `request` replicates the VMs.
 pub(super) fn replica_site(state: &State, request: &SiteProtect) -> Result<Fqdn, Refusal> {
     let named = request.to.as_ref().or(state.peers.protection.as_ref().map(|rule| &rule.to));
-    pick_peer(state, named, "to", |cap| state.vms.primaries.values().any(|primary| primary.to == *cap))
+    let sends = |cap: &Fqdn| state.vms.primaries.values().any(|primary| primary.to == *cap);
+    pick_peer(state, named, "to", |cap| sends(cap) && !state.vm_records().is_only_tenant(cap))
 }
 
 /// Commits the protection rule, and enables replication for the existing VMs. With `moves`, also redirects those that

@@ -94,6 +94,28 @@ fn command_that_would_affect_the_vms_of_two_sites_is_refused_and_its_remedy_affe
 }
 
 #[test]
+fn hub_neither_offers_nor_names_its_own_vm_to_a_site_whose_vms_it_runs() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 3], vec![[HOME, HUB], [SHOP, HUB]]), async |history| {
+            let own = history.hypervisors().create(HUB, "billing", &["vda"], false);
+            history.pass(A_WHILE).await;
+            history.expect(HOME, &format!("site failover {} --yes", cap(HOME)), 0).await;
+            history.pass(2 * A_WHILE).await;
+            assert!(history.world.state(HUB).unwrap().vm(history.id(DB)).primary().is_some());
+
+            history.expect_ambiguous("site protect --dry-run", "--to").await;
+            for (site, line) in [(HUB, "doctor"), (HOME, "doctor"), (HOME, "site status -o json")] {
+                let answer = history.world.call(site, line).await.stdout;
+                let offers = ["billing", "site protect", "--with"];
+                assert!(offers.iter().all(|words| !answer.contains(words)), "{answer}");
+            }
+            history.hypervisors().undefine(HUB, own).unwrap();
+        })
+        .await
+    });
+}
+
+#[test]
 fn hub_tells_vms_of_the_same_name_apart_and_never_guesses_the_site() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 3], vec![[HOME, HUB], [SHOP, HUB]]), async |history| {
@@ -115,6 +137,8 @@ fn hub_tells_vms_of_the_same_name_apart_and_never_guesses_the_site() {
             assert_eq!(listed.as_array().unwrap().len(), 1, "{listed}");
             assert_eq!(listed[0]["uuid"], shop_db.to_string());
             assert_eq!(history.world.read(HUB, "vm show third/db").await["uuid"], shop_db.to_string());
+            let advice = format!("run `landfall site drill --peer {}` at this site", cap(SHOP));
+            assert!(history.world.call(HUB, "site status").await.stdout.contains(&advice));
             let remedy = history.world.call(HUB, "vm show db").await.remedy();
             assert!(remedy.contains("Home/db") && remedy.contains("Third/db"), "{remedy}");
 
