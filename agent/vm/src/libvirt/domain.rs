@@ -114,9 +114,12 @@ impl Domain {
     }
 
     /// Converts the domain name into a valid `VmName`, truncating it and replacing invalid characters.
+    ///
+    /// Omits the UUID that a failover appends beside a namesake, so that the VM keeps its name at both sites.
     pub(super) fn vm_name(&self) -> Result<VmName, Refusal> {
+        let name = self.name.strip_suffix(&format!(" ({})", self.id)).unwrap_or(&self.name);
         let sanitize = |letter: char| if letter.is_control() || matches!(letter, '/' | '\\') { '_' } else { letter };
-        let name: String = self.name.chars().map(sanitize).take(VM_NAME_MAX).collect();
+        let name: String = name.chars().map(sanitize).take(VM_NAME_MAX).collect();
         name.parse().or_else(|_| self.id.to_string().parse())
     }
 }

@@ -139,6 +139,7 @@ fn usb_redirection_is_host_bound_unless_it_uses_spice() {
 fn invalid_vm_name_is_truncated_or_sanitized() {
     let named = |name: &str| parse(&EXAMPLE.replace("sa &amp; &lt;b&gt;", name)).vm_name().unwrap().to_string();
     assert_eq!(named("a\\b"), "a_b");
+    assert_eq!(named("db (6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001)"), "db");
     assert_eq!(named(&"ü".repeat(300)).chars().count(), 100);
     assert_eq!(named(".."), "6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c001");
 }
