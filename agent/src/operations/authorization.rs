@@ -40,11 +40,12 @@ fn entry_status(state: &State, entry: Authorization) -> AuthorizationStatus {
 }
 
 /// Adds an entry, or replaces the entry for the same primary site. Fails if no host has the storage location.
-pub async fn add(node: &Node, entry: Authorization) -> Result<Authorization, Refusal> {
+pub async fn add(node: &Node, entry: Authorization) -> Result<AuthorizationStatus, Refusal> {
     check_storage(node, &entry.storage)?;
     let (outcome, _) = node.proposer.commit(Command::Authorize(entry.clone().into())).await?;
-    record_authorized(node, &entry.clone().into(), &outcome);
-    Ok(entry)
+    let status = entry_status(&node.state(), entry);
+    record_authorized(node, &status, &outcome);
+    Ok(status)
 }
 
 /// Enables incoming replication, and authorizes the site named `cap` unless an existing authorization entry covers it.

@@ -213,7 +213,7 @@ impl Operations for Agent {
         authorization::change(&self.context()?.node, primary, change).await
     }
 
-    async fn authorization_add(&self, entry: Authorization) -> Result<Authorization, Refusal> {
+    async fn authorization_add(&self, entry: Authorization) -> Result<AuthorizationStatus, Refusal> {
         authorization::add(&self.context()?.node, entry).await
     }
 

@@ -128,9 +128,11 @@ answers! { fake, asked;
         Some(feed) => stream::unfold(feed, |mut feed| async { feed.recv().await.map(|event| (event, feed)) }).boxed(),
         None => stream::pending().boxed(),
     };
-    Authorization => read(asked);
     Vec<AuthorizationStatus> => vec![samples::authorization().into()];
-    AuthorizationStatus => Self { trusted: asked[1]["trusted"] == true, ..samples::authorization().into() };
+    AuthorizationStatus => match asked.is_array() {
+        true => Self { trusted: asked[1]["trusted"] == true, ..samples::authorization().into() },
+        false => read(asked),
+    };
     AuthorizationRemoved => Self { primary: read(asked), stopped: vec![samples::named_vm()] };
     PeerInvited => Self { code: "lfp1.secret".to_owned(), expires_at: samples::at() };
     PeerStatus => samples::peer_status();

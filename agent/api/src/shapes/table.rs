@@ -74,7 +74,7 @@ macro_rules! operations {
             feed settings_watch(query from: Option<Revision>) -> Result<Stream<SettingsEvent>, Refusal>;
             /// Adds an authorization, replacing any existing one for the same primary.
             POST "/v1/authorizations" => "authorization add"
-            call authorization_add(body entry: Authorization) -> Result<Authorization, Refusal>;
+            call authorization_add(body entry: Authorization) -> Result<AuthorizationStatus, Refusal>;
             /// Lists the VMs whose replication would stop if the authorization were removed.
             GET "/v1/authorizations/{primary}" => "authorization remove --dry-run"
             call authorization_preview(path primary: PrimaryPattern) -> Result<AuthorizationRemoved, Refusal>;

@@ -95,7 +95,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session<'_>) -> Result<(), Ear
                     .quota_bytes
                     .map(|quota| format!("This primary's replicas may use up to {} on each host.", format_size(quota)));
                 let networks_notice = (status.networks.is_some() || status.shares_networks).then(|| {
-                    format!("This primary's VMs may connect to these networks: {}.", format_networks(&status))
+                    let networks = format_networks(&status);
+                    format!("This primary's VMs may connect to these networks from their next failover on: {networks}.")
                 });
                 Summary::new(format!("{primary} may replicate to this site (storage: {storage})."))
                     .and(quota)
@@ -176,8 +177,8 @@ fn trust_notice(trusted: bool) -> &'static str {
 /// Formats the allowed networks in the syntax of `--networks`.
 fn format_networks(status: &AuthorizationStatus) -> String {
     match &status.networks {
-        None if status.shares_networks => "any (shared)".to_owned(),
-        None => "any".to_owned(),
+        None if status.shares_networks => "any".to_owned(),
+        None => "not set".to_owned(),
         Some(names) if names.is_empty() => "none".to_owned(),
         Some(names) => names.iter().map(String::as_str).collect::<Vec<_>>().join(","),
     }
