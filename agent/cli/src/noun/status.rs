@@ -56,8 +56,12 @@ impl Overview {
 
     /// Returns one line per site that says whether it could take over, with the first reason if not.
     pub(super) fn takeover_verdicts(&self) -> Vec<String> {
-        let verdicts = self.site.iter().flat_map(|site| &site.readiness);
-        verdicts.map(with_first_reason).collect()
+        let mut verdicts = Vec::from_iter(self.site.iter().flat_map(|site| &site.readiness));
+        // At a hub, the few sites that need attention must not get lost among the others.
+        if verdicts.len() > 2 {
+            verdicts.sort_by_key(|readiness| readiness.verdict != Verdict::NotReady);
+        }
+        verdicts.into_iter().map(with_first_reason).collect()
     }
 
     /// Describes the data at risk if a host fails. Returns `None` unless VMs are failed over to this site.
@@ -75,6 +79,12 @@ impl Overview {
         };
         let failed_over: Vec<VmId> = self.vms.iter().filter(is_failed_over).map(|vm| vm.uuid).collect();
         let forwarded = self.hops.iter().filter(|hops| is_forwarded(hops) && failed_over.contains(&hops.uuid)).count();
+        let name = |vm: &VmStatus| match &vm.site_name {
+            Some(site) if self.vms.iter().any(|other| other.name == vm.name && other.uuid != vm.uuid) => {
+                format!("{site}/{}", vm.name)
+            }
+            _ => vm.name.clone(),
+        };
         match vms_at_risk.max_by_key(|(age, vm)| (*age, &vm.name)) {
             None if forwarded > 0 && forwarded < failed_over.len() => {
                 let (count, verb) = (failed_over.len(), if forwarded == 1 { "has" } else { "have" });
@@ -83,12 +93,12 @@ impl Overview {
             None if forwarded > 0 => "the failed-over VMs are replicated only to their third site".to_owned(),
             None if self.host_loss().is_some() => "no VM is being replicated to another site".to_owned(),
             None => "no VM is being replicated".to_owned(),
-            Some((_, vm)) if vm.age_unknown => format!("unknown for {}, because a clock is wrong", vm.name),
-            Some((u64::MAX, vm)) => format!("this site knows of no recovery point for {}", vm.name),
+            Some((_, vm)) if vm.age_unknown => format!("unknown for {}, because a clock is wrong", name(vm)),
+            Some((u64::MAX, vm)) => format!("this site knows of no recovery point for {}", name(vm)),
             Some((age, vm)) if vm.loss_if_died.is_some() => {
-                format!("{} would lose {}", vm.name, failover::text(age, vm.loss_if_died, format_duration))
+                format!("{} would lose {}", name(vm), failover::text(age, vm.loss_if_died, format_duration))
             }
-            Some((age, vm)) => format!("at most {} would be lost ({})", format_duration(age), vm.name),
+            Some((age, vm)) => format!("at most {} would be lost ({})", format_duration(age), name(vm)),
         }
     }
 }
