@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use landfall_api::shapes::event::{EventList, HistoryQuery, MissingHost, MonthQuery, MonthReport, ReportedRun};
+use landfall_api::shapes::event::{
+    EventList, HistoryQuery, MissingHost, MonthQuery, MonthReport, ReportedRun, StoredEvent,
+};
 use landfall_proto::Refusal;
 use landfall_proto::id::{MemberId, NodeName, UnixMillis};
 use landfall_proto::level::Form;
@@ -50,7 +52,9 @@ pub(super) async fn month_report(agent: &Agent, query: MonthQuery) -> Result<Mon
 }
 
 fn parse_runs(lines: &[u8]) -> Vec<ReportedRun> {
-    parse_page(lines).iter().filter_map(|stored| ReportedRun::from_fields(&stored.event.fields)).collect()
+    let read =
+        |stored: &StoredEvent| ReportedRun::from_fields(&stored.event.fields).or(ReportedRun::from_request(stored));
+    parse_page(lines).iter().filter_map(read).collect()
 }
 
 /// Reads one log of each host that is not `missing` yet, and adds those that fail to `missing`. A host that is in no

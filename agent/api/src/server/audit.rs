@@ -45,7 +45,8 @@ fn flatten(name: &str, value: Value, all: &mut Vec<(String, Value)>) {
         Value::Object(settings) if name == "settings" => {
             all.push((name.to_owned(), settings.keys().cloned().collect()));
         }
-        Value::Object(fields) if !is_listed(OPTIONS, name) => {
+        // `from` is either a site or the choice of a point.
+        Value::Object(fields) if name == "from" || !is_listed(OPTIONS, name) => {
             fields.into_iter().for_each(|(name, value)| flatten(&name, value, all));
         }
         value => all.push((name.to_owned(), value)),

@@ -105,6 +105,11 @@ fn both_sites_report_a_link_outage_across_a_change_of_leader_and_a_moved_replica
             assert_eq!(history.world.read(asked, &line).await["id"], at_away.runs[0].id);
             assert_eq!(history.world.call(asked, "site report --peer other.example.com").await.code, Some(4));
 
+            history.expect(AWAY, "failover test db", 0).await;
+            history.pass(INTERVAL).await;
+            assert_eq!(history.month_report(asked).await.runs[1].title, "Test failover of db");
+            history.expect(AWAY, "failover test db --stop", 0).await;
+
             // Only the former host has the records of the cut.
             history.world.kill_agent(former).await;
             let partial = history.month_report(asked).await;

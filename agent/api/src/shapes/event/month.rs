@@ -9,7 +9,7 @@ use landfall_proto::id::{Fqdn, VmId};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::MissingHost;
+use super::{MissingHost, StoredEvent};
 use crate::shapes::Utc;
 use crate::shapes::run::{Goal, RunState, RunStatus};
 
@@ -155,7 +155,7 @@ pub struct ReportedDay {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReportedRun {
-    /// The run's number at this site.
+    /// The run's number at this site, or 0 for a `failover` command, which has none.
     pub id: u64,
     /// The kind of run.
     pub goal: Goal,
@@ -185,6 +185,22 @@ impl ReportedRun {
         let value = json!(self);
         let fields = value.as_object().into_iter().flatten();
         fields.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
+    }
+
+    /// Describes a request that has begun the test or failover of a single VM. Returns `None` for any other event.
+    pub fn from_request(stored: &StoredEvent) -> Option<Self> {
+        let field = |name: &str| stored.event.fields.get(name).map(String::as_str);
+        let (goal, title) = match (field("operation")?, field("action")?, field("outcome")?) {
+            ("failover", "test", "succeeded") => (Goal::Drill, "Test failover"),
+            ("failover", "planned", "succeeded") => (Goal::Move, "Planned failover"),
+            ("failover", "unplanned", "succeeded") => (Goal::Failover, "Unplanned failover"),
+            _ => return None,
+        };
+        // The VM's name alone can stand for several sites, whose reports must not show each other's VMs.
+        let peer = stored.peers.first().filter(|_| stored.peers.len() == 1)?.clone();
+        let (begun_at, by, state) = (stored.event.at, field("user")?.to_owned(), RunState::Succeeded);
+        let title = format!("{title} of {}", stored.vm_name.as_deref().or(field("vm"))?);
+        Some(Self { id: 0, goal, state, peer, begun_at, by, title, tally: "1 VM".to_owned() })
     }
 
     /// Reads the run from the fields of an event. Returns `None` for any event but the end of a real run.
