@@ -37,7 +37,7 @@ const ROUNDS: usize = 5;
 type Part = (&'static str, fn(&OnceCell<Stage>, &mut Table));
 
 /// All parts in order: the idle cluster comes before any request, and the parts that kill nodes come after it.
-const PARTS: [Part; 33] = [
+const PARTS: [Part; 34] = [
     ("floors", |_, table| table.extend(crate::floor::rows())),
     ("binary", |_, table| table.extend(binary::rows())),
     ("idle", |stage, table| table.extend(idle::rows(stage::of(stage)))),
@@ -70,6 +70,7 @@ const PARTS: [Part; 33] = [
     ("libvirt_outage", |_, table| table.extend(libvirt::outage::rows())),
     ("libvirt_footprint_empty", |_, table| table.extend(libvirt::footprint::without_vms())),
     ("libvirt_footprint_vms", |_, table| table.extend(libvirt::footprint::with_vms())),
+    ("libvirt_everyday", |_, table| table.extend(libvirt::everyday::rows())),
     ("libvirt_night", |_, table| table.extend(libvirt::night::rows())),
 ];
 

@@ -4,6 +4,7 @@ pub mod backup;
 pub mod comparison;
 pub mod cycles;
 pub mod disks;
+pub mod everyday;
 pub mod footprint;
 pub mod guest_writes;
 pub mod interval;
