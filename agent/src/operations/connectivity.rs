@@ -1,8 +1,10 @@
 //! Probes connectivity between this host and every other host, in both directions, for `doctor`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
+use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::{self, RouteInUse};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::calls::CallError;
@@ -52,9 +54,12 @@ impl HostProbe {
 }
 
 /// Probes all other hosts of this site and of its peers. The result is `None` for a host whose probe timed out.
+///
+/// Skips the sites in `unreachable`, whose control ports the monitor has just tried.
 pub(super) async fn probe_all_hosts(
     node: &Node,
     state: &State,
+    unreachable: &BTreeMap<Fqdn, UnixMillis>,
     deadline: Instant,
 ) -> Vec<(String, Fqdn, Option<HostProbe>)> {
     let own_list = state.cluster.member_list();
@@ -66,10 +71,21 @@ pub(super) async fn probe_all_hosts(
     let probes = others.map(|(list, member, peer)| async move {
         // Hosts of different sites may have the same name, so a peer's hosts are labelled by FQDN.
         let label = if peer { member.fqdn.to_string() } else { member.node.to_string() };
-        let probe = timeout_at(deadline, probe_host(node, list, member, &label)).await.ok();
+        let probe = match unreachable.get(&list.cap) {
+            Some(since) => Some(unreachable_host(node, member, &label, *since)),
+            None => timeout_at(deadline, probe_host(node, list, member, &label)).await.ok(),
+        };
         (label, list.cap.clone(), probe)
     });
     stream::iter(probes.collect::<Vec<_>>()).buffer_unordered(CONCURRENT_PROBES_MAX).collect().await
+}
+
+/// Describes a host of a paired site that has been unreachable `since` the given time.
+fn unreachable_host(node: &Node, member: &Member, label: &str, since: UnixMillis) -> HostProbe {
+    let message = format!("no answer since {}; `landfall doctor --timeout 30s` also tests the data port", Utc(since));
+    let ([control, _], mut probe) = (preferred_addresses(member, true), HostProbe::default());
+    probe.record_link([node.name.as_str(), label], "control", control, Err(LinkError { message, remedy: None }));
+    probe
 }
 
 async fn probe_host(node: &Node, list: &MemberList, member: &Member, label: &str) -> HostProbe {

@@ -1,5 +1,6 @@
 //! Implements `site status` and `doctor`. Both assess the same facts, to which `doctor` adds the results of its probes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use landfall_api::shapes::doctor::{DoctorReport, Level, Problem, RouteInUse};
@@ -52,9 +53,13 @@ pub async fn site_status(context: &AgentContext) -> Result<SiteStatus, Refusal> 
 
 /// Runs all checks. Checks that take longer than `wait` are abandoned.
 pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
-    let deadline = Instant::now() + wait.map_or(Duration::from_secs(DEFAULT_TIMEOUT_SECONDS), WaitSeconds::duration);
+    let default_wait = Duration::from_secs(DEFAULT_TIMEOUT_SECONDS);
+    let wait = wait.map_or(default_wait, WaitSeconds::duration);
+    let deadline = Instant::now() + wait;
     let (node, limit) = (&context.node, Some(deadline));
     let state = node.state();
+    // Each probe of an unreachable site waits for a handshake, which is only worth it if the caller allows extra time.
+    let skipped = if wait > default_wait { BTreeMap::new() } else { context.monitor.lock().unreachable.clone() };
     let mut hosts = local_facts(context, &state)?;
     let (mut facts, estimates, hooks, run_space, claimed, unstartable, probes, cap, leftovers) = tokio::join!(
         overview::gather(context, limit),
@@ -62,8 +67,8 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         fact("hook scripts", limit, Box::pin(hook_scripts::findings(context))),
         fact("space for failovers", limit, Box::pin(space_check::findings(context))),
         fact("other sites' VMs", limit, Box::pin(claims::unrecorded_findings(context))),
-        fact("replicas' hosts", limit, notes::replica_site_findings(node, &state)),
-        probe_all_hosts(node, &state, deadline),
+        fact("replicas' hosts", limit, notes::replica_site_findings(context, &state)),
+        probe_all_hosts(node, &state, &skipped, deadline),
         cap_address::probe_addresses(node, &state, deadline),
         timeout_at(deadline, storage::leftover_replicas(context)),
     );

@@ -84,7 +84,7 @@ async fn estimate_vms(
         })
     };
     let requests: Vec<_> = local_vms.into_iter().map(|(host, local)| fetch_usage(host, local)).collect();
-    let (answers, peer_space) = tokio::join!(join_bounded(requests), fetch_peer_space(node, request.to.as_ref()));
+    let (answers, peer_space) = tokio::join!(join_bounded(requests), fetch_peer_space(context, request.to.as_ref()));
     let omitted_count = answers.iter().filter(|answer| answer.is_none()).count();
     let vms: Vec<CountedVm> = answers.into_iter().flatten().collect();
     let link_kbit = request.line_kbit.map(u64::from).or_else(|| average_limit(&state));
@@ -113,9 +113,13 @@ pub(super) fn average_limit(state: &State) -> Option<u64> {
     Some(hourly.sum::<Option<u64>>()? / (7 * 24))
 }
 
-async fn fetch_peer_space(node: &Node, site: Option<&Fqdn>) -> Result<Option<SiteSpace>, String> {
+async fn fetch_peer_space(context: &AgentContext, site: Option<&Fqdn>) -> Result<Option<SiteSpace>, String> {
     let Some(site) = site else { return Ok(None) };
-    match ask_peer(node, site, &rpc::site(SiteRequest::Space), REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
+    if context.monitor.unreachable_since(site).is_some() {
+        return Err(format!("{site} does not answer"));
+    }
+    let question = rpc::site(SiteRequest::Space);
+    match ask_peer(&context.node, site, &question, REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
         SiteAnswer::Space(space) => Ok(Some(space)),
         _ => Err("that site sent an unexpected response".to_owned()),
     }

@@ -15,6 +15,7 @@ use crate::codes;
 use crate::decide::assessment::about_vm;
 use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
 use crate::node::{Node, vm_service::notes};
+use crate::vms::context::AgentContext;
 
 /// How long a node may take to return its notes.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -51,12 +52,15 @@ pub(crate) async fn snapshot_loss_warning(node: &Node, vm: VmId) -> Option<Strin
     notes.into_iter().find(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).map(|note| note.message)
 }
 
-/// Returns a finding for each VM whose replica site would reject a planned failover.
-pub(crate) async fn replica_site_findings(node: &Node, state: &State) -> Vec<Problem> {
+/// Returns a finding for each VM whose replica site would reject a planned failover. Does not ask a site that
+/// is unreachable, which is a problem of its own.
+pub(crate) async fn replica_site_findings(context: &AgentContext, state: &State) -> Vec<Problem> {
+    let node = &context.node;
+    let is_reachable = |primary: &&Primary| context.monitor.unreachable_since(&primary.to).is_none();
     let is_replicating = |primary: &&Primary| {
         primary.stopped.is_none() && !is_selftest(primary.vm.id) && !state.vm(primary.vm.id).is_leaving_or_branched()
     };
-    let queries = state.vms.primaries.values().filter(is_replicating).map(|primary| async move {
+    let queries = state.vms.primaries.values().filter(is_replicating).filter(is_reachable).map(|primary| async move {
         let Ok(RemoteState::Kept(refusal)) =
             tokio::time::timeout(QUERY_TIMEOUT, query_remote_state(node, state, primary)).await
         else {

@@ -31,6 +31,7 @@ mod third_site_advice;
 mod third_site_guards;
 mod three_sites;
 mod unlisted_vms;
+mod unreachable_sites;
 mod unreadable_replicas;
 mod vm_shutdowns;
 
