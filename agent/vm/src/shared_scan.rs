@@ -3,6 +3,9 @@
 //! In a site failover or failback, every VM needs such a scan at about the same time. With one scan for each, the work
 //! would grow with the square of the number of VMs.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -31,6 +34,27 @@ impl<T: Clone + Send> SharedScan<T> {
     /// Waits for the running scan, and blocks further scans until the returned guard is dropped.
     pub(crate) async fn pause(&self) -> impl Send {
         self.0.lock().await
+    }
+}
+
+/// One [`SharedScan`] for each key. A key is kept only while it has callers, which bounds the table.
+#[derive(Debug)]
+pub(crate) struct SharedScans<T>(parking_lot::Mutex<BTreeMap<String, Weak<SharedScan<T>>>>);
+
+impl<T> Default for SharedScans<T> {
+    fn default() -> Self {
+        Self(parking_lot::Mutex::default())
+    }
+}
+
+impl<T> SharedScans<T> {
+    /// Returns the scan that the current callers with `key` share.
+    pub(crate) fn of(&self, key: String) -> Arc<SharedScan<T>> {
+        let mut scans = self.0.lock();
+        scans.retain(|_, scan| scan.strong_count() > 0);
+        let scan = scans.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+        scans.insert(key, Arc::downgrade(&scan));
+        scan
     }
 }
 

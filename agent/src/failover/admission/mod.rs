@@ -32,8 +32,11 @@ use crate::replica_host::replicas::Replicas;
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for fetching results that the hosts have cached.
 const CACHED_RESULT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Maximum number of VMs that are checked concurrently.
-const MAX_CONCURRENT_CHECKS: usize = 8;
+/// Maximum number of VMs that are checked concurrently. Concurrent checks share the VM service's queries to its
+/// hypervisor, but must leave some of its 64 connections to replication.
+const MAX_CONCURRENT_CHECKS: usize = 32;
+/// How many checks finish within [`PREFLIGHT_TIMEOUT`] if each needs its own preflight start. Those run one at a time.
+const CHECKS_PER_TIMEOUT: usize = 8;
 
 /// A proposed start of a VM on a particular host.
 #[derive(Clone, Copy, Debug)]
@@ -72,14 +75,21 @@ impl Admissions {
     /// Runs a fresh preflight check for each of `starts`, adding up their memory. Returns one result per start.
     /// With `overcommit`, a lack of memory is not an obstacle.
     pub async fn admit(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
-        self.evaluate_starts(starts, overcommit, Freshness::Now, PREFLIGHT_TIMEOUT).await
+        self.evaluate_starts(starts, overcommit, Freshness::Now, PREFLIGHT_TIMEOUT, MAX_CONCURRENT_CHECKS).await
     }
 
     /// Like `admit`, but the timeout grows with the number of VMs. For commands that cannot retry later and that no
     /// other site is waiting for.
     pub async fn admit_with_scaled_timeout(&self, starts: &[Start], overcommit: bool) -> Vec<Admission> {
-        let batches = u32::try_from(starts.len().div_ceil(MAX_CONCURRENT_CHECKS)).unwrap_or(u32::MAX);
-        self.evaluate_starts(starts, overcommit, Freshness::Now, PREFLIGHT_TIMEOUT.saturating_mul(batches)).await
+        let batches = u32::try_from(starts.len().div_ceil(CHECKS_PER_TIMEOUT)).unwrap_or(u32::MAX);
+        self.evaluate_starts(
+            starts,
+            overcommit,
+            Freshness::Now,
+            PREFLIGHT_TIMEOUT.saturating_mul(batches),
+            CHECKS_PER_TIMEOUT,
+        )
+        .await
     }
 
     /// Runs a fresh preflight check for a single VM.
@@ -89,8 +99,10 @@ impl Admissions {
 
     /// Returns the warnings for an unplanned failover. Uses cached results instead of waiting for new checks.
     pub async fn cached_warnings(&self, starts: &[Start], overcommit: bool) -> Vec<(VmId, String)> {
-        let admissions =
-            starts.iter().zip(self.evaluate_starts(starts, overcommit, Freshness::Recent, CACHED_RESULT_TIMEOUT).await);
+        let admissions = starts.iter().zip(
+            self.evaluate_starts(starts, overcommit, Freshness::Recent, CACHED_RESULT_TIMEOUT, MAX_CONCURRENT_CHECKS)
+                .await,
+        );
         admissions
             .flat_map(|(start, result)| unplanned_failover_warnings(result).into_iter().map(|text| (start.vm, text)))
             .collect()
@@ -102,11 +114,12 @@ impl Admissions {
         overcommit: bool,
         freshness: Freshness,
         deadline: Duration,
+        concurrency: usize,
     ) -> Vec<Admission> {
         let until = Instant::now() + deadline;
         let checks: Vec<_> =
             starts.iter().map(|start| Box::pin(self.collect_verdict(*start, freshness, until))).collect();
-        let verdicts: Vec<Verdict> = stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect().await;
+        let verdicts: Vec<Verdict> = stream::iter(checks).buffered(concurrency).collect().await;
         let state = self.node.state();
         let name = |host| state.cluster.members.get(&host).map_or("a removed host", |member| member.node.as_str());
         let mut group_admission = GroupAdmission::new(overcommit);

@@ -36,7 +36,7 @@ mod snapshots;
 mod test_node;
 pub(super) mod uefi_variables;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -64,6 +64,7 @@ use crate::codes;
 use crate::instant::Note;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::service::{Registration, Terms, VmRole};
+use crate::shared_scan::SharedScans;
 
 /// How long a failed-over VM may take to shut down before it is forced off. The caller times out after 30 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -88,7 +89,8 @@ pub struct Replicas {
     /// The hook's ctime and the SELinux status when it was last verified, or the error that forbids reinstalling it.
     verified: Mutex<Result<Option<Conditions>, Refusal>>,
     cached_host: OnceCell<Host>,
-
+    /// The running reads of the host's capabilities and inactive networks. A site's plan needs one for every VM.
+    host_reads: SharedScans<Result<(Host, BTreeSet<String>), Refusal>>,
     preflights: parking_lot::Mutex<BTreeMap<VmId, CachedPreflight>>,
     preflight_starts: preflight_domain::PreflightStarts,
     huge_pages: huge_pages::Reservations,
@@ -118,6 +120,7 @@ impl Replicas {
             root,
             verified: Mutex::new(Ok(None)),
             cached_host: OnceCell::new(),
+            host_reads: SharedScans::default(),
             preflights: parking_lot::Mutex::default(),
             shutdown_timeout: SHUTDOWN_TIMEOUT,
             huge_pages: huge_pages::Reservations::default(),

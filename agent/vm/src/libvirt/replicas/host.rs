@@ -105,6 +105,22 @@ impl Default for HostExtras {
     }
 }
 
+/// Reduces `domain` to what [`Host::read`] and [`list_inactive_networks`] depend on. Most VMs have the same parts.
+pub(super) fn relevant_parts(domain: &Element) -> Element {
+    let mut parts = Element::new("domain");
+    parts.attributes.extend(domain.attributes.iter().filter(|(name, _)| name == "type").cloned());
+    parts.ensure("os").children.extend(domain.child("os").and_then(|os| os.child("type")).cloned());
+    for adapter in domain.all("devices/interface") {
+        let mut sources: Vec<Element> = adapter.all("source").into_iter().cloned().collect();
+        sources.iter_mut().for_each(|source| source.unset(&["portid"]));
+        parts.ensure("devices").children.push(Element { children: sources, ..Element::new("interface") });
+    }
+    let xml = domain.to_string();
+    parts.children.extend(xml.contains("secret").then(|| Element::new("secret")));
+    parts.children.extend(xml.contains("<filterref").then(|| Element::new("filterref")));
+    parts
+}
+
 /// Lists the inactive networks, if `domain` has an adapter. They only improve a message, so a failed query counts as
 /// none.
 pub(super) async fn list_inactive_networks(virsh: &Virsh, domain: &Element) -> BTreeSet<String> {
@@ -148,7 +164,7 @@ impl Guest {
 
 impl Host {
     /// Queries the capabilities that are relevant to `domain`. `root` is the libvirt daemon's root, normally `/`.
-    /// `renamed` maps the other site's network names to local ones.
+    /// `renamed` maps the other site's network names to local ones. Uses only the `relevant_parts` of `domain`.
     pub async fn read(
         virsh: &Virsh,
         root: &Path,
@@ -519,6 +535,16 @@ pub(super) mod tests {
             parse("<capabilities/>", "<domainCapabilities><os><enum name='firmware'/></os></domainCapabilities>");
         assert!(!bare.as_ref().unwrap().uefi && bare.unwrap().kind() == "qemu");
         assert!(parse("", DOMAINS).unwrap_err().remedy.unwrap().contains("virsh capabilities"));
+    }
+
+    #[test]
+    fn reduced_domain_keeps_what_the_host_queries_depend_on() {
+        let xml = "<domain type='qemu' id='7'><name>web</name><os><type arch='x86_64' machine='q35'>hvm</type></os>\
+            <devices><disk><auth><secret uuid='1'/></auth></disk><interface><mac address='52:54:00:aa:bb:01'/>\
+            <source network='lan' portid='2'/><filterref filter='clean'/></interface></devices></domain>";
+        let expected = "<domain type='qemu'><os><type arch='x86_64' machine='q35'>hvm</type></os>\
+            <devices><interface><source network='lan'/></interface></devices><secret/><filterref/></domain>";
+        assert_eq!(relevant_parts(&Element::domain(xml).unwrap()), Element::domain(expected).unwrap());
     }
 
     #[tokio::test]

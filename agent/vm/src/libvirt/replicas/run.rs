@@ -16,7 +16,7 @@ use super::definition::tree::Element;
 use super::definition::{Derived, Wanted, derive_with_extras};
 use super::domains::Domain;
 use super::guest_state;
-use super::host::{Host, HostExtras, list_inactive_networks};
+use super::host::{Host, HostExtras, list_inactive_networks, relevant_parts};
 use super::huge_pages::HugePageMounts;
 use super::machine_disk::{self, Machine, under_root};
 use super::role::Role;
@@ -182,8 +182,13 @@ impl Replicas {
             adapter.children.push(Element::new("source").with("network", name));
             domain.ensure("devices").children.push(adapter);
         }
-        let host = Host::read(&self.domains.virsh, &self.root, &self.networks, &domain).await?;
-        let inactive_networks = list_inactive_networks(&self.domains.virsh, &domain).await;
+        let (virsh, parts) = (&self.domains.virsh, relevant_parts(&domain));
+        let read = Box::pin(async {
+            let host = Host::read(virsh, &self.root, &self.networks, &parts).await?;
+            Ok::<_, Refusal>((host, list_inactive_networks(virsh, &parts).await))
+        });
+        let shared = self.host_reads.of(parts.to_string());
+        let (host, inactive_networks) = shared.run(read).await?;
         let trusted_xml = terms.retired.as_ref().or(terms.trusted.then_some(&machine.xml));
         let trusted = trusted_xml.map(|xml| Element::domain(xml)).transpose()?.unwrap_or_default();
         let root = self.root.clone();
@@ -253,4 +258,44 @@ fn unpack_domain_files(
         addresses: BTreeMap::new(),
         generation: run_files::generation_id(&folder, id),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use futures_util::future::join_all;
+
+    use super::*;
+    use crate::libvirt::daemon::virsh::Virsh;
+
+    /// Logs each command, and answers as a host that offers nothing.
+    const VIRSH: &str = r#"#!/bin/sh
+echo "$4" >>"$0.log"
+case "$4" in
+*capabilities) echo '<capabilities/>';;
+*net-list*) printf '\036\036';;
+esac
+"#;
+
+    #[tokio::test]
+    async fn concurrent_checks_of_similar_vms_share_a_fresh_reading_of_the_host() {
+        let folder = tempfile::tempdir().unwrap();
+        let (root, program) = (folder.path().to_owned(), folder.path().join("virsh"));
+        fs::write(&program, VIRSH).unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        let virsh = Virsh::with_program(program.to_str().unwrap());
+        let replicas = Replicas::rooted(virsh, root.clone(), BTreeMap::new(), root);
+        let query = async |number: u32, machine: &str| {
+            let xml = format!("<domain><name>vm-{number}</name><os><type machine='{machine}'/></os></domain>");
+            replicas.query_host(&Machine { xml, ..Machine::default() }, &Terms::default()).await.unwrap();
+        };
+        let readings = || fs::read_to_string(program.with_extension("log")).unwrap().matches("domcapabilities").count();
+
+        // The first reading has started before the other VMs ask, so they share a second one.
+        join_all((0..20).map(|number| query(number, "pc"))).await;
+        assert_eq!(readings(), 2);
+        join_all([query(0, "pc"), query(1, "q35"), query(2, "virt")]).await;
+        assert_eq!(readings(), 5, "neither an earlier reading nor one for another machine type is reused");
+    }
 }
