@@ -69,6 +69,7 @@ pub(super) struct Inner {
     pub cables: Arc<Cables>,
     open_images: OpenImages,
     uses: SharedScan<Uses>,
+    pacemaker_refreshes: SharedScan<()>,
     /// The problem, if any, that prevents this host from reading VMs.
     pub host_error: Mutex<Option<Refusal>>,
     /// The reason, if any, why start blocks do not work here. Planned failovers need them.
@@ -165,6 +166,7 @@ impl Inner {
             replicas,
             obstacles: Obstacles::default(),
             uses: SharedScan::default(),
+            pacemaker_refreshes: SharedScan::default(),
             host_error: Mutex::default(),
             hook_problem: Mutex::default(),
             home,
@@ -335,8 +337,8 @@ impl VmService for Libvirt {
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
-        self.inner.pacemaker.refresh().await;
-        let notes = self.inner.pacemaker.notes(shutdown::find_obstacles(&self.inner.host.virsh, &[vm]).await?);
+        self.inner.pacemaker_refreshes.run(self.inner.pacemaker.refresh()).await;
+        let notes = self.inner.pacemaker.notes(self.inner.obstacles.query(&self.inner.host.virsh, vm).await?);
         Ok(notes.into_iter().filter(|note| note.vm == vm).collect())
     }
 
