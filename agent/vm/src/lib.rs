@@ -28,7 +28,7 @@ pub mod retired;
 pub mod run_events;
 pub mod selftest;
 pub mod service;
-mod shared_scan;
+pub mod shared_scan;
 pub mod site;
 pub mod standstill;
 pub mod steps;

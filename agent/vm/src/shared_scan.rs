@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// Runs one scan at a time, and keeps the start time and the result of the last.
 #[derive(Debug)]
-pub(crate) struct SharedScan<T>(Mutex<Option<(Instant, T)>>);
+pub struct SharedScan<T>(Mutex<Option<(Instant, T)>>);
 
 impl<T> Default for SharedScan<T> {
     fn default() -> Self {
@@ -21,7 +21,7 @@ impl<T> Default for SharedScan<T> {
 
 impl<T: Clone + Send> SharedScan<T> {
     /// Returns the result of a scan that started after this call. Runs `scan` unless another caller has run one.
-    pub(crate) async fn run(&self, scan: impl Future<Output = T>) -> T {
+    pub async fn run(&self, scan: impl Future<Output = T>) -> T {
         let called_at = Instant::now();
         let mut last = self.0.lock().await;
         if let Some((_, result)) = last.as_ref().filter(|(started_at, _)| *started_at > called_at) {

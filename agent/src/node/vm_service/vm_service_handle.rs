@@ -24,6 +24,7 @@ use crate::node::vm_service::disk_formats::RetainedFormats;
 use landfall_vm::attach::status::{Condition, VmServiceStatus};
 use landfall_vm::instant::{Abilities, Note};
 use landfall_vm::service::{StorageReport, VmReport, VmRole, VmService, VmState};
+use landfall_vm::shared_scan::SharedScan;
 
 /// How long a report is valid: four reporting intervals. `node list` on any node must show a hung service within 6 s,
 /// of which gossip takes up to 2 s.
@@ -119,6 +120,8 @@ pub struct VmSide {
     /// The directory of the operator's hook scripts.
     pub hooks_dir: Option<std::path::PathBuf>,
     abilities: Arc<OnceCell<Abilities>>,
+    /// The service only lists the notes of all VMs, and a site's plan asks for those of each.
+    service_notes: Arc<SharedScan<Vec<Note>>>,
 }
 
 impl VmSide {
@@ -141,6 +144,7 @@ impl VmSide {
             cpu_proven: Arc::default(),
             hooks_dir: None,
             abilities: Arc::default(),
+            service_notes: Arc::default(),
         }
     }
 
@@ -184,7 +188,8 @@ impl VmSide {
             [self.stray_notes.lock().clone(), self.bar_notes.lock().clone(), self.own_point_notes.lock().clone()]
                 .concat();
         let journals = [self.journal_notes.lock().clone(), self.pruning_notes.lock().clone()].concat();
-        let notes = agent_notes.into_iter().chain(service.notes().await.unwrap_or_default()).chain(journals);
+        let service_notes = self.service_notes.run(async { service.notes().await.unwrap_or_default() }).await;
+        let notes = agent_notes.into_iter().chain(service_notes).chain(journals);
         let mut forecasts = self.forecast_notes.lock().clone();
         if vm.is_none() {
             let proven = self.cpu_proven.lock();
@@ -405,4 +410,68 @@ fn test_vm_error() -> Refusal {
     )
     .field("vm")
     .remedy("specify the original VM instead")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use futures_util::future::join_all;
+    use landfall_proto::machine::MachineClock;
+    use landfall_vm::service::{FreezeId, Frozen, Registration, SettingsView, Thawed};
+
+    use super::*;
+
+    /// A service that counts the requests for its notes.
+    #[derive(Debug, Default)]
+    struct Counting(AtomicU32);
+
+    #[async_trait::async_trait]
+    impl VmService for Counting {
+        async fn notes(&self) -> Result<Vec<Note>, Refusal> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            Ok(Vec::new())
+        }
+        async fn probe(&self) -> Result<(), Refusal> {
+            unreachable!()
+        }
+        async fn list(&self) -> Result<Vec<VmReport>, Refusal> {
+            unreachable!()
+        }
+        async fn apply_settings(&self, _: &SettingsView) -> Result<(), Refusal> {
+            unreachable!()
+        }
+        async fn register(&self, _: &Registration) -> Result<(), Refusal> {
+            unreachable!()
+        }
+        async fn unregister(&self, _: VmId) -> Result<(), Refusal> {
+            unreachable!()
+        }
+        async fn start(&self, _: VmId) -> Result<(), Refusal> {
+            unreachable!()
+        }
+        async fn stop(&self, _: VmId) -> Result<(), Refusal> {
+            unreachable!()
+        }
+        async fn freeze(&self, _: VmId, _: Duration) -> Result<Frozen, Refusal> {
+            unreachable!()
+        }
+        async fn thaw(&self, _: FreezeId) -> Result<Thawed, Refusal> {
+            unreachable!()
+        }
+        async fn storage(&self) -> Result<Vec<StorageReport>, Refusal> {
+            unreachable!()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_requests_for_the_notes_of_many_vms_share_the_list_of_the_service() {
+        let service = Arc::new(Counting::default());
+        let side = VmSide::new(Some(service.clone()), Arc::new(MachineClock));
+        let (vms, storage) = (Vec::new(), Vec::new());
+        side.record_report(VmServiceStatus { state: Condition::Running, reason: None, vms, storage, pid: 1 });
+        join_all((0..20).map(|number| side.notes(Some(VmId(uuid::Uuid::from_u128(number)))))).await;
+        assert_eq!(service.0.load(Ordering::Relaxed), 2);
+    }
 }
