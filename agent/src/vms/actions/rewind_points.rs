@@ -247,9 +247,16 @@ pub(super) async fn find_points_host(context: &AgentContext, vm: VmId) -> Result
 
 /// Returns a VM's rewind journal. The primary site fetches it from the replica site.
 pub async fn journal(context: &AgentContext, vm: &VmSelector, query: JournalQuery) -> Result<JournalStatus, Refusal> {
+    let is_summary = query.rows == Some(0);
     let (vm, state, request) =
         (resolve_including_former(context, vm).await?, context.node.state(), RewindRequest::List(query.window()?));
     let (site, answer) = match state.vm(vm).primary() {
+        // `vm show` asks for the summary, and must not wait for a site that is known to be down.
+        Some(Primary { to, .. }) if is_summary && context.monitor.unreachable_since(to).is_some() => {
+            let message = format!("{to}, which stores the VM's recovery points, does not answer");
+            return Err(Refusal::new(Class::Unreachable, codes::PEER_UNREACHABLE, message)
+                .remedy("try again once `landfall status` shows that the site is reachable"));
+        }
         Some(primary) => (Some(primary.to.clone()), rewind::ask_replica_site(&context.node, primary, request).await?),
         None => (None, send_to_member(context, find_points_host(context, vm).await?.0, vm, request).await?),
     };

@@ -9,12 +9,12 @@ use crate::sites::{History, run_history};
 const NO_WAIT: Duration = Duration::from_secs(1);
 
 #[test]
-fn status_and_doctor_do_not_wait_for_an_unreachable_replica_site() {
+fn views_do_not_wait_for_an_unreachable_replica_site() {
     run_scenario(1, |seed| survive(seed, 0));
 }
 
 #[test]
-fn status_and_doctor_do_not_wait_for_an_unreachable_primary_site() {
+fn views_do_not_wait_for_an_unreachable_primary_site() {
     run_scenario(1, |seed| survive(seed, 1));
 }
 
@@ -30,6 +30,9 @@ async fn survive(seed: u64, site: usize) -> String {
             assert!(took < NO_WAIT, "`{line}` took {took:?}");
             assert!(said.contains("peer_silent") && said.contains("unreachable_control"), "{said}");
         }
+        let asked_at = history.now();
+        let shown = history.world.call(site, "vm show db -o table").await;
+        assert!(shown.code == Some(0) && history.now() - asked_at < NO_WAIT, "{shown:?}");
         let said = history.world.read(site, "doctor --timeout 30s").await.to_string();
         assert!(said.contains("unreachable_control") && said.contains("unreachable_data"), "{said}");
     })
