@@ -152,7 +152,7 @@ impl Host {
         }
     }
 
-    /// Writes the `machine` and `boot` disks of `vm`, and returns them.
+    /// Brings the `machine` and `boot` disks of `vm` up to date, and returns them.
     pub(super) async fn write_machine(&self, vm: VmId, description: Definitions) -> Result<Vec<Image>, Refusal> {
         let mut domain = Element::domain(&description.stored)?;
         merge_live_devices(&mut domain, &Element::domain(&description.running)?);
@@ -161,7 +161,8 @@ impl Host {
         let origin = Origin::new(&self.private_dir.join(REPLICAS_FOLDER), vm);
         blocking(move || {
             let folder = path.parent().unwrap_or(Path::new("/"));
-            durable::create_folder(folder).map_err(|error| access_error(&folder.display().to_string(), &error))?;
+            durable::create_folder_unsynced(folder)
+                .map_err(|error| access_error(&folder.display().to_string(), &error))?;
             // Use the local domain's paths: those in the original definition may come from an untrusted site.
             let mut machine =
                 machine_disk::gather_since(Path::new("/"), &domain.to_string(), description.autostart, Some(&path))?;
@@ -178,7 +179,7 @@ impl Host {
                     machine.files.insert(name.to_owned(), text.into_bytes());
                 }
             }
-            machine_disk::write(&path, &machine)
+            machine_disk::update(&path, &machine)
         })
         .await?;
         self.machine_disks(vm)

@@ -66,7 +66,14 @@ pub struct Machine {
     pub is_original: bool,
 }
 
-/// Writes the disk atomically. It is not synced, because it is read immediately and rewritten in each cycle.
+/// Writes the disk, unless it already contains `machine`, as it does in most cycles. Performs blocking I/O.
+pub(in crate::libvirt) fn update(path: &Path, machine: &Machine) -> Result<(), Refusal> {
+    // A power cut can leave a file that has all entries but lacks its padding.
+    let is_complete = fs::metadata(path).is_ok_and(|file| file.len() == BYTES);
+    if is_complete && read(path).is_ok_and(|stored| stored == *machine) { Ok(()) } else { write(path, machine) }
+}
+
+/// Writes the disk atomically. It is not synced, because it is read immediately and checked in each cycle.
 pub fn write(path: &Path, machine: &Machine) -> Result<(), Refusal> {
     let mut writer = ArchiveWriter::create(path)?;
     let mut add = |name: &str, bytes: &[u8]| writer.add(name, bytes.len() as u64, bytes);
@@ -271,6 +278,8 @@ pub(super) fn read_folder(folder: &Path) -> Result<BTreeMap<String, Vec<u8>>, Re
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::{FileExt, MetadataExt};
+
     use tar::{Builder, EntryType, Header};
 
     use super::*;
@@ -317,6 +326,34 @@ mod tests {
         write(&path, &bare).unwrap();
         assert_eq!(read(&path).unwrap(), bare);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn vm_config_archive_is_rewritten_only_if_it_is_outdated_or_damaged() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("machine.img");
+        let is_rewritten = |machine: &Machine| {
+            let before = fs::metadata(&path).unwrap().ino();
+            update(&path, machine).unwrap();
+            let after = fs::metadata(&path).unwrap();
+            assert_eq!((after.len(), &read(&path).unwrap()), (BYTES, machine));
+            after.ino() != before
+        };
+        update(&path, &sample()).unwrap();
+        assert!(!is_rewritten(&sample()));
+
+        // What a power cut can leave of a file that was not synced.
+        let open = || File::options().write(true).open(&path).unwrap();
+        for length in [0, 65_536, BYTES / 2] {
+            open().set_len(length).unwrap();
+            assert!(is_rewritten(&sample()), "cut off at {length}");
+        }
+        open().write_all_at(&[0; 4096], 65_536).unwrap();
+        assert!(is_rewritten(&sample()), "a page is lost");
+
+        let changed = Machine { variables: Some(vec![0xfe; 540_672]), ..sample() };
+        assert!(is_rewritten(&changed));
+        assert!(!is_rewritten(&changed));
     }
 
     #[test]
