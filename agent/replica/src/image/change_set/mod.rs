@@ -175,6 +175,11 @@ fn decode_header(bytes: &[u8]) -> Option<Option<ChangeSet>> {
     if json.is_empty() { Some(None) } else { serde_json::from_slice(json).ok().map(Some) }
 }
 
+/// Returns true if `set` builds on a recovery point, not on a part (batch), and has the same content.
+fn repeats_point(set: &ChangeSet) -> bool {
+    set.base.is_some_and(|base| !base.is_part() && base.root == set.tip.root)
+}
+
 /// Writes a change set file.
 #[derive(Debug)]
 pub struct ChangeSetWriter {
@@ -314,10 +319,13 @@ impl ChangeSetWriter {
         durable::step("flush").and_then(|()| self.file.flush()).map_err(|error| fault("write", &self.path, &error))
     }
 
-    /// Writes the trailer and, if `change_set` is given, the header. Then syncs the file and its directory.
+    /// Writes the trailer and, if `change_set` is given, the header. Then syncs the file and its directory, unless
+    /// it is a spool that only repeats the previous recovery point.
     pub fn seal(&mut self, change_set: Option<&ChangeSet>) -> Result<(), Refusal> {
         self.write_trailer_and_header(change_set)?;
-        if self.is_durable && !planted::is(Bug::StagedNotSynced) {
+        // A sender that loses such a spool loses no data, and still recognizes the replica's content by its root.
+        let is_repetition = self.counts.extents == 0 && change_set.is_some_and(repeats_point);
+        if self.is_durable && !is_repetition && !planted::is(Bug::StagedNotSynced) {
             durable::sync(self.file.get_ref(), &self.path)?;
             durable::sync_folder(durable::folder_of(&self.path))?;
         }

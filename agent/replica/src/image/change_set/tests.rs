@@ -5,11 +5,13 @@ use std::path::Path;
 use landfall_proto::id::{Root, UnixMillis};
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::data::{ChangeSet, Content, Extent, Tip};
+use landfall_proto::message::part;
 use landfall_proto::model::Compression;
 use landfall_proto::model::DiskSpec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::image::durable::faults;
 use crate::image::extent;
 use crate::pack::Packer;
 use landfall_kit::content::random_bytes;
@@ -190,4 +192,27 @@ fn change_set_file_written_without_fsync_counts_as_complete_only_if_no_page_was_
         std::fs::write(&path, &damaged).unwrap();
         assert_eq!(is_sendable(), damaged == whole, "the page at {start}");
     }
+}
+
+#[test]
+fn change_set_file_is_synced_unless_it_is_a_spool_that_repeats_the_previous_recovery_point() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("spool");
+    let count_syncs = |base: Option<Tip>, extents: &[Extent], is_spool: bool| {
+        let set = ChangeSet { base, ..change_set() };
+        let mut writer = ChangeSetWriter::create(&path, (!is_spool).then_some(&set)).unwrap();
+        extents.iter().for_each(|extent| writer.append(extent).unwrap());
+        faults::fail_from(None, 0);
+        writer.seal(is_spool.then_some(&set)).unwrap();
+        assert!(inspect(&path).unwrap().complete);
+        faults::names().iter().filter(|name| name.starts_with("sync")).count()
+    };
+    let same = Tip { sequence: 6, root: change_set().tip.root };
+    assert_eq!(count_syncs(Some(same), &[], true), 0);
+    assert_eq!(count_syncs(Some(same), &[], false), 2, "a second copy acknowledges its redo log");
+    assert_eq!(count_syncs(Some(same), &some_extents(), true), 2);
+    assert_eq!(count_syncs(Some(Tip { root: Root([8; 32]), ..same }), &[], true), 2, "a disk was removed");
+    let last_part = Tip { sequence: part::next_number(7, None), ..same };
+    assert_eq!(count_syncs(Some(last_part), &[], true), 2, "no earlier point has the content of the parts");
+    assert_eq!(count_syncs(None, &[], true), 2);
 }
