@@ -4,7 +4,7 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use landfall_kit::process::Node;
+use landfall_kit::process::{Cluster, Node};
 use landfall_kit::table::{Aim, Row, Unit};
 
 use super::processor::Meter;
@@ -12,6 +12,7 @@ use super::sites::{Sites, cycle};
 use crate::product::idle::{cpu_seconds, mib, processes, written_bytes};
 use crate::product::setting;
 use crate::site::Host;
+use crate::stage::LANDFALL;
 
 /// The default number of VMs.
 const VMS: usize = 50;
@@ -57,10 +58,32 @@ fn traffic_bytes(id: u32) -> u64 {
     line.split_whitespace().step_by(8).map(|bytes| bytes.parse::<u64>().expect("a number")).sum()
 }
 
-/// Two paired sites without VMs.
+/// A site of two hosts and a witness, and then two paired sites of one host each, all without VMs.
 pub fn without_vms() -> Vec<Row> {
-    let Some(sites) = Sites::start(None, None) else { return Vec::new() };
-    watch(&sites, "no VMs", WATCHED_EMPTY, Some(Aim::Value(EMPTY_MIB_PER_DAY)))
+    let mut rows = with_witness();
+    if let Some(sites) = Sites::start(None, None) {
+        rows.extend(watch(&sites, "no VMs", WATCHED_EMPTY, Some(Aim::Value(EMPTY_MIB_PER_DAY))));
+    }
+    rows
+}
+
+/// The writes of each member of an idle site. They come from the Raft log and the probes, so libvirt is not needed.
+fn with_witness() -> Vec<Row> {
+    let site = Cluster::named(LANDFALL, "Idle").node("h1").node("h2").witness("witness").start();
+    let written = |node: &Node| node.agent_id().into_iter().chain(node.vm_service_id()).map(written_bytes).sum::<u64>();
+    sleep(SETTLED);
+    let (begun, before) = (Instant::now(), Vec::from_iter(site.nodes().iter().map(written)));
+    sleep(WATCHED_EMPTY);
+    let row = |(node, before): (&Node, u64)| {
+        let name = format!("no VMs, two hosts and a witness: daily writes of {}", node.name());
+        let mib = daily_mib(written(node).saturating_sub(before), begun.elapsed().as_secs_f64());
+        Row::figure(&name, Unit::Mib, mib).aim(Aim::Value(EMPTY_MIB_PER_DAY))
+    };
+    site.nodes().iter().zip(before).map(row).collect()
+}
+
+fn daily_mib(bytes: u64, seconds: f64) -> f64 {
+    bytes as f64 / MIB / seconds * SECONDS_PER_DAY
 }
 
 /// One host replicates many paused VMs to the other.
@@ -93,7 +116,7 @@ fn watch(sites: &Sites, case: &str, time: Duration, writes_aim: Option<Aim>) -> 
         let seconds = after.at.duration_since(before.at).as_secs_f64();
         let row = |what: &str, unit, value| Row::figure(&format!("{case}, {role}: {what}"), unit, value);
         let percent = |used: f64| used / seconds * 100.0;
-        let daily_mib = |bytes: u64| bytes as f64 / MIB / seconds * SECONDS_PER_DAY;
+        let daily_mib = |bytes: u64| daily_mib(bytes, seconds);
         let written = [0, 1].map(|at| after.written_bytes[at].saturating_sub(before.written_bytes[at]));
         for (at, (process, id)) in ["agent", "VM service"].into_iter().zip(processes(node)).enumerate() {
             let cpu = after.cpu_seconds[at] - before.cpu_seconds[at];
