@@ -7,14 +7,14 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use landfall_proto::display::format_duration;
 use landfall_proto::seam::{Clock, Time};
-use landfall_replica::folder::layout::STAGED;
+use landfall_replica::folder::layout::{APPLYING, PROOFS, STAGED};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
@@ -58,12 +58,14 @@ struct ProbeState {
 /// The facts that decide whether a probe writes.
 #[derive(Clone, Copy, Debug, Default)]
 struct WriteSchedule {
-    /// The time of the last successful write, unless there has been a fault since.
+    /// The time of the last successful write, unless there has been a fault or a cycle since.
     written_at: Option<Time>,
     /// When a probe last found new changes, a running VM or a fault.
     active_at: Option<Time>,
-    /// The last result of [`change_fingerprint`].
-    fingerprint: i64,
+    /// The [`fingerprint`] of the replicas' folders. Every cycle alters it, even one without changes.
+    folders: i64,
+    /// The [`fingerprint`] of the files that show arriving changes.
+    changes: i64,
 }
 
 impl WriteSchedule {
@@ -170,8 +172,17 @@ fn probe(path: &Path, schedule: &mut WriteSchedule, now: Time) -> std::io::Resul
     }
     let name = path.join(PROBE_FILE);
     let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(name)?;
-    let fingerprint = change_fingerprint(path)?;
-    if std::mem::replace(&mut schedule.fingerprint, fingerprint) != fingerprint {
+    let entries = fs::read_dir(path)?.flatten();
+    let replicas = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_vm_folder));
+    let replicas: Vec<PathBuf> = replicas.map(|entry| entry.path()).collect();
+    let folders = fingerprint(replicas.iter().cloned());
+    if std::mem::replace(&mut schedule.folders, folders) != folders {
+        schedule.written_at = None;
+    }
+    // A long or stuck change set has a log, and one with data leaves new stamps in the proofs.
+    let files = replicas.iter().flat_map(|folder| [STAGED, APPLYING, PROOFS].map(|name| folder.join(name)));
+    let changes = fingerprint(files);
+    if std::mem::replace(&mut schedule.changes, changes) != changes {
         schedule.active_at = Some(now);
     }
     // An empty file is new, for example on a disk that has just been mounted.
@@ -184,16 +195,12 @@ fn probe(path: &Path, schedule: &mut WriteSchedule, now: Time) -> std::io::Resul
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// Returns a number that changes while the replicas in `location` receive changes, or zero if it has none.
+/// Returns a number that changes when one of `paths` is created, modified or removed, or zero if none exists.
 ///
-/// Each change set creates and renames files in its replica's folder, and a long one keeps appending to its log. Free
-/// space would be no such sign, because other programs may share the file system.
-fn change_fingerprint(location: &Path) -> std::io::Result<i64> {
-    let entries = fs::read_dir(location)?.flatten();
-    let folders = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_vm_folder));
-    let paths = folders.flat_map(|folder| [folder.path().join(STAGED), folder.path()]);
+/// Free space would be no sign of activity, because other programs may share the file system.
+fn fingerprint(paths: impl Iterator<Item = PathBuf>) -> i64 {
     let files = paths.filter_map(|path| fs::metadata(path).ok());
-    Ok(files.flat_map(|file| [file.mtime(), file.mtime_nsec()]).fold(0, i64::wrapping_add))
+    files.flat_map(|file| [file.mtime(), file.mtime_nsec()]).fold(0, i64::wrapping_add)
 }
 
 #[cfg(test)]

@@ -66,7 +66,8 @@ fn write_is_due_every_30_seconds_and_for_30_seconds_after_activity() {
         (Some(129), Some(100), 130, false),
         (None, Some(100), 500, true),
     ] {
-        let schedule = WriteSchedule { written_at: written.map(at), active_at: active.map(at), fingerprint: 0 };
+        let schedule =
+            WriteSchedule { written_at: written.map(at), active_at: active.map(at), ..WriteSchedule::default() };
         assert_eq!(schedule.is_write_due(at(now)), is_due, "{schedule:?} at {now} s");
     }
 }
@@ -93,6 +94,22 @@ async fn probe_writes_each_time_while_changes_arrive() {
     // A long transfer changes only its log.
     log.set_modified(std::time::UNIX_EPOCH).unwrap();
     assert!(writes(&location, 32, false).await);
+}
+
+#[tokio::test]
+async fn probe_writes_once_after_a_cycle_without_changes() {
+    let (folder, location) = probed_location().await;
+    let replica = folder.path().join(vm_id(1).to_string());
+    fs::create_dir(&replica).unwrap();
+    assert!(writes(&location, 1, false).await);
+    assert!(!writes(&location, 2, false).await);
+    File::open(&replica).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    assert!(writes(&location, 3, false).await);
+    assert!(!writes(&location, 4, false).await);
+    // A cycle with changes saves the stamps of its files.
+    File::create(replica.join(PROOFS)).unwrap();
+    assert!(writes(&location, 5, false).await);
+    assert!(writes(&location, 6, false).await);
 }
 
 #[tokio::test]
