@@ -283,11 +283,12 @@ impl History {
     }
 
     /// Grants the `permits` of a choice against the site of `host` again. A failover whose start was under way when the
-    /// command was entered has cancelled them, although the command has then stopped that VM too.
+    /// command was entered has cancelled them, although the command has then stopped that VM too. The choice also holds
+    /// if the operator has stopped waiting for the command.
     fn renew_choice(&self, host: usize, line: &str, answer: &Answer, permits: &[(usize, Permit)]) {
         let site = self.world.nodes[host].site;
         let has_lost = line.starts_with("site resolve")
-            && answer.code == Some(0)
+            && matches!(answer.code, None | Some(0))
             && word_after(line, "--keep") != Some(&cap(site));
         for (vm, permit) in permits.iter().filter(|(vm, _)| has_lost && self.runs_at(*vm, site) == 0) {
             let mut all = self.hypervisors();
