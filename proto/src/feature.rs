@@ -27,3 +27,5 @@ pub const IMPORTED_FORWARDING: Level = Level(10);
 pub const FILES_BY_SITE: Level = Level(10);
 /// A host makes a recovery point into a new VM at another host's request.
 pub const RESTORE_AS: Level = Level(10);
+/// A write map tracks volumes across restarts and migrations, and a change set says whether a comparison is pending.
+pub const WRITE_MAP: Level = Level(10);

@@ -102,7 +102,17 @@ pub fn change_set_of(
     let (tip, taken_at) = (Tip { sequence, root }, UnixMillis(sequence.saturating_mul(1000)));
     let (consistency, stays) = (Consistency::Crash, crate::replica::stays(sequence));
     Ok((
-        ChangeSet { base, tip, disks, taken_at, consistency, stays, resume_at: 0, descent: Default::default() },
+        ChangeSet {
+            base,
+            tip,
+            disks,
+            taken_at,
+            consistency,
+            stays,
+            resume_at: 0,
+            descent: Default::default(),
+            comparison: Default::default(),
+        },
         extents,
     ))
 }

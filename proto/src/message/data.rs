@@ -192,6 +192,24 @@ pub struct ChangeSet {
     pub resume_at: u64,
     /// What the sender knows about how the content came from the replica's newest point.
     pub descent: Since<10, Descent>,
+    /// Whether the sender has ruled out writes that reached the VM's volumes while the VM was off.
+    pub comparison: Since<10, Comparison>,
+}
+
+/// The state of the comparison that follows a cold start of a VM whose volumes a write map tracks.
+///
+/// The map lets the sender take recovery points at once, but it cannot show what another host or a merged snapshot has
+/// written while the VM was off. The sender therefore compares the whole volumes with the replica meanwhile.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Comparison {
+    /// No comparison is under way, so this point is confirmed. In a batch, it means nothing.
+    #[default]
+    Done,
+    /// The comparison has not ended, so this point may lack such writes. In a batch, it means nothing.
+    Pending,
+    /// The comparison has found a difference, so the points that were sent as `Pending` are damaged. The content of this
+    /// change set comes from a resync: if it is a point, that point is confirmed.
+    Failed,
 }
 
 /// How the content of a change set relates to the replica's newest point.

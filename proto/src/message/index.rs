@@ -1,8 +1,11 @@
-//! Messages that transfer a sender's hash index to the node that a VM has migrated to.
+//! Messages that transfer a sender's hash index, and what else it knows of the disks, to the node that a VM has
+//! migrated to.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DiskTarget, Root};
+use crate::level::Form;
+use crate::message::write_map::{ComparisonProgress, MapAnswer, MapRequest, Volume};
 
 /// A request to a VM's previous sender.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +21,10 @@ pub enum IndexRequest {
         /// The number of the first region.
         first: u64,
     },
+    /// Asks the node's VM service about its write map of a volume.
+    WriteMap(Form<10>, Volume, MapRequest),
+    /// Asks which volumes the sender has yet to compare with the replica.
+    Comparison(Form<10>),
 }
 
 /// The answer to an [`IndexRequest`].
@@ -27,6 +34,10 @@ pub enum IndexAnswer {
     Roots(Vec<(DiskTarget, Root)>),
     /// The response to `Regions`.
     Regions(IndexPart),
+    /// The response to `WriteMap`.
+    WriteMap(Form<10>, MapAnswer),
+    /// The response to `Comparison`.
+    Comparison(Form<10>, ComparisonProgress),
 }
 
 /// Consecutive regions of an index: any number of holes, followed by at most one region with data.

@@ -25,3 +25,4 @@ pub mod site;
 pub mod space;
 mod statistics;
 pub mod traffic;
+pub mod write_map;

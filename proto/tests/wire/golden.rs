@@ -984,6 +984,7 @@ fn data_messages_match_golden_bytes() {
         stays: true,
         resume_at: 5,
         descent: Default::default(),
+        comparison: Default::default(),
     };
     let extent = |content| Extent { disk: 1, offset: 1 << 30, content };
     let bytes: Vec<u8> = (0..=255).collect();
@@ -1039,6 +1040,7 @@ fn messages_forwarding_disk_changes_between_replica_hosts_match_golden_bytes() {
         stays: true,
         resume_at: 0,
         descent: Default::default(),
+        comparison: Default::default(),
     };
     let extent = Extent { disk: 1, offset: 1 << 30, content: Content::Zero(4096) };
     let requests = [

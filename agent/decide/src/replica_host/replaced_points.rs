@@ -61,6 +61,7 @@ mod tests {
             stays: false,
             resume_at: 0,
             descent: Since(descent),
+            comparison: Default::default(),
         };
         let emptied = emptied_disks(&disks(&[("vda", 8, 1), ("vdb", 8, 0)]), &set, |_, root| root == Root([0; 32]))?;
         Some(emptied.iter().map(ToString::to_string).collect())

@@ -90,6 +90,7 @@ mod tests {
             stays: false,
             resume_at: 0,
             descent: Default::default(),
+            comparison: Default::default(),
         }
     }
 

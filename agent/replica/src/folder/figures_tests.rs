@@ -77,6 +77,7 @@ fn benchmark_scan_replication_and_export_throughput() {
         stays: true,
         resume_at: 0,
         descent: Default::default(),
+        comparison: Default::default(),
     };
     store.begin(&epochs(), &set(1, None, root)).unwrap();
     let began = Instant::now();

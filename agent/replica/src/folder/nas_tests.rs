@@ -121,6 +121,7 @@ fn interrupted_initial_replication_neither_reads_nor_fills_the_empty_part_of_a_d
         stays: true,
         resume_at: 0,
         descent: Default::default(),
+        comparison: Default::default(),
         disks,
     };
     let mut store = ReplicaStore::open(&folder, VM).unwrap();

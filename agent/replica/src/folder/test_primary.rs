@@ -160,6 +160,7 @@ impl Primary {
             stays: self.sequence.is_multiple_of(self.stays_every),
             resume_at: 0,
             descent: Default::default(),
+            comparison: Default::default(),
         }
     }
 

@@ -25,6 +25,7 @@ impl Senders {
             IndexRequest::Regions { disk, root, first } => {
                 folder.indexes()?.find(&disk, &root)?.ok_or_else(not_found)?.part(first).map(IndexAnswer::Regions)
             }
+            IndexRequest::WriteMap(..) | IndexRequest::Comparison(_) => Err(not_found()),
         });
         answer.await.map_or_else(ControlAnswer::Refused, ControlAnswer::Index)
     }

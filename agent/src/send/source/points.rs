@@ -199,6 +199,7 @@ impl SourceReader {
             stays: false,
             resume_at: 0,
             descent: Since(descent),
+            comparison: Default::default(),
         };
         let sealed = change_set.clone();
         self.sender_folder

@@ -271,6 +271,7 @@ impl PartReader<'_> {
             stays: false,
             resume_at: 0,
             descent: backlog.descent(),
+            comparison: Default::default(),
         };
         if writer.counts().extents > 0 {
             return writer.seal(Some(&part)).map(|()| Some(Part { change_set: part, coverage }));

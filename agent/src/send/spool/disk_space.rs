@@ -144,6 +144,7 @@ mod tests {
             stays: false,
             resume_at: 0,
             descent: Default::default(),
+            comparison: Default::default(),
         };
         drop(ChangeSetWriter::create(&spool("torn"), None).unwrap());
         std::fs::write(spool("rubbish"), b"rubbish").unwrap();

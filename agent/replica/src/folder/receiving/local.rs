@@ -164,6 +164,7 @@ impl ReplicaStore {
             stays,
             resume_at: 0,
             descent: Default::default(),
+            comparison: Default::default(),
         };
         self.begin(epochs, &set)?;
         let mut extents = 0;

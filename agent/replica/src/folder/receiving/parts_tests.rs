@@ -108,6 +108,7 @@ impl Sender {
                 stays: false,
                 resume_at: 0,
                 descent: Default::default(),
+                comparison: Default::default(),
             },
             extents,
         )

@@ -96,6 +96,7 @@ impl Pair {
             stays,
             resume_at: 0,
             descent: Default::default(),
+            comparison: Default::default(),
         };
         stage(&mut self.store, &set, &extents)?;
         self.store.commit().map(|_| extents.iter().map(extent::data_length).sum())

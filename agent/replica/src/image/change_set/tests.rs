@@ -26,6 +26,7 @@ fn change_set() -> ChangeSet {
         stays: true,
         resume_at: 0,
         descent: Default::default(),
+        comparison: Default::default(),
     }
 }
 

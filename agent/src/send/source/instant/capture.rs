@@ -95,8 +95,17 @@ impl SourceReader {
             None => Ok(()),
         };
         let descent = descent_of(untracked.iter().map(|(target, is_emptied)| (target, true, *is_emptied)));
-        let change_set =
-            ChangeSet { base: backlog.base, tip, disks, taken_at, consistency, stays: false, resume_at: 0, descent };
+        let change_set = ChangeSet {
+            base: backlog.base,
+            tip,
+            disks,
+            taken_at,
+            consistency,
+            stays: false,
+            resume_at: 0,
+            descent,
+            comparison: Default::default(),
+        };
         let sealed = change_set.clone();
         let sender_folder = sender_folder.clone();
         let bytes = writer.counts().bytes;
