@@ -87,4 +87,23 @@ pub enum ChangeStep {
     Release(Vec<PointName>),
     /// Holds a point that is being replaced, and raises a warning if disks lose their data.
     Replace(Form<10>, Replacement),
+    /// Follows the sender's comparison of the VM's volumes with the replica.
+    Compare(Form<10>, ComparisonStep),
+}
+
+/// A step of a [`Comparison`](crate::message::data::Comparison). The replica host derives it from its own point
+/// numbers, so a primary site cannot have older points marked as damaged (invariant R17).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ComparisonStep {
+    /// The points after the one with this number are unconfirmed.
+    Begin(u64),
+    /// The unconfirmed points up to this number are damaged.
+    Fail(u64),
+    /// A confirmed point has been applied.
+    End {
+        /// Its number.
+        point: u64,
+        /// Whether the previous confirmed point is held like a replaced one.
+        holds_previous: bool,
+    },
 }

@@ -93,7 +93,7 @@ fn changes() -> Vec<SiteChange> {
 #[test]
 fn replacement_of_a_recovery_point_matches_golden_bytes() {
     use landfall_proto::message::data::Descent;
-    use landfall_proto::unusual_change::{ChangeStep, Replacement};
+    use landfall_proto::unusual_change::{ChangeStep, ComparisonStep, Replacement};
     let emptied = vec!["vdb".parse().unwrap()];
     check_all("descent", &[Descent::Tracked, Descent::Unknown, Descent::Emptied(emptied.clone())]);
     let replacement = Replacement { point: point_name(), arrived_at: UnixMillis(32), next: Some(13), emptied };
@@ -101,7 +101,10 @@ fn replacement_of_a_recovery_point_matches_golden_bytes() {
         SiteChange::Changes(_, step) => Some(step),
         _ => None,
     });
-    check_all("change_step", &Vec::from_iter(earlier.chain([ChangeStep::Replace(Form, replacement)])));
+    let end = ComparisonStep::End { point: 15, holds_previous: true };
+    check_all("comparison_step", &[ComparisonStep::Begin(12), ComparisonStep::Fail(14), end]);
+    let later = [ChangeStep::Replace(Form, replacement), ChangeStep::Compare(Form, end)];
+    check_all("change_step", &Vec::from_iter(earlier.chain(later)));
 }
 
 #[test]

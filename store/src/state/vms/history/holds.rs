@@ -188,6 +188,10 @@ impl VmEditor<'_> {
             self.vm(vm).require_replica()?;
             self.record_replacement(vm, replacement);
         }
+        if let ChangeStep::Compare(_, step) = step {
+            self.vm(vm).require_replica()?;
+            self.apply_comparison_step(vm, *step);
+        }
         if let ChangeStep::Measure { since, .. } | ChangeStep::Warn(UnusualChange { since, .. }) = step {
             self.vm(vm).require_replica()?;
             self.vms.changes.edit_or_default(vm).since.get_or_insert(*since);
@@ -197,7 +201,7 @@ impl VmEditor<'_> {
                 ChangeStep::Measure { day, bytes, .. } => history.measure(*day, *bytes),
                 ChangeStep::Warn(change) => history.warn(*change, self.entry.at),
                 ChangeStep::Acknowledge => history.acknowledge(self.entry.at),
-                ChangeStep::Replace(..) => {}
+                ChangeStep::Replace(..) | ChangeStep::Compare(..) => {}
                 ChangeStep::Release(points) => history.held.retain(|hold| !points.contains(&hold.point)),
             }
         }

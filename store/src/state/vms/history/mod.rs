@@ -1,9 +1,12 @@
 //! Which of a VM's recovery points are retained, and what they descend from.
 
 pub(crate) mod ancestry;
+mod comparisons;
 pub(crate) mod holds;
 pub(crate) mod retention;
 
+#[cfg(test)]
+mod comparisons_tests;
 #[cfg(test)]
 pub(crate) mod disks_tests;
 #[cfg(test)]

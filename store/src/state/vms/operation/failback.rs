@@ -354,6 +354,7 @@ impl VmEditor<'_> {
         if !planted::is(Bug::HandBackForksBack) {
             self.vms.forks.take(&vm);
         }
+        self.abandon_comparison(vm);
         self.vms.pending_starts.take(&vm);
         self.vms.forget(vm, Lifetime::Failover);
         self.end_forwarding_after_failback(vm);

@@ -196,6 +196,7 @@ impl VmEditor<'_> {
             let has_points = survivor.points.contains(&vm) || (replica.host == me && makes_own_points);
             if !has_points {
                 self.vms.forks.take(&vm);
+                self.vms.comparisons.take(&vm);
             }
             if replica.host != me {
                 self.vms.returns.take(&vm);
@@ -428,6 +429,7 @@ impl VmEditor<'_> {
         replica.epoch = epoch;
         // An empty folder has no point to fork from.
         self.vms.forks.take(&vm);
+        self.vms.comparisons.take(&vm);
         let lost = self.vm(vm).marked_points(self.entry.at);
         self.vms.rebuilds.put(vm, Rebuild { epoch, lost });
         Ok(())
