@@ -27,7 +27,7 @@ const HOLDS = {
   before_failover: "held until the failover is complete",
   cancelled: "from a cancelled failover",
   branch: "held for a branch",
-  replaced: "held because a resync or takeover followed",
+  replaced: "held because a resync, a takeover or unconfirmed data followed",
   run: "held for a run",
 };
 /** @type {[string, number][]} */

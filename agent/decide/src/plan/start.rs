@@ -19,9 +19,10 @@ use crate::codes;
 use crate::failover::estimate_loss;
 use crate::failover::last_images::last_images_note;
 use crate::operations::unreachable_peer::loss_if_died;
-use crate::replica_host::arrival_times::{capture_time, point_name};
+use crate::replica_host::arrival_times::{capture_time, newest_before, point_name};
+use crate::replica_host::comparisons::damage_error;
 use crate::replica_host::folder_import::describe_resumption;
-use crate::replica_host::points::{newest_reachable, nodes_with_intact};
+use crate::replica_host::points::nodes_with_intact;
 use crate::replica_host::reported_restores::start_note;
 use crate::site::deleted_vm_error;
 use crate::site::run::repeated_commands::may_rewind;
@@ -31,6 +32,8 @@ use crate::vms::verb::{newer_data_error, no_replica_error};
 
 /// How long an unplanned failover verifies before it starts the VM. Enough to finish for a small VM.
 pub const START_FIRST_SECONDS: u64 = 3;
+
+const DAMAGE_ACCEPTED: &str = "the recovery point is damaged, so the VM will start with corrupt data on its disks";
 
 /// How a VM gets to run at this site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,6 +144,15 @@ pub(super) fn plan(
     if is_rollback {
         plan_rollback(request, state, replica, known, &point, plan).map_err(|why| (Fails, why))?;
     }
+    // Neither verification nor another copy helps a point that lacks writes.
+    if let Some(why) = damage_error(state, vm, point.sequence).filter(|_| plan.course != Course::Continues) {
+        if request.run().is_some() || !request.options().force || plan.course == Course::GoesBack {
+            return Err((Fails, why));
+        }
+        plan.notes.push(DAMAGE_ACCEPTED.to_owned());
+        return Ok(());
+    }
+    plan.notes.extend(unconfirmed_note(request, state, vm, point.sequence));
     // The run checks the point again once a replica host answers.
     if known.points.is_from_copy || plan.course == Course::Continues {
         return Ok(());
@@ -151,6 +163,20 @@ pub(super) fn plan(
         request.run().is_some() && plan.course == Course::Starts && replica.in_sync.iter().any(is_silent);
     plan_verification(request, replica, known, &point, plan)
         .map_err(|why| (if may_be_repaired { Waits } else { Fails }, why))
+}
+
+/// Returns what an unplanned failover must say if `point` has not been compared with the VM's volumes yet.
+fn unconfirmed_note(request: Request<'_>, state: &State, vm: VmId, point: u64) -> Option<String> {
+    let applies = request.action() == Unplanned && !state.vm(vm).is_own_point(point);
+    let confirmed = state.vm(vm).confirmed_point().filter(|confirmed| applies && *confirmed < point)?;
+    let how = match request.run() {
+        Some(_) => format!("add --except {vm}, then run {}", Action::Unplanned.of(vm).point(confirmed)),
+        None => format!("add --point {confirmed}"),
+    };
+    Some(format!(
+        "the recovery points since the VM's last start have not been compared with its volumes yet, so they lack any \
+         changes made there while it was off; to use point {confirmed}, the last confirmed one, {how}"
+    ))
 }
 
 /// Returns the error for a VM without a replica. In a site's run that VM has moved here, and must fail: otherwise the
@@ -263,7 +289,8 @@ fn record_point(request: Request<'_>, facts: &Facts<'_>, known: &VmFacts, point:
     }
     let outage = facts.silent_since.filter(|_| request.action() == Unplanned && plan.course == Course::Starts);
     plan.params.if_died = outage.and_then(|since| loss_if_died(point.taken_at, since));
-    let defaults = [points.restored(state, vm, Cutoff::default()), newest_reachable(&points.listed)];
+    let defaults =
+        [points.restored(state, vm, Cutoff::default()), newest_before(state, vm, &points.listed, None, None)];
     plan.is_recovery |= !defaults.contains(&Some(point));
     plan.notes.extend(start_note(state, vm, point_name(point)));
     (plan.params.point, plan.taken_at) = (Some(point_name(point)), Some(capture_time(state, vm, point)));
@@ -330,8 +357,7 @@ fn plan_verification(
         }
         (true, Some(other)) => Verification::RepairFrom(*other),
         (true, None) if request.run().is_none() && request.options().force && !copies_raw_images(replica) => {
-            let warning = "the recovery point is damaged, so the VM will start with corrupt data on its disks";
-            plan.notes.push(warning.to_owned());
+            plan.notes.push(DAMAGE_ACCEPTED.to_owned());
             Verification::Unneeded
         }
         (true, None) => return Err(damaged_everywhere_error(replica, &known.points, point, request.action())),

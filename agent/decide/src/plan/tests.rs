@@ -4,14 +4,17 @@ use landfall_api::shapes::failure::ErrorBody;
 use landfall_proto::Class;
 use landfall_proto::display::format_duration;
 use landfall_proto::extension::{Cascade, CascadeState, ExtensionStep, OutageMark};
-use landfall_proto::level::Level;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::message::control::{Consistency, PointState};
-use landfall_proto::model::{Action, Command};
+use landfall_proto::model::{Action, Command, HoldReason, SiteChange};
+use landfall_proto::unusual_change::{ChangeStep, ComparisonStep};
 
 use super::other_sites::PrimarySite;
 use super::*;
 use crate::codes;
 use crate::failover::peer_vm::PeerVmState;
+use crate::replica_host::comparisons::{damage_problem, mark_damaged};
+use crate::replica_host::holds::committed_holds;
 use crate::site::capacity::NodeCapacities;
 use crate::vms::next_step::tests::reachable;
 use crate::vms::two_sites_tests::{POINT, Sites, VM, commit, name};
@@ -172,6 +175,36 @@ fn one_vm_and_a_site_with_only_that_vm_get_the_same_blockers_in_every_phase() {
     for code in [codes::NO_REPLICA, codes::FAILED_OVER, codes::TEST_RUNNING, codes::RIGHT_UNKNOWN] {
         assert!(seen.iter().any(|seen| seen == code), "no phase has the blocker {code}");
     }
+}
+
+#[test]
+fn failover_names_the_confirmed_point_and_falls_back_to_it_if_the_comparison_fails() {
+    let mut state = committed(&[("web", "exists")]);
+    let (vm, confirmed, newest) = (vm_named(&state, "web").unwrap(), POINT.sequence - 1, POINT.sequence);
+    let compare = |state: &mut State, step| {
+        commit(state, Command::Site(Box::new(SiteChange::Changes(vm, ChangeStep::Compare(Form, step))))).unwrap();
+    };
+    let prepare = |state: &State, point: Option<u64>, force: bool| {
+        let command = FailoverRequest { point, force, ..FailoverAction::Unplanned.into() };
+        let mut facts = observed(state, Request::Vm(vm, &command), &[]);
+        let listed = &mut facts.vms[0].1.points.listed;
+        listed.insert(0, Point { sequence: confirmed, ..listed[0].clone() });
+        mark_damaged(state, vm, listed);
+        let is_critical = damage_problem(state, vm, listed).is_some();
+        (one_vm::prepare(vm, &command, &facts), is_critical)
+    };
+    commit(&mut state, Command::Raise(Level::OWN)).unwrap();
+    compare(&mut state, ComparisonStep::Begin(confirmed));
+    assert_eq!(committed_holds(&state, vm, confirmed, NOW, 1), [HoldReason::Replaced.undated()]);
+    let (pending, is_critical) = prepare(&state, None, false);
+    assert_eq!((pending.plan.point, pending.vm.notes.len(), is_critical), (Some(newest), 1, false));
+    assert!(pending.vm.notes[0].ends_with(&format!("add --point {confirmed}")), "{:?}", pending.vm.notes);
+
+    compare(&mut state, ComparisonStep::Fail(newest));
+    let (failed, is_critical) = prepare(&state, None, false);
+    assert_eq!((failed.plan.point, failed.vm.is_recovery, is_critical), (Some(confirmed), false, true));
+    assert_eq!(prepare(&state, Some(newest), false).0.blockers[0].code, codes::DAMAGED);
+    assert!(prepare(&state, Some(newest), true).0.blockers.is_empty());
 }
 
 #[test]

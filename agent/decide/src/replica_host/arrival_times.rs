@@ -102,6 +102,7 @@ pub fn kept_at(state: &State, vm: VmId, point: &Point) -> Option<UnixMillis> {
 }
 
 /// Returns the newest point that had arrived by `time` and is not abandoned, or the newest point if `time` is `None`.
+/// Skips points that lack writes, because unlike those with damaged files they cannot be repaired.
 ///
 /// `points` is sorted oldest first. `seen_sequence` is the newest sequence number that the replica host had seen by
 /// `time`, which may not be committed yet.
@@ -114,7 +115,9 @@ pub fn newest_before<'a>(
 ) -> Option<&'a Point> {
     let is_before =
         |point: &Point, time| seen_sequence == Some(point.sequence) || had_arrived_by(state, vm, point, time);
-    let mut listed = points.iter().rev().filter(|point| point.state != PointState::Unreachable);
+    let is_usable =
+        |point: &&Point| point.state != PointState::Unreachable && !state.vm(vm).lacks_writes(point.sequence);
+    let mut listed = points.iter().rev().filter(is_usable);
     let is_abandoned = holds::abandoned_filter(state, vm, time);
     listed.find(|point| time.is_none_or(|time| is_before(point, time) && !is_abandoned(point.sequence)))
 }

@@ -48,6 +48,7 @@ pub fn committed_holds(state: &State, vm: VmId, sequence: u64, now: UnixMillis, 
     let replaced = state.vm(vm).replaced_holds(now).into_iter().filter(|(point, _)| *point == sequence);
     holds
         .extend(replaced.map(|(_, at)| HoldReason::Replaced.until(UnixMillis(at.0.saturating_add(REPLACED_POINT_MS)))));
+    holds.extend((state.vm(vm).confirmed_point() == Some(sequence)).then_some(HoldReason::Replaced.undated()));
     holds
 }
 

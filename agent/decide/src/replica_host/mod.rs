@@ -1,6 +1,7 @@
 //! Decisions on the receiving side of replication: replica placement, disk space limits and retention.
 
 pub mod arrival_times;
+pub mod comparisons;
 pub mod copies;
 pub mod default_retention;
 pub mod disk_identity;

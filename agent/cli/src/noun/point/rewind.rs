@@ -165,6 +165,7 @@ fn describe_hold(hold: &HoldStatus) -> String {
         HoldReason::Kept => "keep_days",
         HoldReason::Label => "its label",
         HoldReason::Undo => "undoing a restore",
+        HoldReason::Replaced if hold.until.is_none() => "unconfirmed data after it",
         HoldReason::Replaced => "a resync or takeover after it",
         HoldReason::Branch => "a branch",
         HoldReason::Journal => "the rewind journal",
