@@ -96,6 +96,7 @@ impl Receiver {
         store.set_disks_at_once(settings().apply_disk_limit);
         let point = store.commit()?;
         self.replicas.retention.record_commit(vm, store);
+        self.replicas.retention.changes.end_comparison(vm, &point);
         Ok(point)
     }
 

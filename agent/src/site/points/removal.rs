@@ -53,7 +53,8 @@ async fn points_by_host(
 
 /// Returns true if the point `number` of `vm` is held because other data has replaced it.
 fn is_replaced(state: &State, vm: VmId, number: u64, now: UnixMillis) -> bool {
-    state.vm(vm).replaced_holds(now).iter().any(|(held, _)| *held == number)
+    state.vm(vm).confirmed_point() == Some(number)
+        || state.vm(vm).replaced_holds(now).iter().any(|(held, _)| *held == number)
 }
 
 /// Returns the `points` that `request` selects. Selection by age spares the newest point, held points and those

@@ -81,7 +81,8 @@ async fn apply_to_replica(context: &AgentContext, replica: &Replica, policy: Ret
     let (node, vm, store) = (&context.node, replica.vm.id, context.replicas.store(replica).await?);
     // Hold the lock until the retention change is committed, or the next change set could replace this point.
     let Ok(store) = store.try_lock() else { return Ok(()) };
-    let Some(newest) = store.points().pop() else { return Ok(()) };
+    let newest = store.points().pop().filter(|newest| !node.state().vm(vm).lacks_writes(newest.sequence));
+    let Some(newest) = newest else { return Ok(()) };
     let (state, now) = (node.state(), node.retention_clock.now());
     // Until the site has a retention time, the leader dates kept points by its wall clock.
     let date = if state.cluster.retention_time.is_some() { now } else { node.outside.clock.wall() };

@@ -10,12 +10,12 @@ use landfall_api::shapes::vm::VmSelector;
 use landfall_proto::id::{MemberId, NodeName, VmId};
 use landfall_proto::message::control::{self, DIFFERENCE_RANGES_MAX, Point, PointState, ReplicaFigures};
 use landfall_proto::{Class, Refusal};
+use landfall_store::State;
 
 use super::exports::{self, NO_DEADLINE};
 use crate::codes;
 use crate::decide::plan::points::point_not_found_error;
 use crate::decide::replica_host::arrival_times;
-use crate::decide::replica_host::points::newest_reachable;
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::network::rpc;
 use crate::vms::census::{copy_reports, member_name, resolve};
@@ -123,10 +123,10 @@ async fn fetch_points(
 }
 
 /// Returns the requested point, or by default the newest restorable point.
-fn find_point(points: &[Point], requested: Option<u64>) -> Result<&Point, Refusal> {
+fn find_point<'a>(state: &State, vm: VmId, points: &'a [Point], requested: Option<u64>) -> Result<&'a Point, Refusal> {
     let point = match requested {
         Some(sequence) => points.iter().find(|point| point.sequence == sequence),
-        None => newest_reachable(points),
+        None => arrival_times::newest_before(state, vm, points, None, None),
     };
     point.ok_or_else(|| point_not_found_error(points, requested))
 }
@@ -143,7 +143,7 @@ pub(crate) async fn with_point<T, F: Future<Output = Result<T, Refusal>>>(
 ) -> Result<T, Refusal> {
     let (mut id, mut member, mut report) = fetch_points(context, vm, requested).await?;
     loop {
-        let point = find_point(&report.points, requested)?.clone();
+        let point = find_point(&context.node.state(), id, &report.points, requested)?.clone();
         let sequence = point.sequence;
         let is_gone = |refusal: &Refusal| refusal.class == Class::NotFound && refusal.field.as_deref() == Some("point");
         let refusal = match work(id, member, point).await {

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::points::with_point;
 use crate::codes;
 use crate::decide::plan::start::START_FIRST_SECONDS;
+use crate::decide::replica_host::comparisons::damage_error;
 use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
 use crate::vms::status::verification::{is_finished, request_progress};
@@ -45,6 +46,10 @@ async fn verify_copies(
         .remedy("run `landfall point list VM` to see which host stores the point, and bring that host back online"));
     }
     let state = context.node.state();
+    // Its files match their hashes, so reading them back would report it as intact.
+    if let Some(refusal) = damage_error(&state, id, point.sequence) {
+        return Err(refusal);
+    }
     let members = state.vm(id).replica().map(|replica| replica.in_sync.clone()).unwrap_or_default();
     let others: Vec<MemberId> = members.into_iter().filter(|other| *other != member).collect();
     let other_results =

@@ -23,6 +23,7 @@ use landfall_vm::naming;
 use super::census::{VmInventory, collect_inventory, copy_stats, fetch_vm_stats, member_name, owners, resolve};
 use crate::codes;
 use crate::decide::operations::unreachable_peer;
+use crate::decide::replica_host::comparisons::with_damage_problem;
 use crate::decide::replica_host::points::{
     newest_reachable, newest_recoverable, recoverable_rpo, with_verification_warning,
 };
@@ -221,14 +222,15 @@ async fn replica_status(
         None => verdict,
     };
     let points = figures.as_ref().map_or(&[][..], |figures| &figures.points);
+    let verdict = with_damage_problem(state, vm.id, points, verdict);
     let verdict = protection::with_peer_decisions(vm, doubts::with_behind_report(state, replica, points, verdict));
     let (rpo, has_usable_point) = (recoverable_rpo(points, now), newest_recoverable(points).is_some());
     let loss_if_died = newest_recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));
     let loss_if_died =
         loss_if_died.and_then(|(point, since)| unreachable_peer::loss_if_died(point.taken_at, since)).map(Into::into);
-    let is_damaged = |point: &Point, root| point.state == PointState::Damaged && point.root == root;
+    let is_damaged = |point: &&Point| point.state == PointState::Damaged && !vm.lacks_writes(point.sequence);
     reports.runs_damaged =
-        state.vm(vm.id).runs_from().is_some_and(|run| points.iter().any(|p| is_damaged(p, run.root)));
+        vm.runs_from().is_some_and(|run| points.iter().filter(is_damaged).any(|p| p.root == run.root));
     let newest = newest_reachable(points);
     reports.seconds_without_point =
         newest.and_then(|point| failed_over::seconds_without_point(state, vm.id, point.taken_at, now));

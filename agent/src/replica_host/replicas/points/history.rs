@@ -124,7 +124,7 @@ impl Points {
         let store = self.stores.store(replica.ok_or_else(|| no_replica_error(vm))?).await?;
         let store = store.lock().await;
         let mut points = store.points();
-        points.retain(|point| point.state != PointState::Unreachable);
+        points.retain(|point| point.state != PointState::Unreachable && !state.vm(vm).lacks_writes(point.sequence));
         hide_cancelled(&self.node.state(), vm, &mut points);
         let newest = points.last().ok_or_else(|| Refusal::not_found("point", "newest"))?.sequence;
         self.stores.retention.pins.pin_for_failover(vm, newest, Instant::now());

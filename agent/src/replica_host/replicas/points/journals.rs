@@ -32,8 +32,10 @@ const GAP_INTERVALS: u64 = 3;
 /// journals on other nodes.
 const QUOTA_HEADROOM_DIVISOR: u64 = 20;
 
-fn intact_tips(points: &[Point]) -> Vec<Tip> {
-    let listed = points.iter().filter(|point| point.state == PointState::Listed);
+/// Returns the points from which a replay can start. A point that lacks writes is one, as its files are intact.
+fn intact_tips(state: &State, vm: VmId, points: &[Point]) -> Vec<Tip> {
+    let is_intact = |point: &&Point| point.state == PointState::Listed || state.vm(vm).lacks_writes(point.sequence);
+    let listed = points.iter().filter(is_intact);
     listed.map(|point| Tip { sequence: point.sequence, root: point.root }).collect()
 }
 
@@ -51,11 +53,14 @@ impl Points {
     pub(crate) async fn list_journal(&self, vm: VmId, window: Window) -> Result<JournalListing, Refusal> {
         let (replica, folder, points) = self.replica_with_points(vm).await?;
         let gap_ms = self.gap_threshold_ms(&replica);
-        let (state, intact) = (self.node.state(), intact_tips(&points));
+        let state = self.node.state();
+        let intact = intact_tips(&state, vm, &points);
+        let mut journal = blocking(move || Ok(Journal::of(&folder)?.figures(window, &intact, gap_ms))).await?;
+        journal.rows.retain(|row| !state.vm(vm).lacks_writes(row.sequence));
         Ok(JournalListing {
             node: self.node.name.clone(),
             rewind_seconds: state.vm(vm).journal_retention(self.node.retention_clock.now()).map(|span| span.as_secs()),
-            journal: blocking(move || Ok(Journal::of(&folder)?.figures(window, &intact, gap_ms))).await?,
+            journal,
             points,
             labels: state.vm(vm).labels(self.node.retention_clock.now()).cloned().collect(),
         })
@@ -89,17 +94,17 @@ impl Points {
             );
             return Err(Refusal::new(Class::Refused, codes::TIME_SHOWN_TWICE, message).field("before").remedy(remedy));
         }
-        let is_abandoned = holds::abandoned_filter(&self.node.state(), vm, Some(time));
-        Ok(journal.before(time, intact, |sequence| !is_abandoned(sequence)))
+        let state = self.node.state();
+        let is_abandoned = holds::abandoned_filter(&state, vm, Some(time));
+        Ok(journal.before(time, intact, |sequence| !is_abandoned(sequence) && !state.vm(vm).lacks_writes(sequence)))
     }
 
     /// Returns the newest usable rewind point of `vm` that had arrived by `time`, without waiting for the store.
     pub(crate) async fn rewind_point_before(&self, vm: VmId, time: UnixMillis) -> Result<Point, Refusal> {
         let (replica, folder, points) = self.replica_with_points(vm).await?;
-        let this = self.clone();
+        let (this, intact) = (self.clone(), intact_tips(&self.node.state(), vm, &points));
         let rewind_point =
-            blocking(move || this.find_rewind_point(&replica, &Journal::of(&folder)?, &intact_tips(&points), time))
-                .await?;
+            blocking(move || this.find_rewind_point(&replica, &Journal::of(&folder)?, &intact, time)).await?;
         rewind_point
             .map(|rewind_point| rewind_point.point())
             .ok_or_else(|| Refusal::not_found("point", "for the requested time"))

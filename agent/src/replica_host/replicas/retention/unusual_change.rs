@@ -1,5 +1,6 @@
 //! Examines the change sets that this host receives, and holds a recovery point if one is unusually large, or may not
 //! descend from that point. Without quorum, the point is pinned in memory until its hold is committed.
+//! The steps of a sender's comparison are committed in the same way.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,20 +10,21 @@ use landfall_api::events::Happening;
 use landfall_proto::feature;
 use landfall_proto::id::{UnixMillis, VmId};
 use landfall_proto::level::Form;
-use landfall_proto::message::control::PointState;
+use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::model::{Hold, HoldReason, PointName, Replica, SiteChange};
-use landfall_proto::unusual_change::{ChangeStep, Replacement, UnusualChange};
+use landfall_proto::unusual_change::{ChangeStep, ComparisonStep, Replacement, UnusualChange};
 use landfall_replica::folder::ReplicaStore;
 use landfall_replica::image::zeroes::is_empty_disk;
 use landfall_store::State;
-use landfall_store::state::LATEST_HOLDS;
+use landfall_store::state::{Comparisons, LATEST_HOLDS};
 use landfall_vm::aside::wait;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::arrival_times::ArrivalTimes;
 use crate::decide::replica_host::arrival_times::{known_arrival, point_name};
+use crate::decide::replica_host::comparisons;
 use crate::decide::replica_host::holds::abandoned_filter;
 use crate::decide::replica_host::replaced_points::emptied_disks;
 use crate::decide::replica_host::unusual_change::{ChangeMeter, ChangeRule};
@@ -33,6 +35,9 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The number of uncommitted steps of a VM beyond which no more windows are recorded.
 const UNCOMMITTED_MAX: usize = 64;
+
+/// The same limit for the steps of comparisons. It is higher, so that windows leave room for them.
+const UNCOMMITTED_COMPARISONS_MAX: usize = 2 * UNCOMMITTED_MAX;
 
 /// The current window of each replica, and the steps that are not committed yet.
 #[derive(Clone, Debug, Default)]
@@ -45,6 +50,8 @@ struct Metered {
     counted: Option<Tip>,
     /// The last replacement that was queued, and the change set that completes it, if that has begun.
     replaced: Option<(Replacement, Option<Tip>)>,
+    /// The change set that ends the pending comparison, and the step to commit once it is applied.
+    ending: Option<(Tip, ComparisonStep)>,
     /// Oldest first.
     uncommitted: Vec<ChangeStep>,
 }
@@ -75,7 +82,10 @@ impl ChangeMeters {
             ChangeStep::Warn(UnusualChange { point: Some((point, _)), until, .. }) if point.sequence == sequence => {
                 Some(HoldReason::UnusualChange.until(*until))
             }
-            ChangeStep::Replace(_, replacement) if replacement.point.sequence == sequence => {
+            ChangeStep::Replace(_, Replacement { point: PointName { sequence: held, .. }, .. })
+            | ChangeStep::Compare(_, ComparisonStep::Begin(held))
+                if *held == sequence =>
+            {
                 Some(HoldReason::Replaced.undated())
             }
             _ => None,
@@ -141,9 +151,64 @@ impl ChangeDetector {
         wait(async { _ = timeout(COMMIT_TIMEOUT, Box::pin(self.commit_steps_of(vm))).await });
     }
 
+    /// Returns what is known about the comparisons of `vm`, including the steps that are not committed yet.
+    pub(crate) fn comparisons(&self, vm: VmId) -> Comparisons {
+        // The queue is read first, because a step leaves it only after it has reached the state.
+        let queued = self.meters.0.lock().get(&vm).map(|metered| metered.uncommitted.clone()).unwrap_or_default();
+        let committed = self.node.state().vm(vm).comparisons().cloned().unwrap_or_default();
+        queued.into_iter().fold(committed, |known, step| match step {
+            ChangeStep::Compare(_, step) => known.after(step),
+            _ => known,
+        })
+    }
+
+    /// Records what `set`, which has just begun, says about the sender's comparison. Blocks the thread.
+    fn follow_comparison(&self, vm: VmId, store: &ReplicaStore, set: &ChangeSet) {
+        let state = self.node.state();
+        let Some(newest) = store.manifest().newest().filter(|_| state.cluster.level >= feature::WRITE_MAP) else {
+            return;
+        };
+        let failover = state.vm(vm).failover().map(|failover| failover.state);
+        let (before, after) = comparisons::steps(&self.comparisons(vm), failover, newest.sequence, set);
+        if state.vm(vm).replica().is_some_and(|replica| replica.receiver() == self.node.me) {
+            self.meters.0.lock().entry(vm).or_default().ending = after.map(|step| (set.tip, step));
+            if let Some(step) = before {
+                self.commit_comparison_step(vm, step);
+            }
+        } else if let Some(step @ ComparisonStep::Begin(_)) = before {
+            // A second copy only pins the confirmed point until it hears of the hold.
+            self.queue_comparison_step(vm, step);
+        }
+    }
+
+    /// Ends the pending comparison if `point`, which has just been applied, is confirmed. After a crash, the next point
+    /// does that. Blocks the thread.
+    pub(crate) fn end_comparison(&self, vm: VmId, point: &Point) {
+        let applied = Tip { sequence: point.sequence, root: point.root };
+        let ending =
+            self.meters.0.lock().get_mut(&vm).and_then(|metered| metered.ending.take_if(|(tip, _)| *tip == applied));
+        if let Some((_, step)) = ending {
+            self.commit_comparison_step(vm, step);
+        }
+    }
+
+    fn queue_comparison_step(&self, vm: VmId, step: ComparisonStep) {
+        let (mut by_vm, step) = (self.meters.0.lock(), ChangeStep::Compare(Form, step));
+        let queued = &mut by_vm.entry(vm).or_default().uncommitted;
+        if queued.len() < UNCOMMITTED_COMPARISONS_MAX && !queued.contains(&step) {
+            queued.push(step);
+        }
+    }
+
+    fn commit_comparison_step(&self, vm: VmId, step: ComparisonStep) {
+        self.queue_comparison_step(vm, step);
+        wait(async { _ = timeout(COMMIT_TIMEOUT, Box::pin(self.commit_steps_of(vm))).await });
+    }
+
     /// Holds the newest point of `store` unless `set`, which has just begun, is known to descend from it (invariant
-    /// R26). Blocks the thread.
+    /// R26) and is confirmed. Blocks the thread.
     pub(crate) fn hold_replaced_point(&self, vm: VmId, store: &ReplicaStore, set: &ChangeSet) {
+        self.follow_comparison(vm, store, set);
         let state = self.node.state();
         let newest = store.manifest().newest().filter(|_| state.cluster.level >= feature::DESCENT);
         let Some(newest) = newest.filter(|newest| newest.sequence < set.tip.point_number()) else { return };
@@ -182,7 +247,7 @@ impl ChangeDetector {
     /// Returns the intact points from which the VM descends, with their arrival times, oldest first.
     fn dated_points(&self, state: &State, vm: VmId, store: &ReplicaStore) -> Vec<(PointName, UnixMillis)> {
         let (seen, is_abandoned) = (self.arrival_times.get(vm), abandoned_filter(state, vm, None));
-        let points = store.points().into_iter();
+        let points = store.points().into_iter().filter(|point| !state.vm(vm).lacks_writes(point.sequence));
         let usable = points.filter(|point| point.state == PointState::Listed && !is_abandoned(point.sequence));
         let dated = usable.filter_map(|point| {
             let name = point_name(&point);
