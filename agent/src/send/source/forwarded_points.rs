@@ -18,10 +18,15 @@ use crate::send::transport::third_site::ask_third_site;
 
 impl SourceReader {
     /// Fails if a failover has begun or ended since this forwarder started, so that the point which it has just pinned
-    /// may not belong to its outage mark.
+    /// may not belong to its outage mark. Also fails while that point may lack writes, which the third site would never
+    /// learn.
     pub(super) fn check_forwardable(&self) -> Result<(), Refusal> {
         let Destination::ThirdSite(far, mark) = &self.destination else { return Ok(()) };
         let (state, vm) = (self.node.state(), self.primary.vm.id);
+        let is_pending = self.replicas.retention.changes.comparisons(vm).confirmed_point().is_some();
+        if is_pending && !state.vm(vm).is_failed_over() {
+            return Err(not_ready_error("the VM's site has not finished comparing the VM's volumes with this replica"));
+        }
         match state.vm(vm).forwarding_target() == Some(far) && state.vm(vm).wanted_mark() == *mark {
             true => Ok(()),
             false => Err(not_ready_error("a failover of the VM has just begun or ended")),
