@@ -49,6 +49,8 @@ landfall_proto::declare_codes! {
     LIBVIRT_TOO_OLD = "libvirt_too_old", Stays, "libvirt or QEMU is too old.";
     LIBVIRT_UNREACHABLE = "libvirt_unreachable", Stays, "The libvirt daemon is not running.";
     LOCK_WITHOUT_EFFECT = "lock_without_effect", Stays, "The libvirt hook that blocks old copies from starting cannot be installed, or cannot see its lock files.";
+    LONG_NETWORK_RESYNC = "long_network_resync", Stays, "A large Ceph or other network disk is read in full after each start and migration.";
+    LONG_RAW_RESYNC = "long_raw_resync", Stays, "A large raw file is read in full after each start and migration.";
     MACHINE_BUSY = "machine_busy", Passes, "The guest keeps writing its UEFI variables or its TPM's state.";
     MACHINE_DAMAGED = "machine_damaged", Stays, "The disk with the VM's definition cannot be read.";
     MACHINE_TOO_LARGE = "machine_too_large", Stays, "The VM's definition, UEFI variables and TPM state are too large.";

@@ -120,6 +120,13 @@ pub fn summarize(site: &SiteStatus, causes: &[Problem]) -> Vec<Problem> {
     groups.iter().map(|group| join(site, group)).collect()
 }
 
+/// Joins all `advice` with `code` into one line. Its message names the VMs, because advice is shown without a subject.
+pub fn join_advice(site: &SiteStatus, advice: &[Problem], code: &str) -> Option<Problem> {
+    let group: Vec<&Problem> = advice.iter().filter(|problem| problem.code == code).collect();
+    let joined = (!group.is_empty()).then(|| join(site, &group))?;
+    Some(Problem { message: format!("{}: {}", joined.about, joined.message), ..joined })
+}
+
 fn join(site: &SiteStatus, group: &[&Problem]) -> Problem {
     let first = group[0];
     let mut names: Vec<String> = group.iter().map(|problem| problem.about.clone()).collect();

@@ -28,6 +28,9 @@ use crate::site::next_step::{Standing, next_site_step, next_step_for_peer};
 use crate::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::vms::hops;
 
+/// The codes of the notes about what a resync costs. They are advice, with one line for each code.
+pub const RESYNC_NOTES: [&str; 2] = [codes::LONG_RAW_RESYNC, codes::LONG_NETWORK_RESYNC];
+
 /// What a site knows about its VMs and its paired sites without probing them.
 #[derive(Clone, Debug)]
 pub struct SiteFacts {
@@ -78,9 +81,11 @@ pub fn assess(state: &State, facts: &SiteFacts, hosts: &HostFacts) -> Assessment
 
     let notes = facts.notes.iter().filter(|(_, note)| note.code != BOOT_FILES);
     let notes = notes.map(|(host, note)| note_problem(state, host, note));
-    let found = notes.chain(doctor::findings(state, hosts));
+    let (resyncs, notes): (Vec<_>, Vec<_>) = notes.partition(|note| RESYNC_NOTES.contains(&note.code.as_str()));
+    let found = notes.into_iter().chain(doctor::findings(state, hosts));
     let (mut advice, mut problems): (Vec<_>, Vec<_>) =
         found.partition(|found| found.level == Level::Ok || found.code == codes::BRANCH_KEPT);
+    advice.extend(RESYNC_NOTES.into_iter().filter_map(|code| causes::join_advice(&site, &resyncs, code)));
     advice.extend(
         facts.selftests.iter().filter_map(|vm| site::selftest::leftover_advice(state, vm.status.uuid, &vm.status.name)),
     );

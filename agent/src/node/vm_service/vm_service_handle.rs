@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
 use crate::codes;
+use crate::decide::assessment::RESYNC_NOTES;
 use crate::decide::send::sender::VmPresence;
 use crate::decide::site::capacity::NodeCapacity;
 use crate::latest::Latest;
@@ -197,8 +198,10 @@ impl VmSide {
             forecasts = merge_cpu_notes(forecasts);
         }
         let notes = notes.chain(forecasts).chain(self.branch_notes.lock().clone());
+        let is_advice = |note: &Note| RESYNC_NOTES.contains(&note.code.as_str());
         let is_finding = |note: &Note| {
             note.is_finding()
+                || is_advice(note)
                 || is_loss(note)
                 || crate::decide::site::readiness::affects_verdict(note)
                 || [codes::REPLICA_NOT_STARTABLE, codes::BRANCH_KEPT].contains(&note.code.as_str())
@@ -208,7 +211,11 @@ impl VmSide {
             bytes += size_of::<Note>() + note.code.len() + note.message.len() + note.remedy.len();
             bytes < landfall_proto::limits::CONTROL_FRAME_MAX / 2
         };
-        notes.filter(|note| vm.map_or_else(|| is_finding(note), |vm| note.vm == vm)).take_while(fits).collect()
+        let mut notes: Vec<Note> =
+            notes.filter(|note| vm.map_or_else(|| is_finding(note), |vm| note.vm == vm)).collect();
+        // Advice on many VMs must not push a fault out of the message.
+        notes.sort_by_key(is_advice);
+        notes.into_iter().take_while(fits).collect()
     }
 
     /// Starts or shuts down a VM, and waits briefly until a report shows the new state.

@@ -1,14 +1,21 @@
 //! Advisory notes about a VM's configuration, for conditions that do not prevent replication.
 
+use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::refusal::quoted;
 use landfall_replica::image::indirect::{network_name, stored_in};
 
 use super::catalog::Entry;
-use super::disks::image::untracked_disk_error;
+use super::disks::image::{DiskImage, conversion_remedy, untracked_disk_error};
+use super::domain::Domain;
 use super::replicas::origin::is_failover_image;
 use crate::codes;
 use crate::instant::Note;
-use crate::service::VmRole;
+use crate::service::{ImageFormat, VmRole};
+
+/// The read rate that the estimate of a resync assumes, in MB/s. It is that of a single hard disk.
+const RESYNC_MB_PER_SECOND: u64 = 150;
+/// The duration above which a resync is worth a note: the VM then misses two points at an interval of five minutes.
+const LONG_RESYNC_SECONDS: u64 = 10 * 60;
 
 /// Returns true if the admin has connected the adapter that a failover reported in `note`.
 pub(super) fn is_resolved(note: &Note, entry: &Entry) -> bool {
@@ -71,7 +78,39 @@ pub(super) fn vm_notes(entry: &Entry) -> Vec<Note> {
         .chain(snapshots)
         .chain(full_reads)
         .chain(idle_volumes)
+        .chain(disks().filter_map(|disk| long_resync_note(domain, disk)))
         .collect()
+}
+
+/// Returns the cost of a resync if `disk` is a large raw file or network disk. The agent relies on the message starting
+/// with the disk's name.
+fn long_resync_note(domain: &Domain, disk: &DiskImage) -> Option<Note> {
+    if domain.marks.is_empty() || !disk.in_memory || disk.image.format != ImageFormat::Raw {
+        return None;
+    }
+    let bytes = disk.file_bytes().unwrap_or(disk.image.bytes);
+    let seconds = bytes.div_ceil(RESYNC_MB_PER_SECOND * 1_000_000);
+    if seconds <= LONG_RESYNC_SECONDS {
+        return None;
+    }
+    let (code, kind, remedy) = match network_name(&disk.image.path) {
+        Some(_) => {
+            let remedy = "restart or migrate the VM only when that gap is acceptable";
+            (codes::LONG_NETWORK_RESYNC, "a network disk with up to", remedy.to_owned())
+        }
+        None if disk.modified.is_some() => {
+            (codes::LONG_RAW_RESYNC, "a raw file with", conversion_remedy(domain, &disk.image))
+        }
+        None => return None,
+    };
+    let message = format!(
+        "disk {} is {kind} {} of data, which is read in full after each start and migration. That takes about {} at \
+         {RESYNC_MB_PER_SECOND} MB/s, and the VM gets no recovery point meanwhile",
+        quoted(disk.image.target.as_str()),
+        format_size(bytes),
+        format_duration(seconds.next_multiple_of(60))
+    );
+    Some(Note { vm: domain.id, code: code.to_owned(), message, remedy })
 }
 
 /// Warns that snapshots in a failover's overlays are lost when the VM moves, even if the failover is final.
@@ -119,4 +158,56 @@ fn snapshot_notes(entry: &Entry) -> impl Iterator<Item = Note> {
         let remedy = format!("before you revert, {first_step}run `landfall vm pause {vm} --drop-bitmaps --for 1h`");
         Some(Note { vm, code: codes::INTERNAL_SNAPSHOTS.to_owned(), message, remedy })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use landfall_replica::image::indirect::of_network;
+
+    use super::*;
+    use crate::libvirt::disks::layers::Layer;
+    use crate::libvirt::domain::tests::{EXAMPLE, parse};
+    use crate::service::Image;
+
+    /// Returns a raw disk of 1 TiB. It is a regular file if `allocated` is known.
+    fn raw_disk(path: impl Into<PathBuf>, allocated: Option<u64>) -> DiskImage {
+        DiskImage {
+            image: Image {
+                target: "vda".parse().unwrap(),
+                path: path.into(),
+                format: ImageFormat::Raw,
+                bytes: 1 << 40,
+            },
+            read_only: false,
+            tracked: false,
+            in_memory: true,
+            index: None,
+            snapshots: 0,
+            layers: vec![Layer { allocated, ..Layer::default() }],
+            modified: allocated.map(|_| 1),
+        }
+    }
+
+    #[test]
+    fn resync_cost_is_noted_for_large_raw_files_and_network_disks() {
+        let domain = parse(EXAMPLE);
+        let note = |disk: DiskImage| long_resync_note(&domain, &disk);
+        let file = note(raw_disk("/vms/db.img", Some(500 << 30))).unwrap();
+        assert!(file.message.starts_with("disk 'vda' is a raw file with 500.0 GiB"), "{}", file.message);
+        assert!(file.message.contains("about 1h at 150 MB/s"), "{}", file.message);
+        assert!(file.remedy.contains("vda --dest /vms/db.qcow2 --format qcow2"), "{}", file.remedy);
+        let misnamed = note(raw_disk("/vms/db.qcow2", Some(500 << 30))).unwrap();
+        assert!(misnamed.remedy.contains("--dest /vms/db.qcow2.qcow2 "), "{}", misnamed.remedy);
+
+        let ceph = note(raw_disk(of_network("rbd", "vms/db"), None)).unwrap();
+        assert!(ceph.message.contains("1.0 TiB") && ceph.message.contains("2h03m"), "{}", ceph.message);
+        assert_eq!([file.code, ceph.code], [codes::LONG_RAW_RESYNC, codes::LONG_NETWORK_RESYNC]);
+
+        assert_eq!(note(raw_disk("/vms/sparse.img", Some(80 << 30))), None);
+        assert_eq!(note(raw_disk("/dev/vg/db", None)), None);
+        let unreplicated = Domain { marks: Vec::new(), ..domain.clone() };
+        assert_eq!(long_resync_note(&unreplicated, &raw_disk("/vms/db.img", Some(500 << 30))), None);
+    }
 }

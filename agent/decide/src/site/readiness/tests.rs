@@ -312,3 +312,17 @@ fn split_brain_of_an_adopted_vm_is_reported_although_no_host_lists_the_vm() {
     });
     assert_eq!(site.causes()[0].message, "two versions (1 VM: adopted)");
 }
+
+#[test]
+fn long_resyncs_are_one_line_of_advice_and_no_problem() {
+    let site = Site::new(false, |site| {
+        for disk in ["vda", "vdb"] {
+            let (message, remedy) = (format!("disk '{disk}' is large"), format!("convert {disk}"));
+            site.notes.push(Note { vm: VM, code: codes::LONG_RAW_RESYNC.to_owned(), message, remedy });
+        }
+    });
+    let Assessment { problems, mut advice, .. } = site.assess();
+    assert!(problems.iter().all(|problem| problem.code != codes::LONG_RAW_RESYNC), "{problems:?}");
+    advice.retain(|line| line.code == codes::LONG_RAW_RESYNC);
+    assert!(matches!(&advice[..], [line] if line.message.starts_with("web: ")), "{advice:?}");
+}

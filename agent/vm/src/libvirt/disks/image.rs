@@ -4,7 +4,6 @@
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -56,7 +55,7 @@ pub(in crate::libvirt) struct DiskImage {
 }
 
 impl DiskImage {
-    /// Chooses stored or in-memory bitmaps; the latter need the QEMU monitor. Performs blocking I/O.
+    /// Chooses stored or in-memory bitmaps; the latter need the QEMU monitor.
     pub(in crate::libvirt) fn choose_tracking(self, uses_monitor: bool, marks: &[MarkRecord]) -> Self {
         // Once in memory, bitmaps stay there even if the image grows, so that reverting keeps working.
         let was_in_memory = marks.iter().any(|mark| mark.in_memory.contains(self.image.target.as_str()));
@@ -69,11 +68,9 @@ impl DiskImage {
         Self { tracked, in_memory: uses_monitor && !tracked && !self.read_only, ..self }
     }
 
-    /// Returns an upper bound on the allocated data, or `None` if a layer is not a file. Performs blocking I/O.
-    fn file_bytes(&self) -> Option<u64> {
-        let allocated =
-            |layer: &Layer| Some(layer.path.metadata().ok().filter(Metadata::is_file)?.blocks() * SECTOR_BYTES);
-        Some(self.layers.iter().map(allocated).sum::<Option<u64>>()?.min(self.image.bytes))
+    /// Returns an upper bound on the allocated data, or `None` if a layer is not a file.
+    pub(in crate::libvirt) fn file_bytes(&self) -> Option<u64> {
+        Some(self.layers.iter().map(|layer| layer.allocated).sum::<Option<u64>>()?.min(self.image.bytes))
     }
 
     /// Returns the image's external data file, if the image is a front; see [`Layer::data_file`].
@@ -317,14 +314,22 @@ pub(in crate::libvirt) fn untracked_disk_error(domain: &Domain, image: &Image) -
     let mut remedy =
         "remove `qemu_monitor = false` from this host's configuration file and restart the VM service".to_owned();
     if !path.starts_with("/dev") {
-        let copy = shell_word(&path.with_extension("qcow2").to_string_lossy());
-        remedy.push_str(&format!(
-            "; or convert the disk to qcow2 while the VM runs, with `virsh blockcopy {} {target} --dest {copy} \
-             --format qcow2 --transient-job --wait --pivot`",
-            domain.id
-        ));
+        remedy.push_str(&format!("; or {}", conversion_remedy(domain, image)));
     }
     Refusal::new(Class::Refused, Code::UntrackedDisk.word(), why).field(&format!("disk.{target}")).remedy(remedy)
+}
+
+/// Explains how to convert a raw file to qcow2. After the pivot, libvirt updates the persistent definition too, but only
+/// if that has the same source as the running VM.
+pub(in crate::libvirt) fn conversion_remedy(domain: &Domain, image: &Image) -> String {
+    let (vm, target, path) = (domain.id, &image.target, &image.path);
+    let copy = Some(path.with_extension("qcow2")).filter(|copy| copy != path);
+    let copy = shell_word(&copy.unwrap_or_else(|| path.with_added_extension("qcow2")).to_string_lossy());
+    format!(
+        "convert the disk to qcow2 while the VM runs, with `virsh blockcopy {vm} {target} --dest {copy} --format \
+         qcow2 --transient-job --wait --pivot`, and delete the raw file once `virsh domblklist {vm} --inactive` \
+         shows the new one"
+    )
 }
 
 fn disk_error(disk: &Disk, code: &str, why: &str) -> Refusal {

@@ -35,6 +35,8 @@ pub struct Layer {
     pub id: String,
     /// The virtual disk size, or 0 if the file is not a qcow2 image.
     pub bytes: u64,
+    /// The disk space that the file occupies, or `None` if the layer is not a regular file.
+    pub allocated: Option<u64>,
     /// The name of each Landfall dirty bitmap in the file, with true if it is *complete*: QEMU saved it cleanly.
     pub bitmaps: Vec<(String, bool)>,
     /// The number of dirty bitmaps in the file, including those of other programs.
@@ -58,7 +60,8 @@ impl Layer {
 pub fn chain(path: &Path, is_qcow2: bool) -> Vec<Layer> {
     let (mut layers, mut next) = (Vec::new(), Some((path.to_owned(), is_qcow2)));
     while let Some((path, is_qcow2)) = next.take().filter(|_| layers.len() < CHAIN_MAX) {
-        let mut layer = Layer { id: file_id(&path), path, ..Layer::default() };
+        let allocated = fs::metadata(&path).ok().filter(Metadata::is_file).map(|file| file.blocks() * 512);
+        let mut layer = Layer { id: file_id(&path), allocated, path, ..Layer::default() };
         next = is_qcow2.then(|| read_header(&mut layer)).flatten();
         if !layers.is_empty() {
             layer.stamp = stamp(&layer);
