@@ -338,7 +338,7 @@ impl VmService for Libvirt {
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
         self.inner.pacemaker_refreshes.run(self.inner.pacemaker.refresh()).await;
-        let notes = self.inner.pacemaker.notes(self.inner.obstacles.query(&self.inner.host.virsh, vm).await?);
+        let notes = self.inner.pacemaker.notes(shutdown::find_obstacles(&self.inner.host.virsh, &[vm]).await?);
         Ok(notes.into_iter().filter(|note| note.vm == vm).collect())
     }
 

@@ -8,7 +8,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::catalog::Catalog;
@@ -27,11 +27,6 @@ use crate::service::{MIGRATED_AWAY, SHUTDOWN_RETRY_INTERVAL, VmRole};
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of VMs in one `virsh` call. Linux limits an argument to 128 KiB.
 const MAX_VMS_PER_CALL: usize = 128;
-/// How many VMs are queried for obstacles at once. A site's plan asks about all of them, and each call beyond the idle
-/// shells would start a `virsh`, which costs more than the query.
-const MAX_CONCURRENT_QUERIES: usize = 4;
-/// How long a query waits for its turn, so that hung VMs cannot block the others.
-const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks the guest of `vm` to shut down, and waits until it is off.
 pub(super) async fn shut_down(service: &Arc<Inner>, vm: VmId) -> Result<(), Refusal> {
@@ -132,29 +127,12 @@ pub(super) async fn kill_hung_qemu(virsh: &Virsh, vm: VmId) {
 }
 
 /// The obstacles to a planned failover of this host's VMs.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Obstacles {
     cached: Mutex<Vec<Note>>,
-    turns: Semaphore,
-}
-
-impl Default for Obstacles {
-    fn default() -> Self {
-        Self { cached: Mutex::default(), turns: Semaphore::new(MAX_CONCURRENT_QUERIES) }
-    }
 }
 
 impl Obstacles {
-    /// Queries libvirt for the current obstacles of `vm`.
-    pub(super) async fn query(&self, virsh: &Virsh, vm: VmId) -> Result<Vec<Note>, Refusal> {
-        let _turn = self.wait_for_turn().await;
-        find_obstacles(virsh, &[vm]).await
-    }
-
-    async fn wait_for_turn(&self) -> Option<SemaphorePermit<'_>> {
-        timeout(TURN_TIMEOUT, self.turns.acquire()).await.ok()?.ok()
-    }
-
     /// Runs forever, and refreshes the obstacles whenever a VM changes.
     pub(super) async fn keep_updated(&self, host: &Host, catalog: &Catalog) {
         let mut changes = catalog.changes();
@@ -178,7 +156,7 @@ impl Obstacles {
 }
 
 /// Queries libvirt for the current obstacles to a planned failover of `vms`.
-async fn find_obstacles(virsh: &Virsh, vms: &[VmId]) -> Result<Vec<Note>, Refusal> {
+pub(super) async fn find_obstacles(virsh: &Virsh, vms: &[VmId]) -> Result<Vec<Note>, Refusal> {
     let ids: Vec<(VmId, String)> = vms.iter().map(|vm| (*vm, vm.to_string())).collect();
     let mut notes = Vec::new();
     for batch in ids.chunks(MAX_VMS_PER_CALL) {
@@ -273,29 +251,7 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
-    use futures_util::future::join_all;
-    use tokio::time::{Instant, sleep};
-
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn obstacle_queries_take_turns_but_do_not_wait_long_for_hung_ones() {
-        let obstacles = Obstacles::default();
-        let count_without_wait = async |duration: Duration| {
-            let asked_at = Instant::now();
-            let query = async || {
-                let _turn = obstacles.wait_for_turn().await;
-                let waited = asked_at.elapsed();
-                sleep(duration).await;
-                waited
-            };
-            let waits = join_all((0..20).map(|_| query())).await;
-            assert!(waits.iter().all(|waited| *waited < 2 * TURN_TIMEOUT), "{waits:?}");
-            waits.iter().filter(|waited| waited.is_zero()).count()
-        };
-        assert_eq!(count_without_wait(Duration::from_millis(10)).await, MAX_CONCURRENT_QUERIES);
-        assert_eq!(count_without_wait(ASK).await, MAX_CONCURRENT_QUERIES);
-    }
 
     #[tokio::test]
     async fn shutdown_precheck_fails_on_libvirt_query_error_unless_vm_no_longer_exists() {

@@ -1,7 +1,8 @@
 //! A pool of interactive `virsh` processes, because starting one costs more than most commands do.
 //!
 //! An interactive shell has no per-command exit code, and it echoes its input. So each command's output is delimited by
-//! markers that only `echo` can print. Calls never queue: if no shell is idle, a new one is started.
+//! markers that only `echo` can print. If no shell is idle, a new one is started. Queries take turns, so that a burst of
+//! them does not start a process each.
 
 use std::ffi::OsStr;
 use std::hash::{BuildHasher, RandomState};
@@ -15,27 +16,45 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::{Child, ChildStderr, Command};
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::phrases::Phrase;
 use super::virsh::{Output, quote_command};
 
 /// The maximum number of idle shells. More concurrent calls are rare, because replication cycles are staggered.
 const MAX_IDLE_SHELLS: usize = 8;
+/// How many queries run at once. The other idle shells remain for calls that change a VM, which never wait.
+const MAX_CONCURRENT_QUERIES: usize = 4;
+/// How long a query keeps its turn, so that a hung VM does not delay the queries about others.
+const TURN_LENGTH: Duration = Duration::from_millis(250);
+/// How long a query waits for its turn, however many VMs hang.
+const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an unused shell is kept.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum length of an input line. Without readline, `virsh` splits a line at 1024 bytes and runs both parts.
 const MAX_LINE_BYTES: usize = 1000;
 /// Prefixes of the commands that a modular libvirt daemon forwards to another daemon. After that daemon restarts, they
-/// keep failing on an existing connection, so they bypass the pool.
+/// keep failing on an existing connection, so they need a new process.
 const FORWARDED_PREFIXES: [&str; 5] = ["net-", "nwfilter-", "pool-", "secret-", "vol-"];
+/// Suffixes of the forwarded commands that change nothing. They can try a shell first, and be repeated if that fails.
+const REPEATABLE_SUFFIXES: [&str; 2] = ["-list", "-dumpxml"];
 /// Starts `virsh` line-buffered. `Command` passes only three descriptors, so the guard's pipe arrives as stdout and is
 /// moved to fd 3. Output goes to stdin, which is a bidirectional socket.
 const LAUNCH_SCRIPT: &str = r#"exec stdbuf -oL "$@" 3>&1 1>&0"#;
 
 /// The idle shells connected to one daemon, least recently used first.
-#[derive(Debug, Default)]
-pub(in crate::libvirt) struct ShellPool(Mutex<PoolState>);
+#[derive(Debug)]
+pub(in crate::libvirt) struct ShellPool {
+    idle: Mutex<PoolState>,
+    turns: Semaphore,
+}
+
+impl Default for ShellPool {
+    fn default() -> Self {
+        Self { idle: Mutex::default(), turns: Semaphore::new(MAX_CONCURRENT_QUERIES) }
+    }
+}
 
 #[derive(Debug, Default)]
 struct PoolState {
@@ -70,7 +89,17 @@ pub(in crate::libvirt) fn kill_group(leader: &Child) {
 }
 
 impl ShellPool {
-    /// Runs `commands` in a shell that keeps `held_fd` open. Returns `None`, having run nothing, if no shell can do so.
+    /// Runs `query` once it is its turn.
+    pub(in crate::libvirt) async fn in_turn<T>(&self, mut query: impl Future<Output = T> + Unpin) -> T {
+        let turn = timeout(TURN_TIMEOUT, self.turns.acquire()).await;
+        if let Ok(output) = timeout(TURN_LENGTH, &mut query).await {
+            return output;
+        }
+        drop(turn);
+        query.await
+    }
+
+    /// Runs `commands` in a shell that keeps `held_fd` open. Returns `None`, having changed nothing, if no shell can do so.
     pub(in crate::libvirt) async fn call(
         self: &Arc<Self>,
         (program, uri): (&OsStr, &str),
@@ -82,8 +111,12 @@ impl ShellPool {
         let is_for_other_daemon = |command: &&[&str]| {
             command.first().is_some_and(|verb| FORWARDED_PREFIXES.iter().any(|kind| verb.starts_with(kind)))
         };
-        if !is_printable || commands.iter().any(is_for_other_daemon) || build_script(0, commands).len() > MAX_LINE_BYTES
-        {
+        let is_repeatable = |command: &&[&str]| {
+            command.first().is_some_and(|verb| REPEATABLE_SUFFIXES.iter().any(|suffix| verb.ends_with(suffix)))
+        };
+        let is_forwarded = commands.iter().any(is_for_other_daemon);
+        let needs_new_process = is_forwarded && !commands.iter().all(is_repeatable);
+        if !is_printable || needs_new_process || build_script(0, commands).len() > MAX_LINE_BYTES {
             return None;
         }
         let held_inode = held_fd.map(rustix::fs::fstat).transpose().ok()?.map(|file| file.st_ino);
@@ -95,19 +128,19 @@ impl ShellPool {
         if is_usable {
             self.put_back(shell);
         }
-        Some(output)
+        (output.succeeded || !is_forwarded).then_some(output)
     }
 
     /// Takes the most recently used shell, so that surplus shells expire.
     fn take_idle(&self, held_inode: Option<u64>) -> Option<Shell> {
-        let shells = &mut self.0.lock().shells;
+        let shells = &mut self.idle.lock().shells;
         shells.retain_mut(|(_, shell)| shell.is_healthy());
         let index = shells.iter().rposition(|(_, shell)| shell.held_inode == held_inode)?;
         Some(shells.remove(index).1)
     }
 
     fn put_back(self: &Arc<Self>, shell: Shell) {
-        let PoolState { shells, has_sweeper } = &mut *self.0.lock();
+        let PoolState { shells, has_sweeper } = &mut *self.idle.lock();
         shells.push((Instant::now() + IDLE_TIMEOUT, shell));
         shells.drain(..shells.len().saturating_sub(MAX_IDLE_SHELLS));
         if !std::mem::replace(has_sweeper, true) {
@@ -117,7 +150,7 @@ impl ShellPool {
 
     /// Closes the expired shells, and returns the next expiry time.
     fn close_expired(&self) -> Option<Instant> {
-        let PoolState { shells, has_sweeper } = &mut *self.0.lock();
+        let PoolState { shells, has_sweeper } = &mut *self.idle.lock();
         shells.retain(|(until, _)| *until > Instant::now());
         *has_sweeper = !shells.is_empty();
         shells.first().map(|(until, _)| *until)
@@ -283,6 +316,35 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn forwarded_query_is_answered_by_a_shell_only_if_it_succeeds() {
+        let Some(shells) = shells("a forwarded query tries a shell") else { return };
+        let listed = call(&shells, None, &[&["net-list", "--name"]]).await.unwrap();
+        assert_eq!(listed.answers.concat().trim(), "default");
+        assert!(call(&shells, None, &[&["net-dumpxml", "none"]]).await.is_none(), "the connection may be at fault");
+        assert!(call(&shells, None, &[&["net-destroy", "default"]]).await.is_none(), "it cannot be repeated");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queries_take_turns_but_do_not_wait_long_for_hung_ones() {
+        let shells = ShellPool::default();
+        let waits = async |count: usize, duration: Duration| {
+            let asked_at = Instant::now();
+            let query = || async move {
+                let waited = asked_at.elapsed();
+                tokio::time::sleep(duration).await;
+                waited
+            };
+            join_all((0..count).map(|_| shells.in_turn(Box::pin(query())))).await
+        };
+        let quick = waits(20, Duration::from_millis(10)).await;
+        assert_eq!(quick.iter().filter(|waited| waited.is_zero()).count(), MAX_CONCURRENT_QUERIES);
+        let few_hung = waits(MAX_CONCURRENT_QUERIES + 1, IDLE_TIMEOUT).await;
+        assert!(few_hung.iter().all(|waited| *waited < 2 * TURN_LENGTH), "{few_hung:?}");
+        let all_hung = waits(500, IDLE_TIMEOUT).await;
+        assert!(all_hung.iter().all(|waited| *waited < TURN_TIMEOUT + TURN_LENGTH), "{all_hung:?}");
+    }
+
+    #[tokio::test]
     async fn virsh_shell_is_replaced_after_cancelled_call_or_unexpected_output() {
         let Some(shells) = shells("a shell is replaced") else { return };
         suspend(&shells).await;
@@ -301,10 +363,10 @@ mod tests {
     async fn idle_virsh_shells_are_limited_in_number_and_expire() {
         let Some(shells) = shells("few shells stay and not for long") else { return };
         join_all((0..MAX_IDLE_SHELLS + 2).map(|_| state(&shells))).await;
-        assert_eq!(shells.0.lock().shells.len(), MAX_IDLE_SHELLS);
+        assert_eq!(shells.idle.lock().shells.len(), MAX_IDLE_SHELLS);
         tokio::time::pause();
         tokio::time::sleep(IDLE_TIMEOUT + Duration::from_secs(1)).await;
-        assert!(shells.0.lock().shells.is_empty());
+        assert!(shells.idle.lock().shells.is_empty());
     }
 
     #[tokio::test]
@@ -314,7 +376,7 @@ mod tests {
         suspend(&shells).await;
         let answer = call(&shells, Some(&held), &[&["domstate", "test"]]).await.unwrap();
         assert_eq!(answer.answers.concat().trim(), "running", "a shell without the file is not taken");
-        let (_, mut shell) = shells.0.lock().shells.pop().unwrap();
+        let (_, mut shell) = shells.idle.lock().shells.pop().unwrap();
         let began = Instant::now();
         shell.socket.write_all(b"event --all --timeout 1\n").await.unwrap();
         shell.socket.shutdown().await.unwrap();

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::pin::pin;
 use std::process::Stdio;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub(in crate::libvirt) fn sanitize_text(text: &str, max_chars: usize) -> String 
     text.chars().filter(|letter| !letter.is_control()).take(max_chars).collect()
 }
 
-/// The timeout of a read-only query.
+/// The timeout of a read-only query. Calls with this timeout take turns in the pool of shells.
 pub const ASK: Duration = Duration::from_secs(20);
 /// The timeout of a command that takes the domain's job lock. libvirt waits up to 30 s for that lock.
 pub const CHANGE: Duration = Duration::from_secs(45);
@@ -309,13 +310,20 @@ impl Virsh {
     }
 
     async fn call(&self, deadline: Duration, commands: &[&[&str]]) -> Result<Output, Failure> {
-        let call = async {
+        let call = pin!(async {
             if let Some(shells) = &self.shells
                 && let Some(output) = shells.call((&self.program, &self.uri), self.held_fd.as_deref(), commands).await
             {
                 return Ok(output);
             }
             self.call_once(commands).await
+        });
+        let call = async {
+            // A guest may be frozen during a guarded call, so that must not wait either.
+            match self.shells.as_ref().filter(|_| deadline == ASK && self.held_fd.is_none()) {
+                Some(shells) => shells.in_turn(call).await,
+                None => call.await,
+            }
         };
         timeout(deadline, call).await.unwrap_or_else(|_| {
             let said = format!("no answer from libvirt within {}", format_duration(deadline.as_secs()));
