@@ -337,9 +337,12 @@ impl VmService for Libvirt {
     }
 
     async fn obstacles(&self, vm: VmId) -> Result<Vec<Note>, Refusal> {
-        self.inner.pacemaker_refreshes.run(self.inner.pacemaker.refresh()).await;
-        let notes = self.inner.pacemaker.notes(shutdown::find_obstacles(&self.inner.host.virsh, &[vm]).await?);
-        Ok(notes.into_iter().filter(|note| note.vm == vm).collect())
+        let obstacles = shutdown::find_obstacles(&self.inner.host.virsh, &[vm]).await?;
+        // Pacemaker's resources matter only for a transient VM, and reading them starts up to three processes.
+        if obstacles.iter().any(|note| note.code == codes::VM_TRANSIENT) {
+            self.inner.pacemaker_refreshes.run(self.inner.pacemaker.refresh()).await;
+        }
+        Ok(self.inner.pacemaker.notes(obstacles).into_iter().filter(|note| note.vm == vm).collect())
     }
 
     async fn resources(&self) -> Result<Resources, Refusal> {
