@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Form;
@@ -79,7 +80,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         }
         MemberRequest::Departure(vm, to) => measure_departure(context, vm, to).await?,
         MemberRequest::Verdict(vm, freshness) => {
-            MemberAnswer::Verdict(Box::new(failover.admissions.check_local_start(vm, freshness).await))
+            MemberAnswer::Verdict(Box::new(failover.admissions.check_local_start(vm, freshness, Duration::ZERO).await))
         }
         MemberRequest::Arrival(load, from) => {
             MemberAnswer::Arrival(failover.disks.space_for_arrival(load, from).await?)

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use landfall_proto::id::VmId;
 pub use landfall_proto::message::admission::{Demand, Freshness, Supply, Verdict};
@@ -29,6 +30,10 @@ pub struct Candidate {
     /// The definition to check instead of the newest recovery point's, for a VM that fails back without a replica.
     #[serde(default)]
     pub fetched: Option<FetchedDefinition>,
+    /// How long ago the command began to check its VMs. What the service has read about its host since then is
+    /// current enough for all of them.
+    #[serde(default, skip_serializing_if = "Duration::is_zero")]
+    pub command_age: Duration,
 }
 
 /// A VM's definition, fetched from the other site.
@@ -45,7 +50,7 @@ pub struct FetchedDefinition {
 impl Candidate {
     /// Creates a candidate without a fetched definition.
     pub fn new(command: Vec<String>, terms: Terms, folder: PathBuf, freshness: Freshness) -> Self {
-        Self { command, terms, folder, freshness, fetched: None }
+        Self { command, terms, folder, freshness, fetched: None, command_age: Duration::ZERO }
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
@@ -53,13 +54,15 @@ impl Admissions {
     }
 
     /// Checks whether `vm` would start on this host, allowing for the memory of other VMs that are about to start.
-    pub async fn check_local_start(&self, vm: VmId, freshness: Freshness) -> Verdict {
+    /// `command_age` is how long ago the command began to check its VMs, or zero if that is unknown.
+    pub async fn check_local_start(&self, vm: VmId, freshness: Freshness, command_age: Duration) -> Verdict {
         let state = self.node.state();
         let mut verdict = match self.standby_replica(&state, vm) {
             Some(_) if freshness == Freshness::Recent => self.verdicts.lock().get(&vm).cloned().unwrap_or_default(),
-            Some(replica) => {
-                self.check_replica(replica, freshness).await.unwrap_or_else(|why| Verdict::pending(why.message))
-            }
+            Some(replica) => self
+                .check_replica(replica, freshness, command_age)
+                .await
+                .unwrap_or_else(|why| Verdict::pending(why.message)),
             None if state.vm(vm).replica().is_some_and(|replica| !replica.is_kept_at(self.node.me)) => {
                 Verdict::pending("the host has no replica of the VM")
             }
@@ -121,7 +124,12 @@ impl Admissions {
     }
 
     /// Asks the VM service to check `replica`, and caches the result. Fails if the service does not respond.
-    pub(super) async fn check_replica(&self, replica: &Replica, freshness: Freshness) -> Result<Verdict, Refusal> {
+    pub(super) async fn check_replica(
+        &self,
+        replica: &Replica,
+        freshness: Freshness,
+        command_age: Duration,
+    ) -> Result<Verdict, Refusal> {
         let vm = replica.vm.id;
         let command = replica.vm.launch.command.clone();
         let verdict = if command.is_empty() {
@@ -129,7 +137,8 @@ impl Admissions {
             Verdict::default()
         } else {
             let folder = self.replicas.folder(&replica.storage, vm)?;
-            let candidate = Candidate::new(command, self.local.start_terms(replica).await?, folder, freshness);
+            let mut candidate = Candidate::new(command, self.local.start_terms(replica).await?, folder, freshness);
+            candidate.command_age = command_age;
             self.check_candidate(vm, &candidate).await?
         };
         // Do not cache the note that the service cannot run checks: it belongs in a plan, not in `doctor`.

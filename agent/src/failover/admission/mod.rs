@@ -116,9 +116,11 @@ impl Admissions {
         deadline: Duration,
         concurrency: usize,
     ) -> Vec<Admission> {
-        let until = Instant::now() + deadline;
-        let checks: Vec<_> =
-            starts.iter().map(|start| Box::pin(self.collect_verdict(*start, freshness, until))).collect();
+        let begun = Instant::now();
+        let checks: Vec<_> = starts
+            .iter()
+            .map(|start| Box::pin(self.collect_verdict(*start, freshness, begun, begun + deadline)))
+            .collect();
         let verdicts: Vec<Verdict> = stream::iter(checks).buffered(concurrency).collect().await;
         let state = self.node.state();
         let name = |host| state.cluster.members.get(&host).map_or("a removed host", |member| member.node.as_str());
@@ -126,11 +128,11 @@ impl Admissions {
         starts.iter().zip(verdicts).map(|(start, verdict)| group_admission.admit(name(start.host), verdict)).collect()
     }
 
-    async fn collect_verdict(&self, start: Start, freshness: Freshness, until: Instant) -> Verdict {
+    async fn collect_verdict(&self, start: Start, freshness: Freshness, begun: Instant, until: Instant) -> Verdict {
         let state = self.node.state();
         let record = state.vm(start.vm);
         let answer = match Instant::now() < until {
-            true => timeout_at(until, self.request_verdict(start, freshness)).await.ok().flatten(),
+            true => timeout_at(until, self.request_verdict(start, freshness, begun.elapsed())).await.ok().flatten(),
             false => None,
         };
         let mut verdict = answer
@@ -150,10 +152,10 @@ impl Admissions {
         verdict
     }
 
-    async fn request_verdict(&self, start: Start, freshness: Freshness) -> Option<Verdict> {
+    async fn request_verdict(&self, start: Start, freshness: Freshness, command_age: Duration) -> Option<Verdict> {
         let Start { vm, host, .. } = start;
         if host == self.node.me {
-            return Some(self.check_local_start(vm, freshness).await);
+            return Some(self.check_local_start(vm, freshness, command_age).await);
         }
         let request = rpc::member(MemberRequest::Verdict(vm, freshness));
         match request.try_ask_member(&self.node, host, PREFLIGHT_TIMEOUT).await? {

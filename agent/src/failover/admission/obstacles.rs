@@ -49,7 +49,7 @@ impl Admissions {
                 // The VM may have left before the cluster could commit its definition.
                 drop(self.local.share_definition(vm).await);
                 // If the VM service does not answer, the next round asks again.
-                let verdict = match self.check_replica(replica, Freshness::Recent).await {
+                let verdict = match self.check_replica(replica, Freshness::Recent, Duration::ZERO).await {
                     Ok(verdict) => verdict,
                     Err(why) if why.class == Class::Unreachable => break,
                     Err(_) => continue,
@@ -76,7 +76,7 @@ impl Admissions {
         if let Some(test_status) = self.failing_test(&state, vm) {
             return Some(test_status);
         }
-        match self.check_replica(replica, Freshness::Recent).await.map(|verdict| refusal(&verdict)) {
+        match self.check_replica(replica, Freshness::Recent, Duration::ZERO).await.map(|verdict| refusal(&verdict)) {
             Ok(Some(fault)) => Some(InstanceFigures { fault: Some(fault), ..self.run_status(vm).unwrap_or_default() }),
             Ok(None) => self.run_status(vm).filter(|figures| figures.fault.is_none()),
             Err(_) => self.run_status(vm),

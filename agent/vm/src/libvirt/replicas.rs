@@ -89,7 +89,7 @@ pub struct Replicas {
     /// The hook's ctime and the SELinux status when it was last verified, or the error that forbids reinstalling it.
     verified: Mutex<Result<Option<Conditions>, Refusal>>,
     cached_host: OnceCell<Host>,
-    /// The running reads of the host's capabilities and inactive networks. A site's plan needs one for every VM.
+    /// The recent reads of the host's capabilities and inactive networks. A site's plan needs one for every VM.
     host_reads: SharedScans<Result<(Host, BTreeSet<String>), Refusal>>,
     preflights: parking_lot::Mutex<BTreeMap<VmId, CachedPreflight>>,
     preflight_starts: preflight_domain::PreflightStarts,

@@ -116,7 +116,7 @@ impl Replicas {
             ))
         })
         .await?;
-        let (host, extras) = self.query_host(&machine, &candidate.terms).await?;
+        let (host, extras) = self.query_host(&machine, &candidate.terms, candidate.command_age).await?;
         let (derived, machine) =
             self.derive_on((host.clone(), extras.clone()), machine, &candidate.terms, wanted.clone()).await?;
         let domain = Element::domain(&derived.xml)?;

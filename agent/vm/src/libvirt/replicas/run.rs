@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
@@ -113,7 +114,7 @@ impl Replicas {
         .await?;
         // The default terms trust nothing: even at the primary site, the definition has come from the other site.
         let (terms, disks) = (Terms::default(), wanted.disks.clone());
-        let host = self.query_host(&machine, &terms).await?;
+        let host = self.query_host(&machine, &terms, Duration::ZERO).await?;
         let (derived, machine) = self.derive_on(host, machine, &terms, wanted).await?;
         let Derived { xml, keeps_variables, notes, missing, obstacles, .. } = derived;
         obstacles.into_iter().next().map_or(Ok(()), Err)?;
@@ -162,15 +163,20 @@ impl Replicas {
             Some(_) => Some(self.huge_pages.allocation_lock.lock().await),
             None => None,
         };
-        let (mut host, extras) = self.query_host(&machine, terms).await?;
+        let (mut host, extras) = self.query_host(&machine, terms, Duration::ZERO).await?;
         self.huge_pages.subtract_reserved(vm, &mut host.offers.free_huge_pages);
         let (derived, machine) = self.derive_on((host, extras), machine, terms, wanted).await?;
         self.huge_pages.reserve(vm, memory_demand(&Element::domain(&derived.xml)?, self.default_page_kib));
         Ok((derived, machine))
     }
 
-    /// Queries the host's current capabilities for the VM in `machine`.
-    pub(super) async fn query_host(&self, machine: &Machine, terms: &Terms) -> Result<(Host, HostExtras), Refusal> {
+    /// Queries the host's capabilities for the VM in `machine`. Accepts a reading that is younger than `max_age`.
+    pub(super) async fn query_host(
+        &self,
+        machine: &Machine,
+        terms: &Terms,
+        max_age: Duration,
+    ) -> Result<(Host, HostExtras), Refusal> {
         let mut domain = Element::domain(&machine.xml)?;
         if let Some(retired) = &terms.retired {
             let retired = Element::domain(retired)?;
@@ -187,8 +193,7 @@ impl Replicas {
             let host = Host::read(virsh, &self.root, &self.networks, &parts).await?;
             Ok::<_, Refusal>((host, list_inactive_networks(virsh, &parts).await))
         });
-        let shared = self.host_reads.of(parts.to_string());
-        let (host, inactive_networks) = shared.run(read).await?;
+        let (host, inactive_networks) = self.host_reads.run(parts.to_string(), max_age, read).await?;
         let trusted_xml = terms.retired.as_ref().or(terms.trusted.then_some(&machine.xml));
         let trusted = trusted_xml.map(|xml| Element::domain(xml)).transpose()?.unwrap_or_default();
         let root = self.root.clone();
@@ -288,7 +293,10 @@ esac
         let replicas = Replicas::rooted(virsh, root.clone(), BTreeMap::new(), root);
         let query = async |number: u32, machine: &str| {
             let xml = format!("<domain><name>vm-{number}</name><os><type machine='{machine}'/></os></domain>");
-            replicas.query_host(&Machine { xml, ..Machine::default() }, &Terms::default()).await.unwrap();
+            replicas
+                .query_host(&Machine { xml, ..Machine::default() }, &Terms::default(), Duration::ZERO)
+                .await
+                .unwrap();
         };
         let readings = || fs::read_to_string(program.with_extension("log")).unwrap().matches("domcapabilities").count();
 
