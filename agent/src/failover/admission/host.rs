@@ -2,7 +2,7 @@
 //!
 //! The result, a *verdict*, is cached for `doctor` and for unplanned failovers, which do not wait for a new check.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,13 +73,7 @@ impl Admissions {
         if self.is_running_here(vm) {
             verdict.demand = Demand::default();
         }
-        for other_vm in state
-            .vms
-            .replicas
-            .keys()
-            .chain(state.vms.inbound.keys())
-            .filter(|other_vm| **other_vm != vm && self.is_about_to_start(&state, **other_vm))
-        {
+        for other_vm in self.starting_vms(&state).iter().filter(|other_vm| **other_vm != vm) {
             let known_demand = self
                 .verdicts
                 .lock()
@@ -111,11 +105,16 @@ impl Admissions {
         self.node.vms.vm(vm).is_some_and(|report| report.state == VmState::Running)
     }
 
-    /// Returns true if a failback or a planned restart is about to start `vm` on this host.
-    fn is_about_to_start(&self, state: &State, vm: VmId) -> bool {
-        let is_restarted = state.vm(vm).planned_restart().is_some_and(|planned| planned.to == self.node.me);
-        (is_restarted || self.arrivals.lock().get(&vm).is_some_and(|arrival| arrival.will_start))
-            && !self.is_running_here(vm)
+    /// Returns the VMs that a failback or a planned restart is about to start on this host.
+    fn starting_vms(&self, state: &State) -> BTreeSet<VmId> {
+        let is_restarted =
+            |vm: &VmId| state.vm(*vm).planned_restart().is_some_and(|planned| planned.to == self.node.me);
+        let mut vms: BTreeSet<VmId> = state.vms.planned_restarts.keys().copied().filter(is_restarted).collect();
+        vms.extend(self.arrivals.lock().iter().filter(|(_, arrival)| arrival.will_start).map(|(vm, _)| *vm));
+        vms.retain(|vm| {
+            (state.vms.replicas.contains(vm) || state.vms.inbound.contains(vm)) && !self.is_running_here(*vm)
+        });
+        vms
     }
 
     async fn check_candidate(&self, vm: VmId, candidate: &Candidate) -> Result<Verdict, Refusal> {
