@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::commands::resolve_all;
 use super::names::pick_peer;
-use super::{ask_node, ask_peer, minutes};
+use super::{ask_node, minutes};
 use crate::codes;
 use crate::decide::site::left_off::{cancelled_failovers, may_be_left_off, off_since, was_in_use};
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
@@ -24,7 +24,7 @@ use crate::node::{network::rpc, quorum::confirm};
 use crate::vms::actions::power::set_power;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::claims;
-use crate::vms::requests::join_bounded;
+use crate::vms::requests::{ask_peer_unless_cut_off, join_bounded};
 
 /// How long a host may take to report its run log.
 const HOST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,7 +73,7 @@ pub(super) async fn answer(
 
 /// Returns the VMs that are off both here and at `peer`. Asks that site only if a VM is known to be off.
 async fn find(context: &AgentContext, peer: &Fqdn) -> Result<Vec<VmId>, Refusal> {
-    let (node, state) = (&context.node, context.node.state());
+    let state = context.node.state();
     let mut cancelled = cancelled_here(context, peer);
     // A site that does not answer cannot have reported that its VMs are off.
     cancelled.retain(|failover| off_since(state.vm(failover.vm)).is_some() || context.monitor.is_cut_off(peer));
@@ -88,10 +88,8 @@ async fn find(context: &AgentContext, peer: &Fqdn) -> Result<Vec<VmId>, Refusal>
         return Err(unknown(Class::Refused, codes::OLDER_VERSION, "or this site still has hosts of an older version"));
     }
     let question = rpc::site(SiteRequest::LeftOff(Form, cancelled.clone()));
-    let answer = match context.monitor.is_cut_off(peer) {
-        true => None,
-        false => timeout(PEER_TIMEOUT, ask_peer(node, peer, &question, PEER_TIMEOUT)).await.ok(),
-    };
+    let answer = timeout(PEER_TIMEOUT, ask_peer_unless_cut_off(context, peer, &question, PEER_TIMEOUT)).await.ok();
+    let answer = answer.filter(|answer| !answer.as_ref().is_err_and(|why| why.code == codes::PEER_UNREACHABLE));
     let answer = answer.ok_or_else(|| unknown(Class::Unreachable, codes::PEER_UNREACHABLE, "does not answer"))??;
     let SiteAnswer::LeftOff(_, mut vms, cancelled_there) = answer else {
         return Err(unexpected_response_error(peer.as_str()));

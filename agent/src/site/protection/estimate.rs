@@ -18,11 +18,11 @@ use super::rule;
 use crate::decide::replica_host::placement::NodeState;
 use crate::decide::site::estimate::{self, CountedVm, OBSERVATION_SECONDS_MIN};
 use crate::node::{Node, members::member_view, network::rpc};
+use crate::site::ask_node;
 use crate::site::commands::resolve_all;
-use crate::site::{ask_node, ask_peer};
 use crate::vms::census::collect_inventory;
 use crate::vms::context::AgentContext;
-use crate::vms::requests::join_bounded;
+use crate::vms::requests::{ask_peer_unless_cut_off, join_bounded};
 
 /// Timeout for a request to a host or the other site. Missing replies are noted in the estimate.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -115,11 +115,8 @@ pub(super) fn average_limit(state: &State) -> Option<u64> {
 
 async fn fetch_peer_space(context: &AgentContext, site: Option<&Fqdn>) -> Result<Option<SiteSpace>, String> {
     let Some(site) = site else { return Ok(None) };
-    if context.monitor.unreachable_since(site).is_some() {
-        return Err(format!("{site} does not answer"));
-    }
     let question = rpc::site(SiteRequest::Space);
-    match ask_peer(&context.node, site, &question, REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
+    match ask_peer_unless_cut_off(context, site, &question, REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
         SiteAnswer::Space(space) => Ok(Some(space)),
         _ => Err("that site sent an unexpected response".to_owned()),
     }

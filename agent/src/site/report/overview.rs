@@ -24,6 +24,7 @@ use crate::site::left_off;
 use crate::site::protection::rule;
 use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
+use crate::vms::requests::ask_peer_unless_cut_off;
 use crate::vms::status::{notes, summaries};
 
 /// Timeout for a replica site's readiness check. Stays below the ten seconds that monitoring tools allow in total.
@@ -61,14 +62,14 @@ async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     let state = context.node.state();
     let reports_readiness = |peer: &&Peer| state.vms.primaries.values().any(|primary| primary.to == peer.list.cap);
     let question = rpc::site(SiteRequest::Readiness);
-    let ask = async |site: Fqdn| {
-        if context.monitor.is_cut_off(&site) {
-            return (site, None);
-        }
-        match timeout(PEER_DEADLINE, crate::site::ask_peer(&context.node, &site, &question, PEER_DEADLINE)).await {
-            Ok(Ok(SiteAnswer::Readiness(obstacles))) => (site, Some(obstacles)),
-            _ => (site, None),
-        }
+    let ask = async |site: Fqdn| match timeout(
+        PEER_DEADLINE,
+        ask_peer_unless_cut_off(context, &site, &question, PEER_DEADLINE),
+    )
+    .await
+    {
+        Ok(Ok(SiteAnswer::Readiness(obstacles))) => (site, Some(obstacles)),
+        _ => (site, None),
     };
     let requests: Vec<_> =
         state.peers.values().filter(reports_readiness).map(|peer| ask(peer.list.cap.clone())).collect();
