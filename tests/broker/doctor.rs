@@ -74,6 +74,19 @@ fn diagnostics_pass_healthy_sites_and_report_static_addresses_and_unreachable_ho
 }
 
 #[test]
+fn diagnostics_stop_waiting_for_a_lost_site_that_shares_no_vm() {
+    let r = replicas().node("r1").start();
+    let p = primaries(&["p1"]).start();
+    pair_with_one_copy(&p, &r);
+    p.first().lose();
+    let report = eventually(LONG, "doctor to skip the lost site", || {
+        let (report, ..) = doctor(r.first(), "2s");
+        if report.to_string().contains("no answer since") { Ok(report) } else { Err(report.to_string()) }
+    });
+    assert!(codes(&report).contains(&"unreachable_control") && !codes(&report).contains(&"peer_silent"), "{report}");
+}
+
+#[test]
 fn diagnostics_check_a_host_that_has_not_joined_a_cluster_yet() {
     let r = replicas().node("r1").create();
     r.start_agents();

@@ -47,29 +47,40 @@ pub async fn watch_peers(agent: Agent) {
                     && !state.vm(record.vm.id).is_expiring(node.retention_clock.now())
             }) || state.vms.primaries.values().any(|record| record.to == cap && !is_selftest(record.vm.id))
         };
-        let probes = state.peers.values().filter(|peer| in_use(peer.list.cap.clone())).map(|peer| async {
-            let rejection = match peers::probe(node, peer).await.err()? {
-                NoAnswer::Rejected(why) => Some(why),
-                NoAnswer::Unreachable(_) => None,
-            };
-            // A site that refused this one was up, so its silence is timed separately.
-            let failure = (peer.list.cap.clone(), rejection.is_some());
-            let since = failing_since.get(&failure).copied().unwrap_or(probed_at);
-            let last_heard = match rejection {
-                Some(_) => None,
-                None => peer_contact::elapsed_in_cluster(node, &peer.list.cap).await,
-            };
-            let verdict = unreachable_peer::classify_peer(since, last_heard, node.outside.clock.wall());
-            Some((failure, since, verdict, rejection))
-        });
+        let suspects: BTreeSet<_> = monitor.lock().unused_down.keys().cloned().collect();
+        let used: BTreeSet<_> = state.peers.keys().filter(|cap| in_use((*cap).clone())).cloned().collect();
+        let probes =
+            state.peers.values().filter(|peer| used.contains(&peer.list.cap) || suspects.contains(&peer.list.cap)).map(
+                |peer| async {
+                    let rejection = match peers::probe(node, peer).await.err()? {
+                        NoAnswer::Rejected(why) => Some(why),
+                        NoAnswer::Unreachable(_) => None,
+                    };
+                    // A site that refused this one was up, so its silence is timed separately.
+                    let failure = (peer.list.cap.clone(), rejection.is_some());
+                    let since = failing_since.get(&failure).copied().unwrap_or(probed_at);
+                    let last_heard = match rejection {
+                        Some(_) => None,
+                        None => peer_contact::elapsed_in_cluster(node, &peer.list.cap).await,
+                    };
+                    let verdict = unreachable_peer::classify_peer(since, last_heard, node.outside.clock.wall());
+                    Some((failure, since, verdict, rejection))
+                },
+            );
         let failed_probes: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
         failing_since = failed_probes.iter().map(|(failure, since, ..)| (failure.clone(), *since)).collect();
         let mut monitor_state = monitor.lock();
         let previously_unreachable = std::mem::take(&mut monitor_state.unreachable);
         monitor_state.one_way.clear();
         monitor_state.refusing.clear();
+        monitor_state.unused_down.retain(|cap, _| !suspects.contains(cap));
         for ((cap, _), _, verdict, rejection) in failed_probes {
             match verdict {
+                // No VM depends on such a site, so its silence raises no event, and its refusal costs no wait.
+                _ if !used.contains(&cap) => {
+                    let since = if let UnresponsivePeer::Silent(since) = verdict { Some(since) } else { None };
+                    monitor_state.unused_down.extend(rejection.is_none().then_some((cap, since)));
+                }
                 UnresponsivePeer::Lately => {}
                 _ if rejection.is_some() => monitor_state.refusing.extend(rejection.map(|why| (cap, why))),
                 UnresponsivePeer::OneWay => drop(monitor_state.one_way.insert(cap)),

@@ -59,14 +59,14 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     let (node, limit) = (&context.node, Some(deadline));
     let state = node.state();
     // Each probe of an unreachable site waits for a handshake, which is only worth it if the caller allows extra time.
-    let skipped = if wait > default_wait { BTreeMap::new() } else { context.monitor.lock().unreachable.clone() };
+    let skipped = if wait > default_wait { BTreeMap::new() } else { context.monitor.all_unreachable() };
     let mut hosts = local_facts(context, &state)?;
     let (mut facts, estimates, hooks, run_space, claimed, unstartable, probes, cap, leftovers) = tokio::join!(
         overview::gather(context, limit),
         timeout_at(deadline, Box::pin(estimate::advice(context))),
         fact("hook scripts", limit, Box::pin(hook_scripts::findings(context))),
         fact("space for failovers", limit, Box::pin(space_check::findings(context))),
-        fact("other sites' VMs", limit, Box::pin(claims::unrecorded_findings(context))),
+        fact("other sites' VMs", limit, Box::pin(claims::unrecorded_findings(context, &skipped))),
         fact("replicas' hosts", limit, notes::replica_site_findings(context, &state)),
         probe_all_hosts(node, &state, &skipped, deadline),
         cap_address::probe_addresses(node, &state, deadline),
@@ -79,6 +79,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
     if let Some(fact) = &mut hosts.cap_address {
         fact.connect_results = cap;
     }
+    watch_unanswering_sites(context, &state, &probes);
     let mut routes = add_probe_results(context, &state, probes, &mut hosts);
     routes.sort();
     let Assessment { site, problems, causes, summary, mut advice } = assess(&state, &facts, &hosts);
@@ -96,6 +97,17 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         routes,
         advice,
     })
+}
+
+/// Has the monitor watch the paired sites of which no host has answered, so that later checks need not wait for them.
+fn watch_unanswering_sites(context: &AgentContext, state: &State, probes: &[(String, Fqdn, Option<HostProbe>)]) {
+    let mut monitor = context.monitor.lock();
+    for site in state.peers.keys() {
+        let mut hosts = probes.iter().filter(|(_, cap, _)| cap == site).filter_map(|(.., probe)| probe.as_ref());
+        if !hosts.any(|probe| probe.clock.is_some()) && !monitor.unreachable.contains_key(site) {
+            monitor.unused_down.entry(site.clone()).or_default();
+        }
+    }
 }
 
 /// Adds the results of the host probes to `facts`. Returns the routes that the probes found in use.

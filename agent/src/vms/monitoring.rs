@@ -32,6 +32,9 @@ pub struct BootingGuest {
 pub struct MonitorState {
     /// The paired sites that show no sign of life, and since when.
     pub unreachable: BTreeMap<Fqdn, UnixMillis>,
+    /// The paired sites that share no VM with this one, and that `doctor` could not reach. They are probed until they
+    /// answer. Each has the time since which it shows no sign of life, once that is certain.
+    pub unused_down: BTreeMap<Fqdn, Option<UnixMillis>>,
     /// The paired sites that do not respond to requests but still send messages.
     pub one_way: BTreeSet<Fqdn>,
     /// The paired sites that are up but refuse this node, each with its error.
@@ -61,6 +64,13 @@ impl Monitor {
     /// Returns when `peer` became unreachable, or `None` if it is reachable.
     pub fn unreachable_since(&self, peer: &Fqdn) -> Option<UnixMillis> {
         self.lock().unreachable.get(peer).copied()
+    }
+
+    /// Returns all unreachable sites, including those that share no VM with this one, and since when.
+    pub fn all_unreachable(&self) -> BTreeMap<Fqdn, UnixMillis> {
+        let state = self.lock();
+        let unused = state.unused_down.iter().filter_map(|(cap, since)| Some((cap.clone(), (*since)?)));
+        unused.chain(state.unreachable.clone()).collect()
     }
 
     /// Returns the error with which `peer` refuses this node, if it does.

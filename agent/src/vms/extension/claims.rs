@@ -11,7 +11,7 @@ use landfall_api::events::Happening;
 use landfall_api::shapes::doctor::Problem;
 use landfall_proto::Refusal;
 use landfall_proto::extension::{Cascade, ClaimReport, ExtensionAnswer, ExtensionRequest};
-use landfall_proto::id::{Fqdn, VmId};
+use landfall_proto::id::{Fqdn, UnixMillis, VmId};
 use landfall_proto::model::{FailoverId, VmSpec};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::selftest::is_selftest;
@@ -121,13 +121,21 @@ pub(crate) async fn ask_afresh(node: &Node, vms: &[VmId], is_asked: impl Fn(VmId
 /// Asks the paired sites about those of this site's `vms` of which it has no record. The answers bar and stop nothing
 /// (R17). Skips the sites that are known not to answer.
 pub(crate) async fn unrecorded_claims(context: &AgentContext, vms: &[VmId]) -> BTreeMap<VmId, UnrecordedClaim> {
+    ask_about_unrecorded(context, vms, &BTreeMap::new()).await
+}
+
+async fn ask_about_unrecorded(
+    context: &AgentContext,
+    vms: &[VmId],
+    skipped: &BTreeMap<Fqdn, UnixMillis>,
+) -> BTreeMap<VmId, UnrecordedClaim> {
     let state = context.node.state();
     // A failback defines its VM here before the other site lets go of it.
     let is_unrecorded = |vm: &&VmId| {
         state.vm(**vm).phase() == Phase::Unprotected && state.runs.run_of(**vm).is_none() && !is_selftest(**vm)
     };
     let asked: Vec<_> = vms.iter().filter(is_unrecorded).map(|vm| (*vm, None)).collect();
-    let sites = state.peers.keys().filter(|site| !context.monitor.is_cut_off(site));
+    let sites = state.peers.keys().filter(|site| !context.monitor.is_cut_off(site) && !skipped.contains_key(*site));
     let questions = sites.map(|site| (site, asked.clone())).collect();
     let claim = |((vm, site), view): ((VmId, Fqdn), SiteView)| {
         let report = view.report.ok().filter(|report| report.claim.is_some())?;
@@ -142,11 +150,12 @@ pub(crate) async fn refuse_claimed(context: &AgentContext, vm: &VmSpec) -> Resul
     claim.map_or(Ok(()), |claim| Err(claim.error(&[vm.name.to_string()])))
 }
 
-/// Returns a finding for each site that claims VMs which are defined here without a record.
-pub(crate) async fn unrecorded_findings(context: &AgentContext) -> Vec<Problem> {
+/// Returns a finding for each site that claims VMs which are defined here without a record. Does not ask the
+/// `skipped` sites, which `doctor` reports as unreachable.
+pub(crate) async fn unrecorded_findings(context: &AgentContext, skipped: &BTreeMap<Fqdn, UnixMillis>) -> Vec<Problem> {
     let vms = collect_inventory(&context.node).await.vms;
     let mut names = BTreeMap::<UnrecordedClaim, Vec<String>>::new();
-    for (vm, claim) in unrecorded_claims(context, &Vec::from_iter(vms.keys().copied())).await {
+    for (vm, claim) in ask_about_unrecorded(context, &Vec::from_iter(vms.keys().copied()), skipped).await {
         names.entry(claim).or_default().extend(vms.get(&vm).map(|(_, local)| local.vm.name.to_string()));
     }
     names.iter().map(|(claim, names)| claim.finding(names)).collect()
