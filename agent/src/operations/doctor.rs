@@ -67,13 +67,13 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         fact("hook scripts", limit, Box::pin(hook_scripts::findings(context))),
         fact("space for failovers", limit, Box::pin(space_check::findings(context))),
         fact("other sites' VMs", limit, Box::pin(claims::unrecorded_findings(context, &skipped))),
-        fact("replicas' hosts", limit, notes::replica_site_findings(context, &state)),
+        notes::replica_site_findings(context, &state, wait / 2),
         probe_all_hosts(node, &state, &skipped, deadline),
         cap_address::probe_addresses(node, &state, deadline),
         timeout_at(deadline, storage::leftover_replicas(context)),
     );
     hosts.problems.extend(
-        [hooks, run_space, claimed, unstartable].into_iter().flat_map(|found| known(found, &mut facts.unknown)),
+        [hooks, run_space, claimed].into_iter().flat_map(|found| known(found, &mut facts.unknown)).chain(unstartable),
     );
     hosts.leftovers = known(leftovers.ok().and_then(Result::ok).ok_or("storage list"), &mut facts.unknown);
     if let Some(fact) = &mut hosts.cap_address {

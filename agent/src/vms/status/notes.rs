@@ -13,6 +13,7 @@ use landfall_vm::instant::Note;
 
 use crate::codes;
 use crate::decide::assessment::about_vm;
+use crate::decide::operations::doctor::timeout_finding;
 use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
 use crate::node::{Node, vm_service::notes};
 use crate::vms::context::AgentContext;
@@ -52,29 +53,59 @@ pub(crate) async fn snapshot_loss_warning(node: &Node, vm: VmId) -> Option<Strin
     notes.into_iter().find(|note| note.code == codes::SNAPSHOTS_END_WITH_MOVE).map(|note| note.message)
 }
 
-/// Returns a finding for each VM whose replica site would reject a planned failover. Does not ask a site that
-/// is unreachable, which is a problem of its own.
-pub(crate) async fn replica_site_findings(context: &AgentContext, state: &State) -> Vec<Problem> {
+/// Returns a finding for each VM whose replica site would reject a planned failover, and one if a VM has no answer
+/// within `limit`. Does not ask a site that is cut off, which is a problem of its own.
+pub(crate) async fn replica_site_findings(context: &AgentContext, state: &State, limit: Duration) -> Vec<Problem> {
     let node = &context.node;
-    let is_reachable = |primary: &&Primary| context.monitor.unreachable_since(&primary.to).is_none();
+    let is_reachable = |primary: &&Primary| !context.monitor.is_cut_off(&primary.to);
     let is_replicating = |primary: &&Primary| {
         primary.stopped.is_none() && !is_selftest(primary.vm.id) && !state.vm(primary.vm.id).is_leaving_or_branched()
     };
     let queries = state.vms.primaries.values().filter(is_replicating).filter(is_reachable).map(|primary| async move {
-        let Ok(RemoteState::Kept(refusal)) =
-            tokio::time::timeout(QUERY_TIMEOUT, query_remote_state(node, state, primary)).await
-        else {
-            return None;
+        let refusal = match query_remote_state(node, state, primary).await {
+            RemoteState::Kept(refusal) => refusal,
+            RemoteState::Runs | RemoteState::Off | RemoteState::Untold => return Some(Vec::new()),
+            RemoteState::Silent => return None,
         };
         let remedy = refusal.remedy.as_deref().unwrap_or("run `landfall doctor` for details");
         let problem =
             Problem::warning(codes::REPLICA_NOT_STARTABLE, "", refusal.message, format!("at {}: {remedy}", primary.to));
-        Some(about_vm(state, primary.vm.id, problem))
+        Some(vec![about_vm(state, primary.vm.id, problem)])
     });
-    stream::iter(queries.collect::<Vec<_>>())
-        .buffered(CONCURRENT_QUERIES)
+    collect_findings(queries.collect::<Vec<_>>(), limit).await
+}
+
+/// Returns the findings of `queries`, and one more if any of them yields `None` or does not finish within `limit`.
+async fn collect_findings<F: Future<Output = Option<Vec<Problem>>>>(queries: Vec<F>, limit: Duration) -> Vec<Problem> {
+    let count = queries.len();
+    let answers: Vec<Vec<Problem>> = stream::iter(queries)
+        .buffer_unordered(CONCURRENT_QUERIES)
         .filter_map(std::future::ready)
-        .take_until(tokio::time::sleep(2 * QUERY_TIMEOUT))
+        .take_until(tokio::time::sleep(limit))
         .collect()
-        .await
+        .await;
+    let unknown = (answers.len() < count).then(|| timeout_finding("replicas' hosts"));
+    answers.into_iter().flatten().chain(unknown).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn vm_without_an_answer_is_reported_as_unknown_and_hides_no_other_finding() {
+        let query = |seconds: u64, answer: Option<Vec<Problem>>| async move {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            answer
+        };
+        let problem = Problem::warning(codes::REPLICA_NOT_STARTABLE, "db", "no bridge", "add it");
+        for (seconds, answer, is_known) in
+            [(1, Some(Vec::new()), true), (1, None, false), (60, Some(Vec::new()), false)]
+        {
+            let queries = vec![query(seconds, answer), query(1, Some(vec![problem.clone()]))];
+            let findings = collect_findings(queries, Duration::from_secs(5)).await;
+            assert_eq!(findings[0], problem);
+            assert_eq!(findings.iter().all(|finding| finding.code != codes::NO_ANSWER), is_known, "{findings:?}");
+        }
+    }
 }
