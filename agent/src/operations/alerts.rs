@@ -13,11 +13,13 @@ use landfall_api::shapes::notice::{
     Channel, DeliveryReport, DeliveryStatus, HeartbeatDue, INSTALL_SENDMAIL, NoticeDue, NoticePoll, Silence,
     SilenceRequest, sendmail,
 };
+use landfall_proto::id::Fqdn;
 use landfall_proto::level::Form;
 use landfall_proto::model::notified::Notified;
 use landfall_proto::model::{Command, SiteChange};
 use landfall_proto::selftest::is_selftest;
 use landfall_proto::{Class, Refusal, feature};
+use landfall_store::State;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::{clusters, doctor};
@@ -26,9 +28,19 @@ use crate::codes;
 use crate::decide::operations::notice::{is_silenced, silences};
 use crate::decide::operations::notice_text;
 use crate::decide::operations::unreachable_peer::{self, PING_INTERVAL, UnresponsivePeer};
+use crate::node::Node;
 use crate::node::network::peer_contact;
 use crate::node::network::peers::{self, NoAnswer};
 use crate::vms::context::AgentContext;
+
+/// Returns true if a VM is replicated to or from the site `cap`.
+fn shares_vms(node: &Node, state: &State, cap: &Fqdn) -> bool {
+    state.vms.replicas.values().any(|record| {
+        record.primary == *cap
+            && !is_selftest(record.vm.id)
+            && !state.vm(record.vm.id).is_expiring(node.retention_clock.now())
+    }) || state.vms.primaries.values().any(|record| record.to == *cap && !is_selftest(record.vm.id))
+}
 
 /// Tracks which peers are unreachable. Never returns.
 pub async fn watch_peers(agent: Agent) {
@@ -40,15 +52,8 @@ pub async fn watch_peers(agent: Agent) {
         ticker.tick().await;
         let Ok(AgentContext { node, monitor, .. }) = &agent.context() else { continue };
         let (state, probed_at) = (node.state(), node.outside.clock.wall());
-        let in_use = |cap| {
-            state.vms.replicas.values().any(|record| {
-                record.primary == cap
-                    && !is_selftest(record.vm.id)
-                    && !state.vm(record.vm.id).is_expiring(node.retention_clock.now())
-            }) || state.vms.primaries.values().any(|record| record.to == cap && !is_selftest(record.vm.id))
-        };
         let suspects: BTreeSet<_> = monitor.lock().unused_down.keys().cloned().collect();
-        let used: BTreeSet<_> = state.peers.keys().filter(|cap| in_use((*cap).clone())).cloned().collect();
+        let used: BTreeSet<_> = state.peers.keys().filter(|cap| shares_vms(node, &state, cap)).cloned().collect();
         let probes =
             state.peers.values().filter(|peer| used.contains(&peer.list.cap) || suspects.contains(&peer.list.cap)).map(
                 |peer| async {

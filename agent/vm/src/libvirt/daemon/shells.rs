@@ -1,8 +1,8 @@
 //! A pool of interactive `virsh` processes, because starting one costs more than most commands do.
 //!
 //! An interactive shell has no per-command exit code, and it echoes its input. So each command's output is delimited by
-//! markers that only `echo` can print. If no shell is idle, a new one is started. Queries take turns, so that a burst of
-//! them does not start a process each.
+//! markers that only `echo` can print. If no shell is idle, a new one is started. Queries take turns, so that a burst
+//! of them does not start a process each.
 
 use std::ffi::OsStr;
 use std::hash::{BuildHasher, RandomState};
@@ -99,7 +99,7 @@ impl ShellPool {
         query.await
     }
 
-    /// Runs `commands` in a shell that keeps `held_fd` open. Returns `None`, having changed nothing, if no shell can do so.
+    /// Runs `commands` in a shell that keeps `held_fd` open. Returns `None`, having changed nothing, if none can.
     pub(in crate::libvirt) async fn call(
         self: &Arc<Self>,
         (program, uri): (&OsStr, &str),

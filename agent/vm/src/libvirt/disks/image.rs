@@ -319,8 +319,8 @@ pub(in crate::libvirt) fn untracked_disk_error(domain: &Domain, image: &Image) -
     Refusal::new(Class::Refused, Code::UntrackedDisk.word(), why).field(&format!("disk.{target}")).remedy(remedy)
 }
 
-/// Explains how to convert a raw file to qcow2. After the pivot, libvirt updates the persistent definition too, but only
-/// if that has the same source as the running VM.
+/// Explains how to convert a raw file to qcow2. After the pivot, libvirt updates the persistent definition too, but
+/// only if that has the same source as the running VM.
 pub(in crate::libvirt) fn conversion_remedy(domain: &Domain, image: &Image) -> String {
     let (vm, target, path) = (domain.id, &image.target, &image.path);
     let copy = Some(path.with_extension("qcow2")).filter(|copy| copy != path);
