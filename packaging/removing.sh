@@ -3,6 +3,8 @@
 if [ -d /run/systemd/system ]; then
   systemctl stop landfall-notify.service landfall.service landfall-vms.service || true
 fi
+# Unpinning ends the kernel's recording of volumes.
+rm -rf /sys/fs/bpf/landfall
 systemctl --quiet --no-reload disable landfall.service || true
 # firewalld rejects its whole configuration if a zone or policy names a service that has no file.
 if [ ! -e /etc/firewalld/services/landfall.xml ] &&

@@ -55,6 +55,10 @@ fn main() -> ExitCode {
     if arguments.get(1).is_some_and(|verb| verb == "vm-guard") {
         return landfall_vm::libvirt::guard(&arguments[2..]);
     }
+    // libvirt's hook opens and closes the write maps of a VM's volumes.
+    if arguments.get(1).is_some_and(|verb| verb == "vm-hook") {
+        return landfall_vm::libvirt::run_hook(&arguments[2..]);
+    }
     // landfall-boot.service runs `vm-boot` when the host boots, and landfall-guests.service `vm-shutdown` when it shuts down.
     if let [_, verb, file] = arguments.as_slice()
         && (verb == "vm-boot" || verb == "vm-shutdown")

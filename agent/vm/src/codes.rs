@@ -139,4 +139,5 @@ landfall_proto::declare_codes! {
     VM_SHUTS_DOWN = "vm_shuts_down", Passes, "The VM is not read while Landfall waits for its shutdown.";
     VM_TRANSIENT = "vm_transient", Stays, "The VM is transient, so its definition disappears when it shuts down.";
     VOLUME_AT_REST = "volume_at_rest", Stays, "The VM is off, and its volume is read again only if this host writes to it.";
+    WRITE_MAP_FAILED = "write_map_failed", Stays, "This host cannot record the writes to a volume, so it is resynced after each start and migration.";
 }

@@ -1,10 +1,12 @@
 //! The types for instants: point-in-time views of a VM's disks. An instant extends a freeze with NBD access and with
 //! the blocks that changed since an earlier instant, which is identified by a mark (dirty bitmap).
 
+use std::ops::Range;
 use std::path::PathBuf;
 
 use landfall_proto::id::{DiskTarget, Root};
 pub use landfall_proto::message::reading::Note;
+use landfall_proto::message::write_map::{MapPosition, SegmentId, Volume};
 use landfall_replica::image::DirectFile;
 use serde::{Deserialize, Serialize};
 
@@ -145,6 +147,25 @@ pub struct View {
     /// a disk whose changes are unknown.
     #[serde(default)]
     pub direct: Option<DirectFile>,
+    /// If the changes are unknown, the write maps that may have recorded them.
+    #[serde(default)]
+    pub write_map: Option<MapSpan>,
+    /// The byte ranges that those maps have recorded. The agent fills this in, because it must ask the other hosts.
+    #[serde(skip)]
+    pub recorded: Option<Vec<Range<u64>>>,
+}
+
+/// The first and the last of the segments that have recorded a volume's writes since the mark in `Asked::since`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MapSpan {
+    /// The volume.
+    pub volume: Volume,
+    /// The position at the mark, on any host.
+    pub from: MapPosition,
+    /// This host's latest segment.
+    pub to: SegmentId,
+    /// Whether that segment is closed, so that nothing has watched the volume since.
+    pub is_off: bool,
 }
 
 /// A guest's cumulative disk latency since its VM started.
@@ -168,11 +189,11 @@ pub struct DiskWrites {
 impl View {
     /// Creates the view of a disk whose changes are unknown.
     pub fn new(target: DiskTarget, socket: PathBuf, export: String) -> Self {
-        Self { target, socket, export, changed: None, unchanged: false, direct: None }
+        Self { target, socket, export, changed: None, unchanged: false, direct: None, write_map: None, recorded: None }
     }
 
     /// Returns true if the changes since the requested mark (the dirty bitmap of an earlier view) are known.
     pub fn is_tracked(&self) -> bool {
-        self.unchanged || self.changed.is_some()
+        self.unchanged || self.changed.is_some() || self.recorded.is_some()
     }
 }

@@ -25,6 +25,18 @@ pub struct HostTime {
     pub wall: UnixMillis,
 }
 
+impl HostTime {
+    /// Reads this host's clocks.
+    pub(crate) fn now() -> Self {
+        Self {
+            boot_id: fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned(),
+            uptime: Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime))
+                .unwrap_or_default(),
+            wall: UnixMillis(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64),
+        }
+    }
+}
+
 /// What has happened to a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RunEventKind {

@@ -11,13 +11,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use landfall_proto::id::{DiskTarget, Epoch, Fqdn, Revision, StorageName, VmId, VmName};
 use landfall_proto::message::control::Consistency;
+use landfall_proto::message::write_map::{MapAnswer, MapRequest, Volume};
 use landfall_proto::model::{FailoverId, GuestNetwork, StepOutcome, VmSpec};
 use landfall_proto::{Class, Code, Refusal};
 use serde::{Deserialize, Serialize};
 
 use crate::admission::{self, Candidate, Verdict};
 use crate::instant::{Abilities, Asked, Instant, Mark, Note, View};
-use crate::run_events::RunEvent;
+use crate::run_events::{HostTime, RunEvent};
 use crate::site::{
     Addressed, Bars, FileUse, FilesQuestion, FoundFiles, Guest, GuestQuestion, Opening, Reservation, Resources,
 };
@@ -35,9 +36,6 @@ pub const STOP_DEADLINE: Duration = Duration::from_secs(150);
 pub const HOLD_MAX: Duration = Duration::from_secs(3600);
 /// How often a shutdown request is repeated, because a guest that is still booting ignores the power button.
 pub(crate) const SHUTDOWN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The file in which Linux exposes the ID of the current boot.
-const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Manages the VMs on one host. The caller applies a timeout to every call. An error means that nothing was changed.
 #[async_trait]
@@ -173,6 +171,12 @@ pub trait VmService: Send + Sync + 'static {
         self.thaw(freeze).await
     }
 
+    /// Answers a question about what this host has recorded of the writes to `volume`; see [`View::write_map`].
+    async fn write_map(&self, vm: VmId, volume: &Volume, request: &MapRequest) -> Result<MapAnswer, Refusal> {
+        let _ = (vm, volume, request);
+        Err(unsupported_error("record the writes to volumes", "VmService::write_map"))
+    }
+
     /// Deletes all marks (dirty bitmaps) of a VM that is not replicated, and stops tracking its writes. The agent
     /// repeats this call whenever the VM has started or stopped.
     async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
@@ -300,12 +304,12 @@ pub trait VmService: Send + Sync + 'static {
 
     /// Returns an ID that changes with each boot of this host. No VM started under an earlier ID is still running.
     fn boot_id(&self) -> String {
-        std::fs::read_to_string(BOOT_ID_FILE).unwrap_or_default().trim().to_owned()
+        HostTime::now().boot_id
     }
 
     /// Returns the time since this host's boot.
     fn uptime(&self) -> Duration {
-        Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime)).unwrap_or_default()
+        HostTime::now().uptime
     }
 
     /// Returns, once, the starts and stops of VMs that the hypervisor has recorded. `None` if it records none.

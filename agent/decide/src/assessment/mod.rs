@@ -29,7 +29,7 @@ use crate::site::readiness::{PeerObstacles, ReadinessInputs};
 use crate::vms::hops;
 
 /// The codes of the notes about what a resync costs. They are advice, with one line for each code.
-pub const RESYNC_NOTES: [&str; 2] = [codes::LONG_RAW_RESYNC, codes::LONG_NETWORK_RESYNC];
+pub const RESYNC_NOTES: [&str; 3] = [codes::LONG_RAW_RESYNC, codes::LONG_NETWORK_RESYNC, codes::WRITE_MAP_FAILED];
 
 /// What a site knows about its VMs and its paired sites without probing them.
 #[derive(Clone, Debug)]

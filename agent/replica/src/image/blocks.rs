@@ -92,9 +92,19 @@ impl Blocks {
 
     /// Returns the total size of the set after widening its ranges to multiples of `node_bytes`.
     pub fn bytes_in(&self, node_bytes: u64) -> u64 {
-        let from = |offset| self.batch(offset, u64::MAX, node_bytes);
-        let batches = std::iter::successors(Some(from(0)), |batch| batch.last().map(|last| from(last.end)));
-        batches.flatten().map(|span| span.end - span.start).sum()
+        self.ranges(node_bytes).map(|span| span.end - span.start).sum()
+    }
+
+    /// Returns the blocks of this set in whose node of `node_bytes` the set `other` has none.
+    pub fn outside(&self, other: &Self, node_bytes: u64) -> Self {
+        let widened: Self = other.ranges(node_bytes).collect();
+        Self(std::array::from_fn(|shard| &self.0[shard] - &widened.0[shard]))
+    }
+
+    /// Returns the set's byte ranges, in order and widened to multiples of `node_bytes`.
+    pub fn ranges(&self, node_bytes: u64) -> impl Iterator<Item = Range<u64>> {
+        let from = move |offset| self.batch(offset, u64::MAX, node_bytes);
+        std::iter::successors(Some(from(0)), move |batch| batch.last().map(|last| from(last.end))).flatten()
     }
 
     /// Returns the next contiguous range from `offset`. `max_bytes` keeps a small batch from traversing terabytes.

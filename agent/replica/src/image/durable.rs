@@ -132,7 +132,7 @@ fn open_private(path: &Path, options: &mut OpenOptions) -> Result<File, Refusal>
 }
 
 /// Converts the `outcome` of `action` on `path`, mapping a "not found" error to `None`.
-pub(crate) fn none_if_missing<T>(action: &str, path: &Path, outcome: io::Result<T>) -> Result<Option<T>, Refusal> {
+pub fn none_if_missing<T>(action: &str, path: &Path, outcome: io::Result<T>) -> Result<Option<T>, Refusal> {
     match outcome {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         outcome => outcome.map(Some).map_err(|error| fault(action, path, &error)),

@@ -86,9 +86,12 @@ async fn run_configured_service(
             run_directory_service(config, file, options, stop).await
         }
         VmServiceKind::Libvirt(libvirt_config) => {
-            let options = libvirt::Options::new(node, path.clone(), storage, libvirt_config, clock);
+            let mut options = libvirt::Options::new(node, path.clone(), storage, libvirt_config, clock);
             leave_session();
             let node_file = file.as_deref().and_then(|file| NodeFile::load(file).ok());
+            if node_file.as_ref().is_none_or(|node_file| node_file.write_map) {
+                options.write_map = std::env::current_exe().ok();
+            }
             let service =
                 Arc::new(Libvirt::open_with(options, node_file.is_none_or(|node_file| node_file.qemu_monitor)).await?);
             serve_attached(config, file, &path, service.clone(), service.wait_until_displaced(), stop).await

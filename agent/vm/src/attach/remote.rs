@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use hyper::Method;
 use landfall_proto::id::VmId;
+use landfall_proto::message::write_map::{MapAnswer, MapRequest, Volume};
 use landfall_proto::model::{FailoverId, GuestNetwork, StepOutcome};
 use landfall_proto::{Class, Refusal};
 use serde::Serialize;
@@ -268,6 +269,10 @@ impl VmService for Remote {
 
     async fn replace_image(&self, vm: VmId, image: &Image) -> Result<(), Refusal> {
         self.call(Method::PUT, &vm_route(wire::REPLACED_IMAGE, vm), Some(image), CHANGE_TIMEOUT).await
+    }
+
+    async fn write_map(&self, vm: VmId, volume: &Volume, request: &MapRequest) -> Result<MapAnswer, Refusal> {
+        self.call(Method::POST, &vm_route(wire::WRITE_MAP, vm), Some(&(volume, request)), CHANGE_TIMEOUT).await
     }
 
     async fn disk_origins(&self, vm: VmId) -> Result<Vec<crate::disk_origin::DiskOrigin>, Refusal> {

@@ -145,6 +145,7 @@ fn router() -> Router<Arc<dyn VmService>> {
         .route(wire::NEW_VM, post(on_vm!(|service, vm, new| service.define_new_vm(vm, &new))))
         .route(wire::GENERATION, put(on_vm!(|service, vm, generation| service.set_generation(vm, generation))))
         .route(wire::REPLACED_IMAGE, put(on_vm!(|service, vm, image| service.replace_image(vm, &image))))
+        .route(wire::WRITE_MAP, post(on_vm!(|service, vm, asked: (_, _)| service.write_map(vm, &asked.0, &asked.1))))
         .route(wire::DISK_ORIGINS, get(on_vm!(|service, vm| service.disk_origins(vm))))
         .route(wire::BARS, get(async |State(service): Service| Reply(service.bars().await)))
         .route(wire::FILE_USES, get(async |State(service): Service| Reply(service.file_uses().await)))

@@ -81,6 +81,8 @@ pub const OPEN_IMAGES: &str = "/v1/vms/{vm}/open-images";
 pub const NEW_VM: &str = "/v1/vms/{vm}/new";
 /// Service route: PUT sets the VM's generation ID.
 pub const GENERATION: &str = "/v1/vms/{vm}/generation";
+/// Service route: POST takes a volume and a question about its write map.
+pub(crate) const WRITE_MAP: &str = "/v1/vms/{vm}/write-map";
 /// Service route: GET returns the origins of a VM's disks.
 pub(crate) const DISK_ORIGINS: &str = "/v1/vms/{vm}/disk-origins";
 /// Service route: PUT takes the replacement for a damaged image.

@@ -77,6 +77,8 @@ pub struct NodeFile {
     pub tcp_listen: Option<SocketAddr>,
     /// Whether a `libvirt` service may use QEMU's monitor directly, to track writes to raw disks and to inspect guests.
     pub qemu_monitor: bool,
+    /// Whether a `libvirt` service records the writes to volumes in the kernel, so that they stay tracked without QEMU.
+    pub write_map: bool,
     /// The directory of hook scripts for site-wide operations, such as failovers and drills.
     pub steps: Option<PathBuf>,
     /// The directory for indexes, spools and restore logs. Defaults to `data_dir`.
@@ -85,7 +87,16 @@ pub struct NodeFile {
 
 impl From<NodeConfig> for NodeFile {
     fn from(config: NodeConfig) -> Self {
-        Self { config, metrics: None, outside: None, tcp_listen: None, qemu_monitor: true, steps: None, work_dir: None }
+        Self {
+            config,
+            metrics: None,
+            outside: None,
+            tcp_listen: None,
+            qemu_monitor: true,
+            write_map: true,
+            steps: None,
+            work_dir: None,
+        }
     }
 }
 
@@ -133,9 +144,10 @@ impl NodeFile {
                 );
             }
             let qemu_monitor = top.boolean("qemu_monitor").unwrap_or(true);
+            let write_map = top.boolean("write_map").unwrap_or(true);
             let steps = top.absolute_path("steps").or_else(|| std::path::absolute(file.with_file_name("steps.d")).ok());
             let work_dir = read_work_dir(top, config.as_ref());
-            Some(Self { config: config?, metrics, outside, tcp_listen, qemu_monitor, steps, work_dir })
+            Some(Self { config: config?, metrics, outside, tcp_listen, qemu_monitor, write_map, steps, work_dir })
         })
     }
 }

@@ -34,6 +34,8 @@ pub struct Testing {
     pub gossip: Pace,
     /// Stall the verification of a recovery point after its first MiB, to simulate a very large point.
     pub hold_read_back: bool,
+    /// Never compare volumes between cycles, to simulate a very large one.
+    pub hold_comparison: bool,
     /// Connect to other sites only at their listed addresses, never at the source address of their connections.
     pub never_call_back: bool,
     /// The length of a simulated minute, for waits such as those for a guest or for protecting a new VM.
@@ -51,6 +53,7 @@ impl Testing {
             interval: section.integer("interval_ms", INTERVAL_MS_RANGE).map(Duration::from_millis),
             point_interval: section.integer("point_interval_ms", POINT_INTERVAL_MS_RANGE).map(Duration::from_millis),
             drop_moved_notices: section.boolean("drop_moved_notices").unwrap_or(false),
+            hold_comparison: section.boolean("hold_comparison").unwrap_or(false),
             hold_read_back: section.boolean("hold_read_back").unwrap_or(false),
             never_call_back: section.boolean("never_call_back").unwrap_or(false),
             minute: section.integer("minute_ms", INTERVAL_MS_RANGE).map(Duration::from_millis),
@@ -95,6 +98,9 @@ impl Testing {
         }
         if self.drop_moved_notices {
             parts.push("notices of moved replicas are dropped".to_owned());
+        }
+        if self.hold_comparison {
+            parts.push("volumes are not compared after a cold start".to_owned());
         }
         if self.hold_read_back {
             parts.push("points are not read back to their end".to_owned());

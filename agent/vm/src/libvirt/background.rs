@@ -125,6 +125,9 @@ async fn check_forever(inner: Arc<Inner>) {
             sleep(POLL_INTERVAL).await;
             continue;
         }
+        if is_healthy && *inner.catalog.polls().borrow() > 0 {
+            inner.host.write_maps.forget_leftovers(|vm| inner.catalog.get(vm).is_ok()).await;
+        }
         *inner.hook_problem.lock() = hook_error.map(|Refusal { code, message, remedy, .. }| Note {
             vm: Note::HOST,
             code,

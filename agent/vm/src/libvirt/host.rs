@@ -26,6 +26,7 @@ use super::tracking::checkpoints;
 use super::tracking::first_start::FirstStarts;
 use super::tracking::last_writes::LastWrites;
 use super::tracking::marks::{MARKS_NAMESPACE, MarkRecord, marks_to_xml};
+use super::tracking::write_map::{MapMark, WriteMaps};
 use crate::aside::aside;
 use crate::codes;
 use crate::vm_path::access_error;
@@ -55,6 +56,8 @@ pub(super) struct Host {
     pub uses_monitor: bool,
     /// The dirty bitmaps that were saved while VMs were shut down.
     pub last_writes: LastWrites,
+    /// The kernel's records of the writes to volumes.
+    pub write_maps: WriteMaps,
     /// The VMs whose in-memory bitmaps must be created at their next start.
     pub first_starts: FirstStarts,
     /// The startup state of each guest agent.
@@ -101,6 +104,8 @@ pub(super) struct DomainState {
     pub is_agent_connected: bool,
     /// The definition that is replicated with the disks.
     pub description: Definitions,
+    /// Where the write maps stood just before a point-in-time view, if this state is for one.
+    pub map: Option<MapMark>,
 }
 
 impl Host {
@@ -142,6 +147,7 @@ impl Host {
             state: state.trim().to_owned(),
             is_agent_connected: super::daemon::diagnosis::is_agent_connected(xml),
             description: Definitions::new(xml, inactive_xml, information),
+            map: None,
         })
     }
 

@@ -48,3 +48,4 @@ pub use disks::layers;
 pub use health::missing;
 pub use options::Options;
 pub use service::Libvirt;
+pub use tracking::write_map::run_hook;

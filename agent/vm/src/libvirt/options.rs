@@ -32,10 +32,12 @@ pub struct Options {
     pub clock: Arc<dyn Clock>,
     /// The command that starts the cleanup process.
     pub guard: GuardProgram,
+    /// The program that libvirt's hook runs as `PROGRAM vm-hook`, or `None` to keep no write maps.
+    pub write_map: Option<PathBuf>,
 }
 
 impl Options {
-    /// Creates the options from a host's configuration, with defaults for `domains` and `guard`.
+    /// Creates the options from a host's configuration, with defaults for `domains` and `guard`, and without write maps.
     pub fn new(
         node: NodeName,
         path: PathBuf,
@@ -44,6 +46,16 @@ impl Options {
         clock: Arc<dyn Clock>,
     ) -> Self {
         let LibvirtConfig { uri, networks } = config.clone();
-        Self { node, path, storage, uri, networks, domains: RUNTIME_DIR.into(), clock, guard: GuardProgram::default() }
+        Self {
+            node,
+            path,
+            storage,
+            uri,
+            networks,
+            domains: RUNTIME_DIR.into(),
+            clock,
+            guard: GuardProgram::default(),
+            write_map: None,
+        }
     }
 }

@@ -127,6 +127,12 @@ impl Replicas {
         }
     }
 
+    /// Lets the hook run `program` to open and close the write maps.
+    pub(super) fn with_write_map(mut self, program: Option<PathBuf>) -> Self {
+        self.hook.write_map = program;
+        self
+    }
+
     /// Defines the domain for a replica, a test or a failover. Idempotent.
     pub async fn register(&self, registration: &Registration, terms: &Terms) -> Result<(), Refusal> {
         let id = registration.vm.id;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use landfall_proto::id::VmId;
+use landfall_proto::message::write_map::{MapAnswer, MapRequest, Volume};
 use landfall_proto::model::{FailoverId, GuestNetwork};
 use landfall_proto::seam::Clock;
 use landfall_proto::{Class, Refusal};
@@ -30,6 +32,7 @@ use super::replicas::Replicas;
 use super::shutdown::Obstacles;
 use super::tracking::first_start;
 use super::tracking::last_writes::LastWrites;
+use super::tracking::write_map::{MAPS_DIR, WriteMaps};
 use super::{background, notes, shutdown};
 use crate::admission::{Candidate, Verdict};
 use crate::aside::{aside, blocking};
@@ -121,7 +124,7 @@ impl Drop for Libvirt {
 
 impl Inner {
     fn open(options: Options, uses_monitor: bool) -> Result<Self, Refusal> {
-        let Options { node, path, storage, uri, networks, domains, clock, guard } = options;
+        let Options { node, path, storage, uri, networks, domains, clock, guard, write_map } = options;
         check_no_hidden_service(&path)?;
         let private = path.join(PRIVATE_FOLDER);
         for folder in [&path, &private] {
@@ -132,7 +135,9 @@ impl Inner {
         let numbers = DurableCounter::open(&path, clock.wall())?;
         let (scratch, guard) = (Scratch::open(&path)?, Guard::new(guard, &uri));
         let virsh = Virsh::new(uri).with_shells();
-        let replicas = Replicas::new(virsh.clone(), private.join(retired::REPLICAS_FOLDER), networks);
+        let folder = private.join(retired::REPLICAS_FOLDER);
+        let write_maps = WriteMaps::new(write_map.as_ref().map(|_| folder.join(MAPS_DIR)));
+        let replicas = Replicas::new(virsh.clone(), folder, networks).with_write_map(write_map);
         let host = Arc::new(Host {
             node,
             virsh,
@@ -143,6 +148,7 @@ impl Inner {
             runtime_dir: domains,
             uses_monitor,
             last_writes: LastWrites::default(),
+            write_maps,
             first_starts: Default::default(),
             agents: Default::default(),
             sizes: Default::default(),
@@ -300,6 +306,10 @@ impl VmService for Libvirt {
         tokio::join!(self.inner.instants.thaw_all(), self.inner.open_images.close(None));
     }
 
+    async fn write_map(&self, vm: VmId, volume: &Volume, request: &MapRequest) -> Result<MapAnswer, Refusal> {
+        self.inner.host.write_maps.answer(vm, volume.clone(), request.clone()).await
+    }
+
     async fn forget_marks(&self, vm: VmId) -> Result<(), Refusal> {
         self.inner.instants.forget_marks(vm).await
     }
@@ -328,7 +338,9 @@ impl VmService for Libvirt {
         let all = all.chain(entries.iter().filter_map(|entry| self.inner.host.boot_note(entry.domain.id)));
         let all = all.chain(fs_freeze::notes(&self.inner.host)).chain(self.inner.host_notes());
         let is_current = |note: &Note| !entries.iter().any(|entry| notes::is_resolved(note, entry));
+        let unmapped = join_all(entries.iter().map(|entry| self.inner.host.write_maps.notes(&entry.domain))).await;
         Ok(all
+            .chain(unmapped.into_iter().flatten())
             .chain(obstacles)
             .chain(self.inner.addressing.notes())
             .chain(self.inner.host.agents.notes())
@@ -448,7 +460,7 @@ impl VmService for Libvirt {
 
     async fn lock(&self, vm: VmId, locked: bool) -> Result<(), Refusal> {
         self.inner.pacemaker.confirm_lock(vm, locked);
-        self.inner.replicas.lock_with(vm, locked, self.inner.start(vm)).await
+        self.inner.replicas.lock_with(vm, locked, Box::pin(self.inner.start(vm))).await
     }
 
     async fn adopt(&self, vm: VmId) -> Result<(), Refusal> {

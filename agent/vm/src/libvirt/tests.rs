@@ -169,6 +169,7 @@ async fn scenario(folder: &Path) {
         domains: "/var/lib/libvirt/qemu".into(),
         clock: TestClock::shared(),
         guard: guard_program(),
+        write_map: None,
     });
     let service = service.await.unwrap();
     check_change_tracking(&service).await;

@@ -51,6 +51,8 @@ for pair in 'passwd libvirt-qemu:x:64055:64055::/:/usr/sbin/nologin' 'group libv
 done
 # With the interfaces of this network namespace.
 mount -t sysfs sysfs /sys
+# The write maps of volumes need these two, as systemd mounts them. Without root, the host goes without.
+{ mount -t bpf bpf /sys/fs/bpf && mount -t tracefs tracefs /sys/kernel/tracing; } 2>/dev/null || :
 # What QEMU can do is asked once for all hosts: that takes seconds.
 mkdir -p /var/cache/libvirt/qemu/capabilities
 mount --bind "$capabilities" /var/cache/libvirt/qemu/capabilities

@@ -12,7 +12,7 @@ use crate::service::{Image, ImageFormat};
 
 /// Returns a `DirectFile` for each of `images` that can be read directly. QEMU must have the same file open, because
 /// after a rename the path in the domain XML can name another file. Performs blocking I/O.
-pub(super) fn readable_files(vm: VmId, images: &[Image]) -> Vec<Option<DirectFile>> {
+pub(in crate::libvirt) fn readable_files(vm: VmId, images: &[Image]) -> Vec<Option<DirectFile>> {
     let descriptors = open_descriptors(vm);
     let file = |image: &Image| {
         let is_plain = image.format == ImageFormat::Raw && !is_indirect(&image.path) && !is_encrypted(&image.path);

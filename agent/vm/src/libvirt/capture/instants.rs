@@ -69,6 +69,13 @@ enum Source {
     Shutdown(Option<Box<ShutdownJob>>),
 }
 
+fn runs_error(name: &str) -> Refusal {
+    let message = format!("VM {name} is running, so its images cannot be read as plain files");
+    Refusal::new(Class::Refused, codes::VM_RUNS, message)
+        .field("vm")
+        .remedy("upgrade the agent on this host to a version that can read running VMs, or stop the VM")
+}
+
 impl Instants {
     pub(in crate::libvirt) fn new(host: Arc<Host>, catalog: Arc<Catalog>) -> Self {
         Self {
@@ -215,19 +222,15 @@ impl Instants {
         }
         // Copy the definition before the view opens. A change in between is rare, and reaches the next recovery point.
         let machine = host.write_machine(vm, vm_state.description.clone()).await?;
+        let maps =
+            host.write_maps.prepare_view(&mut vm_state, &disk_images, request.and_then(|asked| asked.since)).await;
         let running = vm_state.domain.run.map(|_| vm_state.domain.clone());
         let has_front_on_volume = disk_images.iter().any(DiskImage::is_front_on_volume);
         let originals: Vec<_> = disk_images.iter().map(|disk| disk.image.clone()).collect();
         let (source, mut instant, min_free) = if vm_state.domain.run.is_some()
             && (request.is_none() || !is_off(&vm_state, &disk_images).await)
         {
-            let Some(request) = request else {
-                let message =
-                    format!("VM {} is running, so its images cannot be read as plain files", vm_state.domain.name);
-                return Err(Refusal::new(Class::Refused, codes::VM_RUNS, message)
-                    .field("vm")
-                    .remedy("upgrade the agent on this host to a version that can read running VMs, or stop the VM"));
-            };
+            let request = request.ok_or_else(|| runs_error(&vm_state.domain.name))?;
             let min_free = host.scratch.abort_threshold()?;
             let frozen = frozen(originals.clone(), FreezeMethod::Cloned, Consistency::Crash);
             let block_job = vm_state.description.block_job_error(vm);
@@ -254,6 +257,7 @@ impl Instants {
             self.end(source, None).await;
             return Err(refusal);
         }
+        host.write_maps.offer(maps, &originals, &mut instant.views).await;
         instant.frozen.images.extend(machine);
         instant.frozen.images.sort_by(|a, b| a.target.cmp(&b.target));
         Ok((source, Instant { has_front_on_volume, originals, ..instant }, min_free))

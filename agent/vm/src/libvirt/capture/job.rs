@@ -282,6 +282,7 @@ impl Job {
             bases: bases(&self.disks),
             shared: false,
             stamp: idle::modification_stamp(served_disks(&self.disks)),
+            map: self.vm_state.map.clone(),
         };
         let kept: Vec<MarkRecord> = [new_mark].into_iter().chain(earlier_marks).collect();
         if let Err(failure) = host.write_marks(self.vm, self.vm_state.persistent, true, &kept).await {

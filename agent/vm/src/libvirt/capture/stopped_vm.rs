@@ -273,15 +273,21 @@ impl OfflineInstant {
     }
 
     /// Records `mark` with the bitmaps of the earlier mark `since`, because no bitmap can be added while the VM is off.
-    /// They cover a superset of the writes after `mark`, which is safe.
+    /// They cover a superset of the writes after `mark`, which is safe. Volumes get the end of their write map.
     async fn record_shared_mark(&mut self, host: &Host, mark: Mark, keep: Option<Mark>) {
-        let Some(since) = self.since.take().filter(|since| since.mark != mark && !self.written.is_empty()) else {
-            return;
+        let map = self.vm_state.map.take();
+        let new_mark = match self.since.take() {
+            Some(since) if since.mark == mark && (map.is_none() || since.map == map) => return,
+            Some(since) if since.mark == mark => MarkRecord { map, ..since },
+            Some(since) if !self.written.is_empty() => MarkRecord { mark, shared: true, map, ..since },
+            _ if map.is_some() => MarkRecord::without_bitmaps(mark, map),
+            _ => return,
         };
-        let new_mark = MarkRecord { mark, shared: true, ..since };
         let earlier_marks = self.vm_state.domain.marks.iter().filter(|old| Some(old.mark) == keep && old.mark != mark);
         let kept: Vec<MarkRecord> = [&new_mark].into_iter().chain(earlier_marks).cloned().collect();
-        offline_marks::save_ranges(host, self.vm, &new_mark, std::mem::take(&mut self.written), &kept).await;
+        if new_mark.shared {
+            offline_marks::save_ranges(host, self.vm, &new_mark, std::mem::take(&mut self.written), &kept).await;
+        }
         if let Err(failure) =
             host.write_marks(self.vm, self.vm_state.persistent, self.vm_state.domain.run.is_some(), &kept).await
         {

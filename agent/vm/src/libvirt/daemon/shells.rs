@@ -291,7 +291,7 @@ mod tests {
         let mut output = leader.stdout.take().unwrap();
         output.read_exact(&mut [0; 5]).await.unwrap();
         kill_group(&leader);
-        let end = tokio::time::timeout(Duration::from_secs(60), output.read(&mut [0])).await;
+        let end = timeout(Duration::from_secs(60), output.read(&mut [0])).await;
         assert_eq!(end.expect("the forked program to end").unwrap(), 0);
         leader.wait().await.unwrap();
     }

@@ -3,7 +3,7 @@
 //! libvirt runs `/etc/libvirt/hooks/qemu.d/landfall` before it starts any VM, even one defined or migrated here later,
 //! and aborts the start if the hook fails. The hook fails while the lock directory has a file named after the VM's
 //! UUID. libvirt discovers new hooks only on start or reload, so the hook is first verified with a diskless probe
-//! domain. It also records each start and stop ([`crate::run_events`]).
+//! domain. It also records each start and stop ([`crate::run_events`]), and opens and closes the write maps of volumes.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{ErrorKind, Write};
@@ -22,6 +22,7 @@ use crate::codes;
 use crate::libvirt::daemon::kind::Daemon;
 use crate::libvirt::daemon::phrases::Phrase;
 use crate::libvirt::daemon::virsh::{CHANGE, Trouble, Virsh};
+use crate::libvirt::tracking::write_map::MAPS_DIR;
 use crate::run_events::{EVENTS_DIR, EVENTS_MAX};
 use crate::site::{Bars, HALF_WRITTEN_MESSAGE};
 
@@ -31,6 +32,9 @@ const HOOK_PATH: &str = "etc/libvirt/hooks/qemu.d/landfall";
 const FAILED_OVER_MESSAGE: &str = "this VM is failed over, and must stay on its host until it is protected again";
 /// The UUID of the diskless domain that verifies the hook. A working hook rejects its start.
 pub(in crate::libvirt) const PROBE_VM: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-8000-00000000100c"));
+
+/// How long the hook waits for a write map to be opened or saved.
+const WRITE_MAP_SECONDS: u32 = 5;
 
 /// The UUID prefix of helper domains, which the hook allows to open reserved disks.
 const HELPER_UUID_PREFIX: u128 = 0x1a9d_fa11_0001_4000_8000;
@@ -49,6 +53,8 @@ pub(in crate::libvirt) fn is_helper(vm: VmId) -> bool {
 pub(super) struct Hook {
     file: PathBuf,
     locks: PathBuf,
+    /// The program that opens and closes the write maps, if they are switched on.
+    pub write_map: Option<PathBuf>,
 }
 
 /// The hook's ctime and the SELinux status. If either changes, the hook must be verified again.
@@ -58,12 +64,12 @@ pub(in crate::libvirt) struct Conditions(Option<(i64, i64)>, Option<Vec<u8>>);
 impl Hook {
     /// Creates the handle without I/O. The libvirt daemon has the root `root`, and must see `locks` at the same path.
     pub(super) fn new(root: &Path, locks: PathBuf) -> Self {
-        Self { file: root.join(HOOK_PATH), locks }
+        Self { file: root.join(HOOK_PATH), locks, write_map: None }
     }
 
     /// Writes the hook if it is missing or different, and returns true if it did. Performs blocking I/O.
     pub(super) fn install(&self) -> Result<bool, Refusal> {
-        let script = hook_script(&self.locks);
+        let script = hook_script(&self.locks, self.write_map.as_deref());
         create_folder(&self.locks)?;
         create_folder(&self.locks.with_file_name(EVENTS_DIR))?;
         match fs::read(&self.file) {
@@ -219,15 +225,18 @@ fn hook_forbidden_error() -> Refusal {
 }
 
 /// Returns the hook script. It reads the domain XML, in which only the single-line name precedes the UUID.
-fn hook_script(locks: &Path) -> String {
-    let locks = locks.to_string_lossy().replace('\'', r"'\''");
+fn hook_script(locks: &Path, write_map: Option<&Path>) -> String {
+    let [locks, program] =
+        [locks, write_map.unwrap_or(Path::new(""))].map(|path| path.to_string_lossy().replace('\'', r"'\''"));
     let helper = helper_id(0).to_string();
     let helper = helper.trim_end_matches('0');
     format!(
         r#"#!/bin/sh
 # Written by Landfall. Keeps libvirt from starting a VM of which another site has the right to run it.
 locks='{locks}'
-case $2 in prepare | started | stopped) ;; *) exit 0 ;; esac
+program='{program}'
+maps=${{locks%/*}}/{MAPS_DIR}
+case $2 in prepare | started | stopped | release) ;; *) exit 0 ;; esac
 # record OPERATION [FILE]: a failure is ignored, because libvirt would kill the VM.
 record() {{
   events=${{locks%/*}}/{EVENTS_DIR} operation=$1 reference=$2
@@ -235,7 +244,7 @@ record() {{
   [ $# -lt {EVENTS_MAX} ] && read -r boot </proc/sys/kernel/random/boot_id && read -r uptime _ </proc/uptime &&
     touch ${{reference:+-r "$reference"}} "$events/${{boot}}_${{uptime}}_${{vm}}_$operation"
 }} 2>/dev/null
-disks=0 is_disk=
+disks=0 is_disk= has_volume= marks= run=
 vm=
 while IFS= read -r line; do
   case $line in
@@ -244,6 +253,7 @@ while IFS= read -r line; do
     line=${{line#*<uuid>}}
     vm=${{line%%</uuid>*}}
     case $vm in {helper}*) exit 0 ;; esac
+    [ "$2" != release ] || continue
     [ "$2" = prepare ] || {{ record "$2"; exit 0; }}
     if [ -e "$locks/$vm" ]; then
       while IFS= read -r line; do
@@ -257,9 +267,17 @@ while IFS= read -r line; do
       exit 1
     fi
     ;;
+  '<domain '*" id='"*) run=${{line#*" id='"}} run=${{run%%"'"*}} ;;
+  *'<landfall-marks:mark '*' map="'*)
+    line=${{line#*' map="'}}
+    marks="$marks${{line%%'"'*}}
+"
+    ;;
   *'<disk '*"device='disk'"*) is_disk=yes disks=$((disks + 1)) ;;
   *'</disk>'*) is_disk= ;;
   *'<source '*)
+    [ "$2" = prepare ] || continue
+    case $is_disk$line in yes*" dev='"* | yes*" pool='"*) has_volume=yes ;; esac
     case $is_disk$line in yes*" file='/"*)
       file=${{line#*" file='"}}
       record "written$disks" "${{file%%"'"*}}"
@@ -278,6 +296,10 @@ while IFS= read -r line; do
     ;;
   esac
 done
+# Neither a failure nor hung storage may keep libvirt waiting: timeout kills itself too, and libvirt's pipes stay closed.
+if [ -n "$program" ] && [ -n "$vm" ] && {{ [ -n "$has_volume" ] || [ -d "$maps/$vm" ]; }}; then
+  timeout -s KILL {WRITE_MAP_SECONDS} "$program" vm-hook "$maps" "$vm" "$2" "$run" "$marks"
+fi </dev/null >/dev/null 2>&1
 exit 0
 "#
     )

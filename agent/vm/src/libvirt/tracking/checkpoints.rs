@@ -239,5 +239,6 @@ pub(in crate::libvirt) async fn forget_marks(host: &Arc<Host>, vm: VmId) -> Resu
         host.write_marks(vm, vm_state.persistent, is_running, &[]).await?;
     }
     super::offline_marks::delete_ranges(host, vm);
+    host.write_maps.forget(vm).await;
     Ok(remove_checkpoints(&host.virsh, vm, "").await?)
 }

@@ -70,6 +70,7 @@ pub(in crate::libvirt) async fn create_initial_bitmaps(
             bases: bases(&images),
             shared: false,
             stamp: None,
+            map: None,
         })
     })
     .await?;

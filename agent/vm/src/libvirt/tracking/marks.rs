@@ -14,6 +14,7 @@ use data_encoding::HEXLOWER_PERMISSIVE;
 use landfall_proto::id::Root;
 use roxmltree::Node;
 
+use super::write_map::MapMark;
 use crate::instant::Mark;
 use crate::libvirt::disks::image::DiskImage;
 use crate::xml::escaped;
@@ -41,6 +42,8 @@ pub(in crate::libvirt) struct MarkRecord {
     pub shared: bool,
     /// When the images were last written before the mark: see [`crate::libvirt::capture::idle::modification_stamp`].
     pub stamp: Option<String>,
+    /// Where the write map of each volume stood.
+    pub map: Option<MapMark>,
 }
 
 /// The state of a backing file at a mark.
@@ -57,6 +60,12 @@ pub(in crate::libvirt) struct Base {
 }
 
 impl MarkRecord {
+    /// Creates a mark after which only write maps track the VM.
+    pub(in crate::libvirt) fn without_bitmaps(mark: Mark, map: Option<MapMark>) -> Self {
+        let (checkpoint, disks, in_memory) = (format!("{BITMAP_PREFIX}none"), BTreeMap::new(), BTreeSet::new());
+        Self { mark, checkpoint, disks, in_memory, bases: Vec::new(), shared: false, stamp: None, map }
+    }
+
     /// Returns the number of layers, from the top, that the disk's bitmap spans, or `None` if it may miss writes. The
     /// caller must still check the top layer's bitmap, which only QEMU knows while the VM runs.
     ///
@@ -140,7 +149,8 @@ fn parse_record(node: Node<'_, '_>) -> Option<MarkRecord> {
     let in_memory = node.attribute("memory").unwrap_or_default().split_whitespace().map(str::to_owned).collect();
     let bases = node.attribute("bases").unwrap_or_default().split_whitespace().filter_map(parse_base).collect();
     let mark = parse_mark_id(node.attribute("content")?)?;
-    Some(MarkRecord { mark, checkpoint, disks, in_memory, bases, shared, stamp })
+    let map = node.attribute("map").and_then(MapMark::parse);
+    Some(MarkRecord { mark, checkpoint, disks, in_memory, bases, shared, stamp, map })
 }
 
 fn parse_base(text: &str) -> Option<Base> {
@@ -159,7 +169,7 @@ fn parse_mark_id(hex: &str) -> Option<Mark> {
 
 /// Serializes `marks` for `virsh metadata --set`.
 pub(in crate::libvirt) fn marks_to_xml(marks: &[MarkRecord]) -> String {
-    let elements = marks.iter().map(|MarkRecord { mark, checkpoint, disks, in_memory, bases, shared, stamp }| {
+    let elements = marks.iter().map(|MarkRecord { mark, checkpoint, disks, in_memory, bases, shared, stamp, map }| {
         let (targets, layers): (Vec<&str>, Vec<String>) =
             disks.iter().map(|(target, layers)| (target.as_str(), layers.join(","))).unzip();
         let [checkpoint, targets, layers] =
@@ -170,10 +180,11 @@ pub(in crate::libvirt) fn marks_to_xml(marks: &[MarkRecord]) -> String {
         let memory = if memory.is_empty() { memory } else { format!(" memory='{}'", escaped(&memory)) };
         let bases = Vec::from_iter(bases.iter().map(format_base)).join(" ");
         let bases = if bases.is_empty() { bases } else { format!(" bases='{}'", escaped(&bases)) };
+        let map = map.as_ref().map(|map| format!(" map='{map}'")).unwrap_or_default();
         let content = mark.0;
         format!(
             "<mark content='{content}' checkpoint='{checkpoint}' disks='{targets}' layers='{layers}'\
-             {memory}{bases}{shared}{stamp}/>"
+             {memory}{bases}{shared}{stamp}{map}/>"
         )
     });
     format!("<marks>{}</marks>", elements.collect::<String>())
@@ -225,6 +236,7 @@ mod tests {
             bases: bases(&[marked]),
             shared: false,
             stamp: None,
+            map: None,
         }
     }
 
@@ -290,6 +302,7 @@ mod tests {
             bases: bases(&[disk(vec![layer("a2"), layer("a1"), Layer { stamp: None, ..layer("a0") }])]),
             shared: true,
             stamp: Some("17 4".to_owned()),
+            map: MapMark::parse("6f1c2a52-0b0f-4c6e-9f2e-3a51d0a1c0e2 7 vda,8,/dev/vg/a,b vdb,,/dev/sdb"),
         };
         let checkpoint = "landfall-r2-9".to_owned();
         let marks = [
@@ -302,6 +315,7 @@ mod tests {
                 bases: Vec::new(),
                 shared: false,
                 stamp: None,
+                map: None,
             },
         ];
         // libvirt adds the namespace prefix to the metadata that it is given.

@@ -10,6 +10,7 @@
 //! | an older bitmap, for a mark set while the VM was off | [`offline_marks`] | it still has every bit that it had then |
 //! | a bitmap added before a first start | [`first_start`] | the VM was blocked from starting, or its image was empty |
 //! | a bitmap saved during a shutdown | [`last_writes`] | [`shutdown_events`] has seen every event, and no migration |
+//! | the kernel's record of a volume | [`write_map`] | it has counted as many sectors as the kernel, on every host that ran the VM |
 //! | an empty bitmap | `capture::idle` | it is one of the above, and the image's time or size is unchanged |
 //! | file times and device counters | [`offline_writes`] | they are unchanged, and the VM has not started on this host |
 //!
@@ -18,6 +19,7 @@
 
 pub(super) mod bitmap_relocation;
 pub(super) mod checkpoints;
+mod device;
 pub(super) mod first_start;
 pub(super) mod last_writes;
 pub(super) mod marks;
@@ -25,3 +27,4 @@ pub(super) mod memory;
 pub(super) mod offline_marks;
 pub(super) mod offline_writes;
 pub(super) mod shutdown_events;
+pub(super) mod write_map;

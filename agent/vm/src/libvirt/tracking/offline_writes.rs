@@ -4,8 +4,6 @@
 //! none. So the result also requires that no other host has run the VM, which the agent checks for every recovery point.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use landfall_proto::id::VmId;
@@ -15,6 +13,7 @@ use landfall_replica::image::qemu::is_device;
 use landfall_replica::image::scan::skip::QUIET_NANOS;
 use parking_lot::Mutex;
 
+use super::device::Device;
 use crate::aside::aside;
 use crate::instant::Mark;
 use crate::libvirt::disks::image::DiskImage;
@@ -28,7 +27,7 @@ enum Stamp {
     /// The metadata of a regular file.
     File(FileStamp),
     /// The kernel's write counters for a block device. They miss writes by other hosts.
-    Device(String),
+    Device(Device, u64),
     /// A network volume, which cannot be checked. It counts as unchanged until its VM runs or moves.
     Network,
     /// No stamp is available, so writes cannot be ruled out.
@@ -65,7 +64,7 @@ impl Stamps {
     pub(in crate::libvirt) fn are_settled(&self, now: i128) -> bool {
         let is_quiet = |(_, stamp): &(PathBuf, Stamp)| match stamp {
             Stamp::File(file) => now - file.mtime_nanos > QUIET_NANOS,
-            Stamp::Device(_) | Stamp::Network => true,
+            Stamp::Device(..) | Stamp::Network => true,
             Stamp::Unknown => false,
         };
         !self.all.is_empty() && self.all.iter().all(is_quiet)
@@ -85,28 +84,15 @@ impl Stamps {
 async fn read_stamps(paths: Vec<PathBuf>) -> Vec<(PathBuf, Stamp)> {
     let stamp = |path: &Path| match stored_in(path) {
         _ if network_name(path).is_some() => Some(Stamp::Network),
-        device if is_device(device) => device_counters(device).map(Stamp::Device),
+        device if is_device(device) => {
+            Device::at(device).and_then(|device| Ok(Stamp::Device(device, device.written_sectors()?))).ok()
+        }
         // Ignore the ctime, which changes when the file is relabeled for a helper domain.
         file if is_encrypted(path) => Some(Stamp::File(FileStamp { ctime_nanos: 0, ..FileStamp::of(file).ok()?? })),
         file => FileStamp::of(file).ok().flatten().map(Stamp::File),
     };
     let read = move || paths.into_iter().map(|path| (path.clone(), stamp(&path).unwrap_or(Stamp::Unknown))).collect();
     aside(read).await.unwrap_or_default()
-}
-
-/// Returns a device's media sequence number, size, and written and discarded sectors, or `None` if it keeps no
-/// statistics. See the kernel's `Documentation/ABI/stable/sysfs-block`.
-fn device_counters(device: &Path) -> Option<String> {
-    let number = fs::metadata(device).ok()?.rdev();
-    let folder = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)));
-    let value = |name: &str| fs::read_to_string(folder.join(name)).ok().map(|text| text.trim().to_owned());
-    // Older device mapper counts without setting `iostats`. Partitions are excluded: their parent can be written too.
-    if value("queue/iostats")? != "1" && !folder.join("dm").exists() {
-        return None;
-    }
-    let stat = value("stat")?;
-    let fields: Vec<&str> = stat.split_whitespace().collect();
-    Some(format!("{number} {} {} {} {}", value("diskseq")?, value("size")?, fields.get(6)?, fields.get(13)?))
 }
 
 /// The last mark set on each stopped VM, with its disks' stamps. No bitmap can be added to a stopped VM, so without
