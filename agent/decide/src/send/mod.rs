@@ -17,3 +17,4 @@ pub mod resync;
 pub mod rounds;
 pub mod sender;
 pub mod view_timeout;
+pub mod write_maps;

@@ -24,6 +24,9 @@ use crate::send::spool::Spool;
 use crate::send::statistics::Reporter;
 use crate::send::transport::Transport;
 
+/// The time that a comparison gets after each cycle, even if the next one is due, so that it ends on a busy VM too.
+const COMPARISON_TIME_MIN: Duration = Duration::from_secs(3);
+
 /// The signals that wake a sender early.
 pub(crate) struct Triggers {
     /// Starts the next cycle immediately.
@@ -78,13 +81,19 @@ impl Sender {
         let mut schedule =
             CycleSchedule::new(self.node.outside.clock.now(), self.interval).staggered(self.primary.vm.id);
         loop {
-            let now = self.node.outside.clock.now();
-            let request = tokio::select! {
-                () = sleep(schedule.due().since(now)) => None,
-                () = self.triggers.cycle_now.notified() => None,
-                Some(request) = self.triggers.point_requests.recv() => Some(request),
-                () = self.transport.yield_idle_session() => continue,
+            let mut pause = schedule.due().since(self.node.outside.clock.now());
+            if self.source.can_compare(&self.spool) {
+                pause = pause.max(COMPARISON_TIME_MIN);
+            }
+            let wake = async {
+                tokio::select! {
+                    () = sleep(pause) => Some(None),
+                    () = self.triggers.cycle_now.notified() => Some(None),
+                    Some(request) = self.triggers.point_requests.recv() => Some(Some(request)),
+                    () = self.transport.yield_idle_session() => None,
+                }
             };
+            let Some(request) = self.source.compare_until(&self.spool, wake).await else { continue };
             let cycle_start = self.reporter.start_cycle(&schedule, self.spool.record.points.is_empty());
             match request {
                 Some(request) => self.serve_point_request(request).await,

@@ -23,6 +23,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::values::Activity;
 use landfall_api::shapes::vm::PassedOver;
+use landfall_proto::display::format_size;
 use landfall_proto::id::{Fqdn, MemberId, VmId};
 use landfall_proto::message::broker::Location;
 use landfall_proto::message::control::{SenderFigures, Traffic};
@@ -376,6 +377,16 @@ impl Senders {
     pub(crate) fn backlog_error(&self, vm: VmId) -> Option<Refusal> {
         if let Some(waiting) = self.behind_error(vm) {
             return Some(waiting);
+        }
+        if let Some((disk, offset)) = self.sender_folder(vm).comparison().offsets.pop_first() {
+            let message = format!(
+                "the VM's volumes are still being compared with the replica after its last start (disk {disk} is at {}), \
+                 so the VM has not been shut down yet",
+                format_size(offset)
+            );
+            let remedy = "wait until the comparison has ended, or shut the VM down yourself, which makes the failover read \
+                          the volumes first";
+            return Some(Refusal::new(Class::Failed, codes::NOT_SENT, message).field("vm").remedy(remedy));
         }
         let awaits_zero_hashes = self
             .sender_status(vm)

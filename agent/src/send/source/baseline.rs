@@ -217,7 +217,9 @@ impl SourceReader {
         }
         // Without an existing recovery point, send the differences in parts rather than hold a view of the VM open.
         backlog.in_round |= !session.has_points();
-        Ok(self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await?)
+        let backlog = self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await?;
+        self.end_comparison_of_resynced(&backlog).await?;
+        Ok(backlog)
     }
 
     /// Records the reason for an upcoming resync. Fails if the resync must wait for the `auto_resync` window.

@@ -25,7 +25,7 @@ use crate::send::spool::record::PointContent;
 use crate::send::spool::{Spool, disk_space};
 
 /// The timeout for one index request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl SourceReader {
     /// Fetches the indexes of the replica's `newest` point if another node sent it, and returns true on success. This

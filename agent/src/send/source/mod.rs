@@ -2,9 +2,10 @@
 //!
 //! `rounds` drives the stage. It gets a backlog from `baseline`, uses `resync` to find the changes that no dirty bitmap
 //! reports, and reads a large backlog in parts (batches) through `disk`. Finally, `instant` reads the rest from a
-//! point-in-time view of the VM.
+//! point-in-time view of the VM. Between cycles, `comparison` checks the volumes of a VM that was off.
 
 pub(super) mod baseline;
+mod comparison;
 pub(super) mod disk;
 mod forwarded_points;
 mod index_fetch;
@@ -20,8 +21,9 @@ pub(crate) mod unsupported_disks;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landfall_proto::id::Root;
+use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::model::Primary;
+use landfall_proto::seam::Time;
 use landfall_vm::service::Frozen;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
@@ -101,6 +103,12 @@ pub(crate) struct SourceReader {
     direct_disks: Option<DirectDisks>,
     /// Decides the pauses between slices.
     slice_history: Arc<Mutex<DutyCycle>>,
+    /// Since when a resync has been put off for write maps that may yet become usable.
+    awaits_maps_since: Option<Time>,
+    /// Why the write map of a volume could not be used in the last view.
+    unusable_maps: Vec<(DiskTarget, String)>,
+    /// What was compared since the last point-in-time view.
+    compared: Option<comparison::Compared>,
     /// The point that is being read, for [`SourceKind::Points`].
     point: Option<points::SourcePoint>,
 }
@@ -136,6 +144,9 @@ impl SourceReader {
             state_at_mark: None,
             direct_disks: None,
             slice_history: Arc::default(),
+            awaits_maps_since: None,
+            unusable_maps: Vec::new(),
+            compared: None,
             point: None,
         }
     }

@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use super::SourceReader;
 use super::disk::direct_reads::DirectReadPass;
+use super::disk::reading_order::Urgency;
 use crate::codes;
 use crate::decide::send::rounds::CYCLE_BYTES_MAX;
 use crate::send::spool::backlog::{Backlog, DiskBacklog};
@@ -71,7 +72,7 @@ impl SourceReader {
         spool.progress = None;
         let progress = Arc::new(Progress::new(&self.reporter, backlog.unread_bytes()));
         let direct_disks = self.find_direct_disks().await?;
-        let pass = DirectReadPass::begin(self, &direct_disks, backlog.base.is_some());
+        let pass = DirectReadPass::begin(self, &direct_disks, backlog.base.map(|_| Urgency::Resync));
         while let Some(position) = backlog.disks.iter().position(|disk| disk.unread_from.is_some()) {
             let mut source = self.disk_source(&pass, &backlog.disks[position].spec).await?;
             if backlog.disks[position].is_aligned {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use landfall_api::shapes::values::Activity;
 use landfall_proto::Refusal;
+use landfall_proto::level::Since;
 use landfall_proto::message::control::Consistency;
 use landfall_proto::message::data::{ChangeSet, Extent, Tip};
 use landfall_proto::message::part;
@@ -30,7 +31,7 @@ use crate::node::workers::blocking::blocking;
 use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::send::spool::backlog::{Backlog, DiskBacklog, PartCoverage};
 use crate::send::spool::folder::SenderFolder;
-use crate::send::spool::{Spool, disk_space};
+use crate::send::spool::{Spool, comparison, disk_space};
 use crate::send::statistics::progress::Progress;
 use crate::send::transport::session::{Session, SessionError};
 
@@ -58,6 +59,17 @@ impl SourceReader {
             backlog = self.renew_mark(spool, backlog).await?;
         }
         while spool.in_flight.is_none() {
+            // The replica site must learn of damaged points at once, and a resync can take hours until its first part.
+            let is_damage_untold =
+                self.sender_folder.comparison().has_failed && backlog.base.is_some_and(|base| !base.is_part());
+            if is_damage_untold
+                && backlog.unread_bytes() > 0
+                && backlog.pending_bytes() > 0
+                && backlog.disks.iter().all(|disk| disk.is_aligned)
+            {
+                backlog = Box::pin(self.spool_next_part(spool, backlog)).await?;
+                continue;
+            }
             backlog = Box::pin(self.resync_backlog(spool, session, backlog)).await?;
             if backlog.in_round && backlog.pending_bytes() > 0 {
                 self.reporter.set_activity(if session.has_points() { Activity::Capturing } else { Activity::Copying });
@@ -94,7 +106,7 @@ impl SourceReader {
         mut backlog: Backlog,
         path: PathBuf,
     ) -> Result<(Backlog, Option<Part>), Refusal> {
-        let pass = DirectReadPass::begin(self, &self.direct_disks.clone().unwrap_or_default(), false);
+        let pass = DirectReadPass::begin(self, &self.direct_disks.clone().unwrap_or_default(), None);
         let mut sources = Vec::new();
         for disk in &backlog.disks {
             sources.push(self.disk_source(&pass, &disk.spec).await?);
@@ -271,7 +283,7 @@ impl PartReader<'_> {
             stays: false,
             resume_at: 0,
             descent: backlog.descent(),
-            comparison: Default::default(),
+            comparison: Since(comparison::state_of(&self.folder.comparison())),
         };
         if writer.counts().extents > 0 {
             return writer.seal(Some(&part)).map(|()| Some(Part { change_set: part, coverage }));

@@ -21,7 +21,7 @@ impl SourceReader {
             else {
                 continue;
             };
-            let source = self.disk_source(&DirectReadPass::begin(self, &DirectDisks::default(), false), &new).await?;
+            let source = self.disk_source(&DirectReadPass::begin(self, &DirectDisks::default(), None), &new).await?;
             let compare = self.sender_folder.run_locked(move |folder| {
                 let content = source.method.open()?;
                 let shares_data = folder.open_index(&old)?.shares_data_with(&content);

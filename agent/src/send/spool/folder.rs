@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use landfall_proto::id::{DiskTarget, Root, UnixMillis};
 use landfall_proto::message::control::Traffic;
+use landfall_proto::message::write_map::ComparisonProgress;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::folder::{PointEntry, ReplicaStore};
@@ -35,6 +36,8 @@ pub struct SenderFolder {
     off_since: Arc<parking_lot::Mutex<Option<(u64, u64)>>>,
     /// Whether the next recovery point is delayed by long work: a backlog, a full scan or an index conversion.
     pub(crate) is_behind: Arc<AtomicBool>,
+    /// The saved progress of the comparison after a cold start.
+    pub(super) comparison: Arc<parking_lot::Mutex<ComparisonProgress>>,
     /// The smaller disks that have replaced replicated ones of the same name.
     pub(crate) smaller_replacements: Arc<parking_lot::Mutex<Vec<DiskSpec>>>,
     /// The lock of the pre-copy sender's subfolder.
@@ -112,6 +115,11 @@ impl SenderFolder {
             return indexes.find(target, &disk.root);
         }
         Ok(Some(index))
+    }
+
+    /// Opens the index of `disk` for reading.
+    pub(crate) fn find_index(&self, disk: &DiskBacklog) -> Result<HashIndex, Refusal> {
+        self.indexes()?.find(&disk.spec.target, &disk.root)?.ok_or_else(|| lost_index_error(&disk.spec.target))
     }
 
     /// Opens the index of `disk` for updating. No other update may be in progress, because its log would be deleted.

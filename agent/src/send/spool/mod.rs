@@ -5,6 +5,7 @@
 //! stage sends it.
 
 pub(super) mod backlog;
+pub(crate) mod comparison;
 mod continuity;
 pub(crate) mod disk_space;
 pub(super) mod folder;
@@ -225,6 +226,7 @@ fn read_saved_state(
     let _guard = sender_folder.lock_blocking();
     std::fs::create_dir_all(folder).map_err(|error| durable::fault("create", folder, &error))?;
     durable::remove(&sender_folder.next_spool_path())?;
+    sender_folder.load_comparison()?;
     let (record, is_new) = SenderRecord::load(folder, relationship);
     if is_new {
         sender_folder.remove_precopy_folder();

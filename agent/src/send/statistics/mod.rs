@@ -96,12 +96,18 @@ impl Reporter {
         self.status.send_modify(|status| status.source = Some(source.to_owned()));
     }
 
-    pub(super) fn warn_missed_writes(&self, disk: &DiskTarget, bytes: u64) {
-        let message = format!(
-            "disk {disk} of {} is being resynced, because the weekly check found {bytes} changed bytes that change \
-             tracking had missed. Its earlier recovery points may lack such changes",
-            self.primary.vm.name
-        );
+    pub(super) fn warn_missed_writes(&self, disk: &DiskTarget, bytes: u64, follows_cold_start: bool) {
+        let finding = match follows_cold_start {
+            true => format!(
+                "{bytes} of its bytes were changed while the VM was off, by another host or a snapshot. The recovery \
+                 points since then are marked as damaged"
+            ),
+            false => format!(
+                "the weekly check found {bytes} changed bytes that change tracking had missed. Its earlier recovery \
+                 points may lack such changes"
+            ),
+        };
+        let message = format!("disk {disk} of {} is being resynced, because {finding}", self.primary.vm.name);
         self.record_full_scan("tracking_lost", message.clone());
         self.node.events.record(Happening::warning("tracking_wrong", message).vm(self.primary.vm.id));
     }

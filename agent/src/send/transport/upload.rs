@@ -43,7 +43,7 @@ impl Transport {
         let first = change_set.resume_at;
         // The level of the site covers the second copy.
         if session.level().min(self.destination.level(&self.node.state())) < feature::DESCENT {
-            change_set.descent.0 = Descent::Tracked;
+            (change_set.descent, change_set.comparison) = Default::default();
         } else if spool.continuity.newer.is_some() {
             // These are the older disks of a restored host, which a confirmed restore is about to overwrite.
             change_set.descent.0 = Descent::Unknown;

@@ -28,16 +28,21 @@ pub(crate) struct BusyWait {
     pub status: watch::Sender<SenderFigures>,
     /// How long to wait before reporting an error.
     pub grace_period: Duration,
+    gives_up_at_once: bool,
 }
 
 impl BusyWait {
+    pub(super) fn never() -> Self {
+        Self { gives_up_at_once: true, ..Self::default() }
+    }
+
     /// Repeats `request` until its result is not `vm_busy`, for up to an hour.
     pub(crate) async fn retry_while_busy<T, F>(&self, request: impl Fn() -> F) -> Result<T, Refusal>
     where
         F: Future<Output = Result<T, Refusal>>,
     {
         let is_busy = |refusal: &Refusal| Code::of(refusal) == Some(Code::VmBusy);
-        for pauses in 0..MAX_RETRIES {
+        for pauses in (0..MAX_RETRIES).filter(|_| !self.gives_up_at_once) {
             match request().await {
                 Err(refusal) if is_busy(&refusal) && RETRY_PAUSE * pauses < self.grace_period => {}
                 Err(refusal) if is_busy(&refusal) => {
@@ -62,6 +67,10 @@ impl SourceReader {
     }
 
     pub(crate) fn busy_wait(&self) -> BusyWait {
-        BusyWait { status: self.reporter.status.clone(), grace_period: self.busy_grace_period() }
+        BusyWait {
+            status: self.reporter.status.clone(),
+            grace_period: self.busy_grace_period(),
+            gives_up_at_once: false,
+        }
     }
 }

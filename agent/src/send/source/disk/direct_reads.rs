@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::reading_order::Ticket;
+use super::reading_order::{Ticket, Urgency};
 use crate::decide::send::read_throttle::{ReadThrottle, Speed};
 use crate::latest::LatestAndUpdate;
 use crate::node::Node;
@@ -82,9 +82,9 @@ pub(crate) struct DirectReadPass {
 }
 
 impl DirectReadPass {
-    /// Starts a pass. A resync sets `takes_turns` to queue behind other VMs. Initial replication does not, because it
+    /// Starts a pass. With an `urgency`, it queues behind other VMs. Initial replication has none, because it
     /// has its own queue and is limited by the link.
-    pub(crate) fn begin(source: &SourceReader, disks: &DirectDisks, takes_turns: bool) -> Self {
+    pub(crate) fn begin(source: &SourceReader, disks: &DirectDisks, urgency: Option<Urgency>) -> Self {
         let (node, vm) = (&source.node, source.primary.vm.id);
         let (command_tx, command_rx) = watch::channel(ReadCommand::Wait);
         let has_read = Arc::new(AtomicBool::new(false));
@@ -100,10 +100,16 @@ impl DirectReadPass {
         let mut monitor = JoinSet::new();
         if !disks.files.is_empty() {
             let bytes: u64 = disks.images.iter().map(|image| image.bytes).sum();
-            let join = || {
-                source.queues.resync_queue.join(vm, node.state().vm(vm).boot().order, bytes, node.outside.clock.now())
+            let join = |urgency| {
+                source.queues.resync_queue.join(
+                    vm,
+                    urgency,
+                    node.state().vm(vm).boot().order,
+                    bytes,
+                    node.outside.clock.now(),
+                )
             };
-            let ticket = takes_turns.then(join);
+            let ticket = urgency.map(join);
             monitor.spawn(
                 GuestMonitor { node: node.clone(), vm, disks: disks.clone(), ticket, has_read, commands: command_tx }
                     .run(),

@@ -12,8 +12,16 @@ use parking_lot::Mutex;
 /// A VM that has read nothing for this long no longer blocks the queue, because its storage may be hung.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Why a VM's disks are read. A VM that gets no recovery points meanwhile goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Urgency {
+    Resync,
+    Comparison,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    urgency: Urgency,
     boot_order: u8,
     bytes: u64,
     since: Time,
@@ -33,8 +41,8 @@ pub(crate) struct Ticket {
 
 impl ResyncQueue {
     /// Queues `vm` behind all VMs with an earlier `boot_order`, and those with the same one and no more `bytes`.
-    pub(crate) fn join(&self, vm: VmId, boot_order: u8, bytes: u64, now: Time) -> Ticket {
-        let rank = Rank { boot_order, bytes, since: now, vm };
+    pub(crate) fn join(&self, vm: VmId, urgency: Urgency, boot_order: u8, bytes: u64, now: Time) -> Ticket {
+        let rank = Rank { urgency, boot_order, bytes, since: now, vm };
         self.0.lock().insert(rank, now);
         Ticket { queue: self.clone(), rank }
     }
@@ -65,8 +73,9 @@ mod tests {
     #[test]
     fn vm_with_earlier_boot_order_resyncs_first_unless_it_stalls() {
         let (order, at) = (ResyncQueue::default(), |seconds| Time::default().after(Duration::from_secs(seconds)));
-        let join =
-            |number, boot_order, seconds| order.join(VmId(uuid::Uuid::from_u128(number)), boot_order, 1, at(seconds));
+        let join = |number, boot_order, seconds| {
+            order.join(VmId(uuid::Uuid::from_u128(number)), Urgency::Resync, boot_order, 1, at(seconds))
+        };
         let (web, mail) = (join(2, 5, 0), join(1, 5, 1));
         assert!(web.has_turn(true, at(1)) && !mail.has_turn(false, at(1)));
         let dns = join(3, 1, 2);
@@ -80,11 +89,15 @@ mod tests {
     fn smallest_vm_within_a_boot_order_resyncs_first() {
         let queue = ResyncQueue::default();
         let now = Time::default();
-        let join = |number, boot_order, bytes| queue.join(VmId(uuid::Uuid::from_u128(number)), boot_order, bytes, now);
+        let join = |number, boot_order, bytes| {
+            queue.join(VmId(uuid::Uuid::from_u128(number)), Urgency::Resync, boot_order, bytes, now)
+        };
         let archive = join(1, 5, 3 << 40);
         let web = join(2, 5, 20 << 30);
         assert!(web.has_turn(true, now) && !archive.has_turn(true, now));
         let database = join(3, 1, 4 << 40);
         assert!(database.has_turn(true, now) && !web.has_turn(true, now));
+        let compared = queue.join(VmId(uuid::Uuid::from_u128(4)), Urgency::Comparison, 0, 1, now);
+        assert!(database.has_turn(true, now) && !compared.has_turn(true, now));
     }
 }

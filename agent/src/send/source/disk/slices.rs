@@ -58,9 +58,10 @@ pub(crate) fn open_disk_view(images: &[Image], views: &[View], disk: &DiskSpec) 
 
 /// Returns the blocks of `disk` that the dirty bitmap reports as written, or `None` if they are unknown.
 pub(crate) fn dirty_blocks(source: &Source, views: &[View], disk: &DiskSpec) -> Result<Option<Blocks>, Refusal> {
-    match views.iter().any(|view| view.target == disk.target && view.unchanged) {
-        true => Ok(Some(Blocks::default())),
-        false => source.changed_blocks(),
+    match views.iter().find(|view| view.target == disk.target) {
+        Some(View { unchanged: true, .. }) => Ok(Some(Blocks::default())),
+        Some(View { recorded: Some(ranges), .. }) => Ok(Some(ranges.iter().cloned().collect())),
+        _ => source.changed_blocks(),
     }
 }
 
@@ -125,6 +126,14 @@ impl ReadMethod {
     pub fn with_slice_history(self, history: &Arc<Mutex<DutyCycle>>) -> Self {
         match self {
             Self::Instants(config) => Self::Instants(SliceConfig { slice_history: Arc::clone(history), ..config }),
+            other @ (Self::Image(_) | Self::Direct(_) | Self::Point(..)) => other,
+        }
+    }
+
+    /// Makes a read fail at once if the VM is busy.
+    pub fn without_waiting(self) -> Self {
+        match self {
+            Self::Instants(config) => Self::Instants(SliceConfig { busy: BusyWait::never(), ..config }),
             other @ (Self::Image(_) | Self::Direct(_) | Self::Point(..)) => other,
         }
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::DiskTarget;
+use landfall_proto::level::Since;
 use landfall_proto::message::data::{ChangeSet, Tip};
 use landfall_proto::message::reading::DiskReading;
 use landfall_proto::model::DiskSpec;
@@ -24,6 +25,7 @@ use crate::node::workers::blocking::blocking;
 use crate::send::source::SourceReader;
 use crate::send::source::marks::release_with_new_mark;
 use crate::send::spool::backlog::descent_of;
+use crate::send::spool::comparison;
 
 /// The result of capturing a point-in-time view.
 pub(super) enum CaptureOutcome {
@@ -62,6 +64,7 @@ impl SourceReader {
         let announcement = announcement.as_mut().filter(|_| job.detects_replaced);
         let Frozen { method, run, consistency, .. } = job.instant.frozen;
         let backlog = Arc::clone(&job.backlog);
+        let comparison = Since(comparison::state_of(&job.comparison));
         let taken_at = node.outside.clock.wall();
         let scanned = aside(move || job.run()).await.map_err(|BrokeOff| {
             Refusal::new(
@@ -104,7 +107,7 @@ impl SourceReader {
             stays: false,
             resume_at: 0,
             descent,
-            comparison: Default::default(),
+            comparison,
         };
         let sealed = change_set.clone();
         let sender_folder = sender_folder.clone();

@@ -4,14 +4,17 @@
 //! If the writes fit into the spool, they become a recovery point. If they are too large or unknown, they join the
 //! backlog.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use landfall_proto::id::{DiskTarget, Root, VmId};
 use landfall_proto::message::data::Descent;
+use landfall_proto::message::write_map::ComparisonProgress;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::Bug;
 use landfall_proto::{Code, Refusal, planted};
+use landfall_replica::image::{BLOCK_BYTES, Blocks};
 use landfall_vm::instant::{Asked, Instant};
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{FreezeMethod, Frozen, Image, ImageFormat};
@@ -33,7 +36,7 @@ use crate::send::spool::backlog::Backlog;
 use crate::send::transport::session::SessionError;
 
 /// Disks up to this size are read from a single view, since even a slow hard disk reads them within one slice.
-const SMALL_DISK_BYTES: u64 = 512 << 20;
+pub(super) const SMALL_DISK_BYTES: u64 = 512 << 20;
 
 /// The maximum age of other hosts' VM reports before the disks are read. The hosts are queried again afterwards.
 pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
@@ -115,8 +118,24 @@ impl SourceReader {
         Ok(backlog)
     }
 
-    fn new_scan_job(&self, instant: Instant, backlog: Backlog, spool_limit: SpoolLimit) -> ScanJob {
+    fn new_scan_job(&mut self, instant: Instant, backlog: Backlog, spool_limit: SpoolLimit) -> ScanJob {
+        let (mut comparison, mut differing) = (self.sender_folder.comparison(), BTreeMap::new());
+        let compared =
+            self.compared.take().filter(|compared| !backlog.is_saved && backlog.since == Some(compared.since));
+        for (target, (offset, blocks)) in compared.into_iter().flat_map(|compared| compared.disks) {
+            comparison.offsets.entry(target.clone()).and_modify(|reached| *reached = offset);
+            differing.insert(target, blocks);
+        }
+        let has_rest = |target: &DiskTarget, offset: u64| {
+            backlog.disks.iter().any(|disk| disk.spec.target == *target && offset < disk.spec.bytes)
+        };
+        comparison.offsets.retain(|target, offset| has_rest(target, *offset));
+        let is_last =
+            self.node.state().vm(self.primary.vm.id).awaits_last_point() && instant.frozen.method == FreezeMethod::Off;
         ScanJob {
+            comparison,
+            differing,
+            needs_confirmed_point: is_last,
             sender_folder: self.sender_folder.clone(),
             clock: Arc::clone(&self.node.outside.clock),
             instant,
@@ -140,7 +159,7 @@ impl SourceReader {
     ) -> Result<Backlog, Refusal> {
         let backlog = Arc::clone(&job.backlog);
         let instant = job.instant.clone();
-        let spool_limit = job.closing;
+        let (spool_limit, comparison) = (job.closing, job.comparison.clone());
         // If the VM is paused for the capture, postpone compression until the upload.
         spool.is_compressed = instant.frozen.method != FreezeMethod::Stopped;
         if spool.is_compressed {
@@ -157,16 +176,16 @@ impl SourceReader {
             Ok(CaptureOutcome::Point(captured)) => {
                 self.rounds.record_point(captured.bytes, available_bytes);
                 self.record_point(spool, &instant, captured);
+                self.sender_folder.save_comparison(ComparisonProgress { has_failed: false, ..comparison }).await?;
                 if let Some(cursor) = next_cursor {
                     self.sender_folder.run_locked(move |folder| cursor.save(&folder.path)).await?;
                 }
                 Ok(backlog)
             }
             Ok(CaptureOutcome::Deferred(DeferredChanges { written, untracked, missed }, mark)) => {
-                if let Some((disk, bytes)) = missed {
-                    self.reporter.warn_missed_writes(&disk, bytes);
-                    // As for any lost bitmap, the scan decides whether parts are needed.
-                    backlog.in_round = false;
+                match missed {
+                    Some((target, blocks)) => self.record_missed_writes(&mut backlog, &target, &blocks).await?,
+                    None => self.sender_folder.save_comparison(comparison).await?,
                 }
                 backlog.add_dirty_blocks(&written, mark);
                 backlog.disks.iter_mut().zip(untracked).for_each(|(disk, untracked)| disk.is_untracked.0 = untracked);
@@ -174,7 +193,9 @@ impl SourceReader {
                 self.direct_disks =
                     Some(DirectDisks::from_instant(&instant, is_sent)).filter(|offered| !offered.is_empty());
                 self.state_at_mark = Some(instant.frozen);
-                self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await
+                let backlog =
+                    self.sender_folder.run_locked(move |folder| backlog.save(folder).map(|()| backlog)).await?;
+                self.end_comparison_of_resynced(&backlog).await.map(|()| backlog)
             }
             Err(why) => {
                 if has_expired(hold_time, elapsed) || matches!(spool_limit, SpoolLimit::Largest(_)) {
@@ -183,6 +204,27 @@ impl SourceReader {
                 Err(self.hold_timeout.handle_read_failure(why, hold_time, elapsed))
             }
         }
+    }
+
+    /// Reports that tracking has missed writes to `blocks` of the disk `target`, which is about to be resynced.
+    async fn record_missed_writes(
+        &self,
+        backlog: &mut Backlog,
+        target: &DiskTarget,
+        blocks: &Blocks,
+    ) -> Result<(), Refusal> {
+        let comparison = self.sender_folder.comparison();
+        self.reporter.warn_missed_writes(target, blocks.bytes(), !comparison.offsets.is_empty());
+        // As for any lost bitmap, the scan decides whether parts are needed.
+        backlog.in_round = false;
+        if comparison.offsets.is_empty() {
+            return Ok(());
+        }
+        // One block makes the part that carries the news. More would hide from the resync how much data was lost.
+        for disk in backlog.disks.iter_mut().filter(|disk| disk.spec.target == *target) {
+            disk.left.extend(blocks.batch(0, BLOCK_BYTES, BLOCK_BYTES));
+        }
+        self.sender_folder.save_comparison(ComparisonProgress { has_failed: true, ..comparison }).await
     }
 
     /// Makes `captured` the change set in flight, and publishes its statistics.
@@ -241,10 +283,15 @@ impl SourceReader {
             untracked.filter(|view| was_tracked(&view.target)).map(|view| view.target.as_str()).collect();
         if !lost.is_empty() && !just_marked {
             let disks = lost.join(", ");
-            let why = format!(
-                "change tracking was lost for {disks}, which happens after a QEMU or host crash, after a write to \
-                 a backing file, or for a raw disk after a shutdown or migration"
-            );
+            let why = match self.unusable_maps.first() {
+                Some((disk, why)) => {
+                    format!("change tracking was lost for {disks}, and the write map of {disk} cannot be used: {why}")
+                }
+                None => format!(
+                    "change tracking was lost for {disks}, which happens after a QEMU or host crash, after a write to \
+                     a backing file, or for a raw disk after a shutdown or migration"
+                ),
+            };
             self.reporter.record_full_scan("tracking_lost", why);
         }
     }
@@ -262,13 +309,17 @@ impl SourceReader {
         let vm = self.primary.vm.id;
         let begin = || Standstill::hold(&service, vm, hold_time, request);
         loop {
-            let (standstill, instant) =
+            let (standstill, mut instant) =
                 if wait_if_busy { self.busy_wait().retry_while_busy(begin).await } else { begin().await }?;
             ensure_not_running_elsewhere(&self.node, vm, instant.frozen.method, MAX_REPORT_AGE).await?;
             if instant.has_migrated && !planted::is(Bug::OffReadWhileItRuns) {
                 vm_locations::refuse_migrated(&self.node, vm, MAX_REPORT_AGE).await?;
             }
             if let Some(standstill) = Box::pin(self.check_other_hosts(spool, standstill, &instant)).await? {
+                if let Err(refusal) = Box::pin(self.consult_write_maps(&mut instant)).await {
+                    drop(standstill.end().await);
+                    return Err(refusal);
+                }
                 return Ok((standstill, instant));
             }
             self.clear_read_state();

@@ -11,3 +11,4 @@ mod other_hosts;
 pub(super) mod outdated_disks;
 mod scan;
 pub(crate) mod tracking_check;
+mod write_maps;

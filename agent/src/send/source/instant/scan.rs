@@ -2,6 +2,7 @@
 //!
 //! Performs blocking I/O.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use landfall_proto::id::{DiskTarget, Root};
 use landfall_proto::level::Since;
 use landfall_proto::message::data::Extent;
 use landfall_proto::message::reading::DiskReading;
+use landfall_proto::message::write_map::ComparisonProgress;
 use landfall_proto::model::DiskSpec;
 use landfall_proto::planted::Bug;
 use landfall_proto::seam::Clock;
@@ -47,6 +49,12 @@ pub(super) struct ScanJob {
     pub(super) skips_unchanged: bool,
     /// Whether to detect replaced disks for [`ScanResults::replaced`].
     pub(super) detects_replaced: bool,
+    /// The comparison after a cold start, including what was compared since the backlog's mark.
+    pub(super) comparison: ComparisonProgress,
+    /// The blocks in which that has found a volume to differ from its index.
+    pub(super) differing: BTreeMap<DiskTarget, Blocks>,
+    /// Whether the volumes that are still being compared must be resynced instead.
+    pub(super) needs_confirmed_point: bool,
 }
 
 /// The result of a scan job.
@@ -62,8 +70,8 @@ pub(super) struct DeferredChanges {
     pub(super) written: Vec<Option<Blocks>>,
     /// For each disk, whether it may have changes that tracking has not recorded.
     pub(super) untracked: Vec<bool>,
-    /// The disk on which change tracking has missed writes, and their bytes.
-    pub(super) missed: Option<(DiskTarget, u64)>,
+    /// The disk on which change tracking has missed writes, and the blocks of those that were found.
+    pub(super) missed: Option<(DiskTarget, Blocks)>,
 }
 
 pub(super) struct SpooledScan {
@@ -79,8 +87,8 @@ pub(super) struct ScanResults {
     pub(super) readings: Vec<DiskReading>,
     pub(super) disks: Vec<(DiskSpec, Root)>,
     pub(super) scans: Vec<(DiskTarget, LastScan)>,
-    /// The disk on which the tracking check has found writes that the VM service did not report, and their bytes.
-    pub(super) missed: Option<(DiskTarget, u64)>,
+    /// The disk on which the tracking check has found writes that the VM service did not report, and their blocks.
+    pub(super) missed: Option<(DiskTarget, Blocks)>,
     /// The disks that share almost no data with the same-named disks in the replica.
     pub(super) replaced: Vec<DiskTarget>,
     /// The disks that may have changes which tracking has not recorded, and whether those destroy almost all its data.
@@ -160,8 +168,16 @@ impl ScanJob {
     pub(super) fn run(self) -> Result<ScanOutcome, Refusal> {
         let guard = self.sender_folder.lock_blocking();
         let mut disks = self.backlog.disks.iter().map(|disk| self.open_disk(disk)).collect::<Result<Vec<_>, _>>()?;
-        let mut missed: Option<(DiskTarget, u64)> = None;
-        if let Some(mut spool) = self.create_spool(&mut disks)? {
+        let mut missed = None;
+        for disk in &disks {
+            if let Some((differing, expected)) =
+                self.differing.get(&disk.backlog.spec.target).zip(disk.to_read.as_ref())
+            {
+                missed = missed.or(self.unexplained(disk, differing, expected)?);
+            }
+        }
+        let may_spool = missed.is_none() && (!self.needs_confirmed_point || self.comparison.offsets.is_empty());
+        if may_spool && let Some(mut spool) = self.create_spool(&mut disks)? {
             let mut results = ScanResults::default();
             let scanned = (0u16..)
                 .zip(&disks)
@@ -180,11 +196,31 @@ impl ScanJob {
             }
             removed?;
         }
-        let is_trusted = |target: &DiskTarget| missed.as_ref().is_none_or(|(other, _)| other != target);
+        let ends_comparison = missed.is_some() || self.needs_confirmed_point;
+        let is_trusted = |target: &DiskTarget| {
+            missed.as_ref().is_none_or(|(other, _)| other != target)
+                && !(ends_comparison
+                    && (self.comparison.offsets.contains_key(target) || self.differing.contains_key(target)))
+        };
         let untracked = disks.iter().map(|disk| disk.is_untracked || !is_trusted(&disk.backlog.spec.target)).collect();
         let written =
             disks.into_iter().map(|disk| disk.to_read.filter(|_| is_trusted(&disk.backlog.spec.target))).collect();
         Ok(ScanOutcome::Deferred(DeferredChanges { written, untracked, missed }))
+    }
+
+    /// Returns the disk with those of its `differing` blocks that the `expected` writes do not explain, if there are any.
+    fn unexplained(
+        &self,
+        disk: &OpenDisk<'_>,
+        differing: &Blocks,
+        expected: &Blocks,
+    ) -> Result<Option<(DiskTarget, Blocks)>, Refusal> {
+        if differing.bytes_outside(expected) == 0 {
+            return Ok(None);
+        }
+        // An index may tell only that a node differs, so a reported write explains its whole node.
+        let missed = differing.outside(expected, self.sender_folder.open_index(disk.backlog)?.node_bytes());
+        Ok((!missed.is_empty()).then(|| (disk.backlog.spec.target.clone(), missed)))
     }
 
     /// Opens a disk and determines which of its blocks must be read.
@@ -321,14 +357,7 @@ impl ScanJob {
         if let Some((slice, reported)) = self.check_slice_for(disk).zip(disk.reported.as_ref()) {
             let mut expected = reported.clone();
             expected.extend([0..slice.range.start, slice.range.end..spec.bytes]);
-            let missed = differing.bytes_outside(&expected);
-            if missed > 0 {
-                // An index may tell only that a node differs, so a reported write explains its whole node.
-                let node_bytes = self.sender_folder.open_index(disk.backlog)?.node_bytes();
-                let explained_bytes = expected.bytes_in(node_bytes);
-                expected.join(&differing);
-                results.missed = (expected.bytes_in(node_bytes) > explained_bytes).then(|| (target.clone(), missed));
-            }
+            results.missed = self.unexplained(disk, &differing, &expected)?;
         }
         results.replaced.extend(is_replaced.then(|| target.clone()));
         results.untracked.extend(is_untracked.then(|| (target.clone(), is_emptied)));
