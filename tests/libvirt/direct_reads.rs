@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use landfall_kit::process::eventually;
+use landfall_kit::process::{Cluster, eventually, pair_and_enable};
 use landfall_kit::sim::SeededRandom;
 use landfall_kit::volume::Volume;
 use landfall_kit::{rounds, seed};
@@ -13,7 +13,9 @@ use crate::oracle::exported;
 use crate::raw_disks::{History, Step, is_idle};
 use crate::site;
 use crate::site::Host;
-use crate::stage::{LONG, MAIL, clusters, enable_replication, wait_for_new_points, wait_for_vm_show};
+use crate::stage::{
+    LANDFALL, LONG, MAIL, P_CAP, R_CAP, cluster, enable_replication, node, wait_for_new_points, wait_for_vm_show,
+};
 use crate::trap::Trap;
 
 /// The reader waits for this call, which is made after the mark is set.
@@ -71,11 +73,16 @@ fn file_that_replaced_a_running_disk_at_the_same_path_is_not_read() {
 }
 
 #[test]
-fn large_volume_is_resynced_after_vm_start_without_a_backup_job() {
+fn large_volume_is_resynced_after_vm_start_without_a_backup_job_if_the_write_map_is_off() {
     let test = "a large volume is compared after a start";
     let Some(site) = site(test, &["p1", "r1"]) else { return };
     let Some(volume) = Volume::new(test, 520 << 20) else { return };
-    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let host = &site.hosts()[0];
+    let mut spec = node(&site, host);
+    spec.config.insert("write_map".to_owned(), false.into());
+    let (r, p) =
+        (cluster(&site, "Cluster-R", R_CAP, "r"), Cluster::of(LANDFALL, "Cluster-P", P_CAP).spec(spec).start());
+    pair_and_enable(&p, &r);
     let machine = Machine::at(&site, host, MAIL);
     let source = format!("<driver name='qemu' type='raw' cache='none'/><source dev='{}'/>", volume.device);
     machine.define(&[], &format!("<disk type='block'>{source}<target dev='vda' bus='virtio'/></disk>"));
@@ -111,4 +118,5 @@ fn large_volume_is_resynced_after_vm_start_without_a_backup_job() {
     eventually(LONG, "the volume's content", || {
         exported(&r, wait_for_new_points(r.first())).is_ok_and(|found| found["vda"] == expected)
     });
+    assert!(!host.root().join("sys/fs/bpf/landfall").exists(), "a program was loaded into the kernel");
 }

@@ -69,6 +69,7 @@ mod vm_lifecycle;
 mod vm_states;
 mod volumes;
 mod whole_site;
+mod write_map;
 mod writing_guest;
 
 use std::process::{Command, Stdio};

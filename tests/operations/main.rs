@@ -115,6 +115,16 @@ fn hosts_with_own_kernels_recover_from_site_loss_under_selinux() {
 }
 
 #[test]
+fn hosts_with_own_kernels_track_a_volume_across_a_reboot_under_apparmor() {
+    run_on_emulated_hosts("reboot", "apparmor");
+}
+
+#[test]
+fn hosts_with_own_kernels_track_a_volume_across_a_reboot_under_selinux() {
+    run_on_emulated_hosts("reboot", "selinux");
+}
+
+#[test]
 fn hosts_with_own_kernels_keep_replicas_on_nfs() {
     run_on_emulated_hosts("nfs", "apparmor");
 }

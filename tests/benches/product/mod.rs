@@ -63,6 +63,7 @@ const PARTS: [Part; 34] = [
     ("libvirt_thin", |_, table| table.extend(libvirt::sizes::thin())),
     ("libvirt_data", |_, table| table.extend(libvirt::sizes::full())),
     ("libvirt_volumes", |_, table| table.extend(libvirt::volumes::rows())),
+    ("libvirt_write_map", |_, table| table.extend(libvirt::write_map::rows())),
     ("libvirt_comparison", |_, table| table.extend(libvirt::comparison::rows())),
     ("libvirt_interval", |_, table| table.extend(libvirt::interval::rows())),
     ("libvirt_rewind_cycle", |_, table| table.extend(libvirt::rewind::of_a_cycle())),

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Command;
+use std::sync::Arc;
 
 use tempfile::NamedTempFile;
 
@@ -12,7 +13,7 @@ pub struct Volume {
     /// Its path.
     pub device: String,
     /// The backing file. A write to it bypasses the device, like a write from another host.
-    pub storage: NamedTempFile,
+    pub storage: Arc<NamedTempFile>,
     _open: File,
 }
 
@@ -21,6 +22,15 @@ impl Volume {
     pub fn new(test: &str, bytes: u64) -> Option<Self> {
         let file = NamedTempFile::new().expect("a temporary file");
         file.as_file().set_len(bytes).expect("a temporary file");
+        Self::attach(test, Arc::new(file))
+    }
+
+    /// Creates another device for the same storage, as another host would have.
+    pub fn shared(&self, test: &str) -> Option<Self> {
+        Self::attach(test, Arc::clone(&self.storage))
+    }
+
+    fn attach(test: &str, file: Arc<NamedTempFile>) -> Option<Self> {
         let made = Command::new("losetup").args(["--find", "--show"]).arg(file.path()).output();
         let Some(made) = made.ok().filter(|made| made.status.success()) else {
             crate::say_skipped(test, "it needs root and loop devices");

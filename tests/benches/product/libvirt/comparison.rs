@@ -1,4 +1,4 @@
-//! A volume is resynced after each start of its VM. Measures the duration, and the effect on the guest.
+//! A volume that was written while its VM was off is resynced. Measures the duration, and the effect on the guest.
 
 use std::fs;
 use std::path::Path;
@@ -68,6 +68,9 @@ pub fn rows() -> Vec<Row> {
     sites.first_copy("db");
     let restart = || {
         machine.host.virsh(&["destroy", "db", "--graceful"]);
+        let (same, first_block) =
+            (|side: &str| format!("{side}={}", volume.device), ["bs=4k", "count=1", "conv=fsync"]);
+        outcome(Command::new("dd").args([same("if"), same("of")]).args(first_block)).expect("the volume");
         machine.start();
     };
     let (mut own, mut floor) = (Sample::default(), Sample::default());

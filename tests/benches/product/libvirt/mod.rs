@@ -15,3 +15,4 @@ pub mod rewind;
 mod sites;
 pub mod sizes;
 pub mod volumes;
+pub mod write_map;
