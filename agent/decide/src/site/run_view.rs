@@ -462,10 +462,8 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: b
             )
         }
         (_, Goal::Failover, _) => {
-            format!(
-                "{succeeded} of {vm_count} came up here.{warning_text} {}",
-                after_failover(state, run, is_peer_down)
-            )
+            let advice = after_failover(state, run, is_peer_down).unwrap_or_default();
+            format!("{succeeded} of {vm_count} came up here.{warning_text}{advice}")
         }
         _ if all_stay_here => format!("{succeeded} of {vm_count} at {to} are protected by {} again.", status.from),
         _ if failed > 0 => format!("{succeeded} of {vm_count} moved to {to} without errors."),
@@ -483,16 +481,25 @@ fn run_summary(state: &State, run: &SiteRun, status: &RunStatus, is_peer_down: b
     hook_error.map(|fault| format!("A hook script failed ({}). ", fault.message)).unwrap_or_default() + &sentence
 }
 
-/// Returns the advice at the end of a failover's summary.
-fn after_failover(state: &State, run: &SiteRun, is_peer_down: bool) -> String {
+/// Returns the advice at the end of a failover's summary. It follows the VMs' present state, because the run may be
+/// long past.
+fn after_failover(state: &State, run: &SiteRun, is_peer_down: bool) -> Option<String> {
     let peer = &run.peer;
     let lead = if is_peer_down { format!("Once {peer} is back, run") } else { "Next, run".to_owned() };
-    if run.vms.iter().any(|row| state.vm(row.vm).awaits_choice()) {
-        format!("{peer} has its own version too (split brain); run `landfall status` to see how to choose one.")
-    } else if run.vms.iter().any(|row| row.progress.failover == Some(departure_in(run, row.vm))) {
-        format!("{lead} `landfall status` to see how to keep this site's version.")
+    let vms = || run.vms.iter().map(|row| state.vm(row.vm));
+    let is_taken_over = |row: &RunVm| {
+        row.progress.failover == Some(departure_in(run, row.vm)) && state.vm(row.vm).takeover_here().is_some()
+    };
+    let can_fail_back = |vm: VmRecord<'_>| match vm.failover() {
+        Some(failover) => !failover.state.is_over(),
+        None => vm.home().is_some() && vm.primary().is_some() && !vm.is_leaving_or_branched(),
+    };
+    if vms().any(|vm| vm.awaits_choice()) {
+        Some(format!(" {peer} has its own version too (split brain); run `landfall status` to see how to choose one."))
+    } else if run.vms.iter().any(is_taken_over) {
+        Some(format!(" {lead} `landfall status` to see how to keep this site's version."))
     } else {
-        format!("{lead} {}.", Action::SiteFailback.bare())
+        vms().any(can_fail_back).then(|| format!(" {lead} {}.", Action::SiteFailback.bare()))
     }
 }
 

@@ -200,12 +200,27 @@ fn failback_suggests_the_failover_resolve_command_only_once_the_vm_handover_has_
 
 #[test]
 fn failover_summary_says_to_wait_before_failback_only_if_the_primary_site_is_unreachable() {
-    let mut done = run(Goal::Failover, vec![row(1, 5, RunStep::Booted)]);
+    let mut done = run(Goal::Failover, vec![RunVm { vm: VM, ..row(1, 5, RunStep::Booted) }]);
     done.ended_at = Some(UnixMillis(MINUTE));
-    let summary = |silent_since| run_status(&State::default(), Some(1), &done, silent_since).summary;
+    let [_, away] = Sites::new().after(1, Action::Unplanned).states;
+    let summary = |silent_since| run_status(&away, Some(1), &done, silent_since).summary;
     let [down, up] = [Some(UnixMillis(MINUTE)), None].map(summary);
     assert!(down.contains("Once home.test is back, run `landfall site failback`."), "{down}");
     assert!(up.contains("Next, run `landfall site failback`."), "{up}");
+}
+
+#[test]
+fn past_failover_advises_a_failback_only_while_a_vm_is_away_from_home() {
+    let mut done = run(Goal::Failover, vec![RunVm { vm: VM, ..row(1, 5, RunStep::Booted) }]);
+    done.ended_at = Some(UnixMillis(MINUTE));
+    let summary = |sites: &Sites| run_status(&sites.states[1], Some(1), &done, None).summary;
+    let given_up = Sites::new().after(1, Action::Unplanned).after(0, Action::KeepHere);
+    assert_eq!(summary(&given_up), "1 of 1 VM came up here.");
+
+    let reversed = Sites::new().after(0, Action::Planned).after(1, Action::Reverse);
+    assert_eq!(summary(&reversed), "1 of 1 VM came up here. Next, run `landfall site failback`.");
+    let home_again = reversed.after(1, Action::Planned).after(0, Action::Reverse);
+    assert_eq!(summary(&home_again), "1 of 1 VM came up here.");
 }
 
 #[test]
