@@ -113,3 +113,26 @@ fn making_failover_permanent_needs_confirmation_if_original_site_is_up_but_refus
         .await
     });
 }
+
+#[test]
+fn disabling_a_vm_after_its_failover_is_refused_if_original_site_is_up_but_refuses_connections() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.hypervisors().hosts[0].domains.values_mut().for_each(|old| old.definition.autostart = false);
+            history.lose_home().await;
+            history.expect(1, "failover complete db", 0).await;
+            history.cut_link(0, 1);
+            history.world.power_on(0).await;
+            history.pass(A_WHILE).await;
+            history.unpair(0, 1).await;
+            history.pass(A_WHILE).await;
+
+            let said = history.expect(1, "vm disable db", 3).await;
+            for words in ["is up, but refuses", "landfall failover reverse db", "landfall site adopt"] {
+                assert!(said.contains(words), "{words:?} is not in {said}");
+            }
+            history.expect(1, &format!("site adopt --name {}", cap(0)), 0).await;
+        })
+        .await
+    });
+}

@@ -8,10 +8,13 @@ use landfall_store::State;
 use landfall_store::state::ONLY_FROM_AWAY;
 
 use crate::codes;
+use crate::decide::failover::peer_vm::describe_refusal;
+use crate::decide::operations::unreachable_peer::refusing_peer_remedy;
 use crate::decide::vms::verb::missing_keep_error;
 use crate::failover::failed_over::takeover;
 use crate::failover::request_reverse_replica;
-use crate::node::network::{peers, rpc};
+use crate::node::network::peers::{self, NoAnswer};
+use crate::node::network::rpc;
 use crate::vms::actions::lost_instances::ensure_instance_intact;
 use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
@@ -176,7 +179,7 @@ fn with_way_to_follow(state: &State, vm: VmId, why: Refusal) -> Refusal {
 }
 
 /// Returns the step that permanently stops replication of a VM whose failover to this site is complete, or `None` for
-/// any other VM. Fails if the primary site still responds for the VM, since reversing is then preferable.
+/// any other VM. Fails if the primary site is up and may still have the VM, since reversing is then preferable.
 pub(crate) async fn detach_step(
     context: &AgentContext,
     state: &State,
@@ -188,15 +191,25 @@ pub(crate) async fn detach_step(
     if failover.state != FailoverState::Completed {
         return Ok(None);
     }
-    if let Some(peer) = state.peers.get(&replica.primary)
-        && let Ok(reply) = peers::ask_peer(&context.node, peer, &rpc::runs(vm)).await
-        && reply.err().is_none_or(|why| why.code == codes::PRIMARY_UNKNOWN)
-    {
-        let message = format!("{} is reachable and is still the primary site of {}", replica.primary, replica.vm.name);
+    if let Some(peer) = state.peers.get(&replica.primary) {
+        let (node, home, question) = (&context.node, &replica.primary, rpc::runs(vm));
+        let (reply, probe) =
+            tokio::join!(Box::pin(peers::ask_peer(node, peer, &question)), Box::pin(peers::probe(node, peer)));
         let (reverse, name) = (state.vm(vm).advise(Action::Reverse), state.vm(vm).argument());
-        return Err(Refusal::new(Class::Refused, codes::OTHER_SITE_ANSWERS, message)
-            .field("vm")
-            .remedy(format!("run {reverse} to reverse the replication, then `landfall vm disable {name}`")));
+        let steps = format!("run {reverse} to reverse the replication, then `landfall vm disable {name}`");
+        let answers_error =
+            |message: String| Refusal::new(Class::Refused, codes::OTHER_SITE_ANSWERS, message).field("vm");
+        if reply.is_ok_and(|reply| reply.err().is_none_or(|why| why.code == codes::PRIMARY_UNKNOWN)) {
+            let message = format!("{home} is reachable and is still the primary site of {}", replica.vm.name);
+            return Err(answers_error(message).remedy(steps));
+        }
+        if let Err(NoAnswer::Rejected(why)) = probe {
+            return Err(answers_error(describe_refusal(home, &why)).remedy(format!(
+                "{}; once that site accepts this one, {steps}. If it no longer has the VM, run {} instead",
+                refusing_peer_remedy(home, why.code == codes::OLDER_VERSION),
+                Action::SiteAdopt.bare()
+            )));
+        }
     }
     ensure_instance_intact(context, state, vm).await?;
     Ok(Some(FailoverStep::Detach { id: failover.id }))
