@@ -7,6 +7,7 @@ use std::time::Duration;
 use landfall_api::events::Happening;
 use landfall_api::shapes::values::Step;
 use landfall_proto::id::{DiskTarget, VmId};
+use landfall_proto::message::site::{SiteAnswer, SiteRequest};
 use landfall_proto::model::{Action, Departure, DepartureState, DiskSpec, FailoverStep, PointName, Primary};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::{Class, Refusal};
@@ -18,10 +19,12 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::codes;
 use crate::decide::failover::next_task::Task;
 use crate::decide::failover::{final_point, handover_request, is_release_blocked, pending_start, step_after_response};
+use crate::decide::site::space_check;
 use crate::failover::admission::peer;
 use crate::failover::admission::remote_state::{RemoteState, query_remote_state};
 use crate::failover::context::{FailoverContext, VmTasks};
 use crate::failover::hosts::{LocalVms, pending_starts};
+use crate::failover::own_disks::OwnImages;
 use crate::node::workers::blocking::blocking;
 use crate::node::{Node, network::peers, network::rpc};
 use crate::send::senders::Senders;
@@ -40,6 +43,9 @@ const MAX_DELAY_MINUTES: u64 = 5;
 /// How often the other site is polled for the state of a VM that it has taken over.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How long the two sites may take to check the disk space for a VM.
+const SPACE_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
 fn not_acknowledged_error(primary: &Primary, vm: &str) -> Refusal {
     let message = format!("the other site has not confirmed receiving the final changes of {} yet", primary.vm.name);
     Refusal::new(Class::Failed, codes::NOT_SENT, message).field("vm").remedy(format!(
@@ -54,12 +60,13 @@ pub(super) struct Departures {
     senders: Senders,
     tasks: Arc<VmTasks>,
     local: Arc<LocalVms>,
+    disks: Arc<OwnImages>,
 }
 
 impl Departures {
-    pub(super) fn new(context: &FailoverContext, local: Arc<LocalVms>) -> Arc<Self> {
+    pub(super) fn new(context: &FailoverContext, local: Arc<LocalVms>, disks: Arc<OwnImages>) -> Arc<Self> {
         let FailoverContext { node, senders, tasks, .. } = context.clone();
-        Arc::new(Self { node, senders, tasks, local })
+        Arc::new(Self { node, senders, tasks, local, disks })
     }
 
     pub(super) async fn advance_departure(
@@ -204,15 +211,19 @@ impl Departures {
         Ok(())
     }
 
-    /// Repeats the preflight check and returns true if the VM may be stopped. The plan may be hours old, or date from
-    /// when the other site was unreachable.
+    /// Repeats the preflight and disk space checks, and returns true if the VM may be stopped. The plan may be hours
+    /// old, or date from when the other site was unreachable.
     async fn recheck_admission(&self, departure: &Departure, primary: &Primary) -> Result<bool, Refusal> {
         let vm = primary.vm.id;
         let state = self.node.state();
-        // Skip the memory check for a site run, which sums its VMs at the other site.
-        let skips_memory_check = state.runs.run_of(vm).is_some();
-        let overcommit = skips_memory_check || state.vm(vm).overcommitted() == Some(&departure.id);
-        let admission = Box::pin(peer::request_admission(&self.node, &state, primary, overcommit)).await;
+        // Skip memory and disk space for a site run, which sums its VMs at the other site.
+        let is_in_run = state.runs.run_of(vm).is_some();
+        let overcommit = is_in_run || state.vm(vm).overcommitted() == Some(&departure.id);
+        let mut admission = Box::pin(peer::request_admission(&self.node, &state, primary, overcommit)).await;
+        if !overcommit && admission.pending.is_none() {
+            let shortage = timeout(SPACE_CHECK_TIMEOUT, Box::pin(self.no_space_error(primary))).await;
+            admission.obstacles.extend(shortage.ok().flatten());
+        }
         if self.node.state().vm(vm).departure() != Some(departure) {
             return Ok(false);
         }
@@ -220,6 +231,19 @@ impl Departures {
             Some(why) => self.cancel_departure(vm, departure, why).await.map(|()| false),
             None => admission.pending.map_or(Ok(true), Err),
         }
+    }
+
+    /// Returns an error if the other site reports too little disk space for the VM. As in the plan, a check that fails
+    /// does not block the failover.
+    async fn no_space_error(&self, primary: &Primary) -> Option<Refusal> {
+        let (mut load, _) = self.disks.space_for_departure(primary.vm.id, primary.to.clone()).await.ok()?;
+        let state = self.node.state();
+        space_check::omit_home_images(&state, &mut load);
+        let (peer, request) = (state.peers.get(&primary.to)?, rpc::site(SiteRequest::Needs(vec![load])));
+        let reply = peers::ask_peer_within(&self.node, peer, &request, SPACE_CHECK_TIMEOUT).await;
+        let Ok(Ok(SiteAnswer::Needs(needs))) = reply else { return None };
+        let why = space_check::no_space_error(&space_check::shortages(&primary.to, needs))?;
+        Some(Refusal { message: format!("there is {}", why.message), ..why })
     }
 
     /// Returns the sender's backlog error, but only while `vm` is still running.

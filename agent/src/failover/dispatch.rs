@@ -58,7 +58,7 @@ impl Dispatcher {
         let failbacks = Failbacks::new(&context, local.clone(), disks.clone(), admissions.clone());
         let failed_over = FailedOverVms::new(&context, local.clone(), restores.clone(), failbacks.clone());
         Self {
-            departing: Departures::new(&context, local.clone()),
+            departing: Departures::new(&context, local.clone(), disks.clone()),
             reversals: Reversals::new(&context, local.clone(), disks.clone(), failed_over.clone()),
             split_brain: SplitBrain::new(&context, local.clone(), failed_over.clone()),
             cleanup: Cleanup::new(&context, local.clone(), disks.clone(), restores.clone(), failed_over.clone()),

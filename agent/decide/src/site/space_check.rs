@@ -32,6 +32,14 @@ pub fn assume_host(state: &State, from: &Fqdn, load: &VmLoad, hosts: &mut [Candi
     Some(member)
 }
 
+/// Adjusts `load` for the planned failover of one VM. That does not write the VM's images at its home site, which that
+/// site would count.
+pub fn omit_home_images(state: &State, load: &mut VmLoad) {
+    if !state.vm(load.vm).is_home() {
+        load.disks.iter_mut().for_each(|disk| (disk.data_bytes, disk.written_bytes) = (0, 0));
+    }
+}
+
 /// Merges `needs` into one entry per file system. Permanent needs add up, while temporary ones take the maximum.
 pub fn merge_by_file_system(needs: Vec<SpaceNeed>) -> Vec<SpaceNeed> {
     let mut sums = BTreeMap::<_, SpaceNeed>::new();

@@ -127,9 +127,7 @@ async fn check_space(
                 needs.extend(host_needs.into_iter().filter(|_| !load.in_rounds));
             }
             // A planned failover creates no reverse replica, so it needs no space here.
-            Move::Vm { .. } if state.vm(load.vm).is_home() => {}
-            // Nor does it write the VM's images at its home site, which that site would count.
-            Move::Vm { .. } => load.disks.iter_mut().for_each(|disk| (disk.data_bytes, disk.written_bytes) = (0, 0)),
+            Move::Vm { .. } => space_check::omit_home_images(state, &mut load),
         }
         loads.push(load);
     }

@@ -163,6 +163,34 @@ fn failover_planned_while_peer_was_unreachable_still_checks_memory() {
 }
 
 #[test]
+fn failover_planned_while_peer_was_unreachable_still_checks_disk_space() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            if !history.world.filesystems.is_mounted() {
+                return;
+            }
+            let db = history.id(DB);
+            history.pass(MINUTE).await;
+            let run = history.hypervisors().hosts[0].domains[&db].run;
+            history.cut_link(0, 1);
+            history.expect(0, "failover planned db --yes", 0).await;
+            // Leave no space for the VM's hash index.
+            history.world.filesystems.limit(&history.data_dirs()[1], Some(STATE_BYTES));
+            history.world.cut_links.clear();
+            history.world.rewire();
+            history.pass(2 * MINUTE).await;
+            assert_eq!(history.hypervisors().hosts[0].domains[&db].run, run, "it was stopped");
+            assert!(history.world.state(0).unwrap().vm(db).departure().is_none());
+
+            history.world.filesystems.limit(&history.data_dirs()[1], None);
+            history.expect(0, "failover planned db --yes --wait", 0).await;
+            assert_eq!(history.host_of_db(), 1);
+        })
+        .await
+    });
+}
+
+#[test]
 fn planned_failover_and_site_move_are_refused_without_overcommit_if_destination_lacks_disk_space() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
