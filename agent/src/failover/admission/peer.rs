@@ -9,7 +9,7 @@ use landfall_store::State;
 
 use super::{CACHED_RESULT_TIMEOUT, PREFLIGHT_TIMEOUT};
 use crate::decide::failover::admission::{earlier_departures, preflight_pending_error};
-use crate::node::network::answers::count_fitting;
+use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::{Node, network::peers, network::rpc};
 
 /// Asks the replica site whether the VM of `primary` would start there. The result is pending if the request fails.
@@ -25,8 +25,6 @@ pub async fn request_admission(node: &Node, state: &State, primary: &Primary, ov
     })
 }
 
-pub(super) const NO_RESPONSE_REASON: &str = "it does not answer";
-
 /// Names the VMs that are already on their way, because the other site learns of them only when they are handed over.
 fn admission_request(state: &State, primary: &Primary, overcommit: bool) -> SiteRequest {
     let mut earlier = earlier_departures(state, primary);
@@ -39,13 +37,13 @@ fn admission_request(state: &State, primary: &Primary, overcommit: bool) -> Site
 
 async fn request_fresh_check(node: &Node, peer: &Peer, request: SiteRequest) -> Result<Admission, String> {
     // Send a cheap request first, to detect an unreachable site without waiting for the preflight timeout.
-    _ = peers::ask_peer(node, peer, &rpc::clock()).await.map_err(|_| NO_RESPONSE_REASON)?;
+    _ = peers::ask_peer(node, peer, &rpc::clock()).await.map_err(|_| "it does not answer")?;
     let request = rpc::site(request);
     let reply = peers::ask_peer_within(node, peer, &request, PREFLIGHT_TIMEOUT + CACHED_RESULT_TIMEOUT)
         .await
-        .map_err(|_| NO_RESPONSE_REASON)?;
+        .map_err(|_| "it did not finish the check in time")?;
     let SiteAnswer::Admission(mut admission) = reply.map_err(|why| why.message)? else {
-        return Err(NO_RESPONSE_REASON.to_owned());
+        return Err(unexpected_response_error("it").message);
     };
     let refusals = admission.obstacles.iter_mut().chain(&mut admission.pending).map(|why| &mut why.message);
     refusals.chain(&mut admission.warnings).for_each(|text| *text = format!("at {}, {text}", peer.list.cap));
