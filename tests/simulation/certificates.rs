@@ -8,6 +8,7 @@ use landfall_kit::sim::{WALL_START, Weather};
 use landfall_proto::alpn::Alpn;
 use landfall_proto::endpoint::Link;
 use landfall_proto::id::UnixMillis;
+use landfall_proto::model::Command;
 
 use crate::seeds::each_seed;
 use crate::world::{NODES, World};
@@ -109,4 +110,30 @@ async fn witness(seed: u64) -> String {
 fn witness_renews_its_certificate_even_after_expiry() {
     let test = "certificates::witness_renews_its_certificate_even_after_expiry";
     each_seed(test, 2, witness);
+}
+
+/// A node starts while its clock, its certificate and its log are all days ahead.
+async fn corrected_clock(seed: u64) -> String {
+    let mut world = World::founded(seed, Weather::CALM).await;
+    world.pass(Duration::from_secs(2)).await;
+    (0..NODES).for_each(|at| world.set_date(at, 4 * DAY));
+    renewed(&world, &[0, 1, 2]).await;
+    let leader = world.owner().expect("the cluster has a leader");
+    world.node(leader).proposer.commit(Command::Probe).await.unwrap();
+    world.pass(Duration::from_secs(2)).await;
+
+    let restarted = (leader + 1) % NODES;
+    world.kill(restarted).await;
+    world.restart(restarted).await;
+    world.until("return of the restarted node", RENEWAL_DEADLINE, |world| follows(world, restarted)).await;
+    (0..NODES).for_each(|at| world.set_date(at, 0));
+    renewed(&world, &[0, 1, 2]).await;
+    world.check();
+    world.trace()
+}
+
+#[test]
+fn certificate_is_renewed_once_a_clock_that_was_ahead_at_startup_is_corrected() {
+    let test = "certificates::certificate_is_renewed_once_a_clock_that_was_ahead_at_startup_is_corrected";
+    each_seed(test, 2, corrected_clock);
 }

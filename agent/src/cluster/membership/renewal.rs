@@ -177,10 +177,13 @@ pub fn has_expired(node: &Node) -> bool {
     certificate_expiry(node).is_none_or(|expiry| renewal::is_expired(now, expiry))
 }
 
-/// Sets a lower bound for the time used in certificate checks, in case the system clock is behind at startup.
+/// Sets a lower bound for the time used in certificate checks, if the system clock is behind at startup.
+///
+/// Any other clock gets no bound. It may be ahead and have dated the log, and the bound would outlast its correction.
 pub fn set_clock_floor(node: &Node) {
     if let Some(expiry) = certificate_expiry(node) {
-        node.trust.not_before(renewal::time_lower_bound(node.consensus.last_time(), expiry));
+        let floor = renewal::time_lower_bound(node.consensus.last_time(), expiry);
+        node.trust.not_before(if node.outside.clock.wall() < floor { floor } else { UnixMillis(0) });
     }
 }
 
