@@ -85,7 +85,8 @@ impl Import {
         let local_files: Vec<_> = list_folder(&local_layout).into_iter().flatten().filter_map(with_size).collect();
         let similar = oldest.disks.iter().filter_map(|disk| {
             let (name, bytes) = find_base(&self.files, &disk.file).filter(|(name, _)| !self.kept.contains(name))?;
-            let local_disk = local.points.first()?.disk(&disk.target).filter(|local| local.bytes == disk.bytes)?;
+            // A base grows without moving its data. A smaller disk is another disk.
+            let local_disk = local.points.first()?.disk(&disk.target).filter(|local| local.bytes <= disk.bytes)?;
             let (local_name, _) = find_base(&local_files, &local_disk.file)?;
             Some(Similar { name: name.clone(), bytes: *bytes, local_path: local_layout.path(local_name) })
         });

@@ -193,6 +193,25 @@ fn second_replica_copy_without_common_recovery_point_receives_only_differing_dat
     check_points(&copied, &primary.history);
 }
 
+#[test]
+fn second_replica_copy_that_missed_the_growth_of_a_disk_receives_only_differing_data() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut primary = Primary::new(&folder.path().join("scratch"), &[3_000_000], 21);
+    let mut host = ReplicaStore::open(&folder.path().join("holder"), VM).unwrap();
+    primary.replicate(&mut host).unwrap();
+    let to = folder.path().join("copy");
+    copy(&mut host, &to, true);
+    primary.disks[0].1.resize(5_000_000, 0);
+    for _ in 0..4 {
+        primary.disks[0].1[1_000_000] ^= 1;
+        primary.replicate(&mut host).unwrap();
+    }
+    assert_eq!(host.manifest().points[0].disks[0].bytes, 5_000_000);
+    let received = copy(&mut host, &to, true);
+    assert!(received < 750_000, "{received} bytes for a disk with 1,500,000 bytes of unchanged data");
+    check_points(&ReplicaStore::open(&to, VM).unwrap(), &primary.history);
+}
+
 /// Leaves every merge for later, as a large merge or a crash does.
 #[derive(Debug)]
 struct NoTimeToMerge;
