@@ -48,7 +48,7 @@ fn file_system_number(device: u64) -> u64 {
 }
 
 /// Returns an upper bound on the amount of data in `image`. Performs blocking I/O.
-fn data_bytes(image: &Image) -> u64 {
+pub(super) fn data_bytes(image: &Image) -> u64 {
     estimate_data_bytes(image).map_or(image.bytes, |bytes| bytes.min(image.bytes))
 }
 

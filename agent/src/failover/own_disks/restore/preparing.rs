@@ -9,7 +9,7 @@ use landfall_proto::model::{Action, DiskSpec, Primary, RunChoices};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::home::restore::Recovering;
 use landfall_replica::image::restore::RestoredDisk;
-use landfall_replica::image::{Image, ImageFormat, IndexForm, qemu, space};
+use landfall_replica::image::{Image, IndexForm, space};
 use landfall_vm::launching::is_disk_of_guest;
 use landfall_vm::service::{VmReport, VmState};
 use tokio::time::sleep;
@@ -24,14 +24,17 @@ use crate::decide::replica_host::arrival_times::point_name;
 use crate::failover::own_disks::damage::ensure_discardable;
 use crate::failover::own_disks::disk_plan::Objections;
 use crate::failover::own_disks::restore::Restores;
-use crate::failover::own_disks::space_needs::unsent_bytes;
+use crate::failover::own_disks::space_needs::{data_bytes, unsent_bytes};
 use crate::node::replication::rewind::BuiltPoint;
 use crate::node::workers::blocking::blocking;
-use crate::replica_host::replicas::inventory::image_sizes::estimate_data_bytes;
 use crate::send::schedule::demand::RequestedPoint;
 
 /// How long the upload rate is sampled. A recovery point that takes longer is reported as pending.
 const RATE_SAMPLE_PERIOD: Duration = Duration::from_secs(5);
+
+/// The estimate counts volumes and network disks as full, so the indexes may fit nevertheless.
+const INDEX_SPACE_REMEDY: &str = "free space on that file system or enlarge it, then repeat the restore; to try with \
+     the space that is there, shut the VM down first";
 
 fn pending_undo_message(before: &SenderFigures, after: &SenderFigures) -> String {
     let rate = after.traffic.since(before.traffic).wire_bytes / RATE_SAMPLE_PERIOD.as_secs();
@@ -70,10 +73,7 @@ fn with_skip_hint(error: Refusal, restore: &Restore) -> Refusal {
 
 /// Estimates the size of the index that a restore builds of `image`. Performs blocking I/O.
 fn estimate_index_bytes(image: &Image) -> u64 {
-    // A raw volume has no holes. Any other unknown amount counts as none, so as not to block a restore that would fit.
-    let is_raw_volume = image.format == ImageFormat::Raw && qemu::is_device(&image.path);
-    let data_bytes = if is_raw_volume { image.bytes } else { estimate_data_bytes(image).unwrap_or(0) };
-    IndexForm::Leaves.bytes(image.bytes, data_bytes.min(image.bytes))
+    IndexForm::Leaves.bytes(image.bytes, data_bytes(image))
 }
 
 impl Restores {
@@ -134,7 +134,7 @@ impl Restores {
         blocking(move || {
             space::reserve(&folder, "indexing the VM's disks", images.iter().map(estimate_index_bytes).sum())
                 .map(drop)
-                .map_err(|why| why.remedy("free space on that file system or enlarge it, then repeat the restore"))
+                .map_err(|why| why.remedy(INDEX_SPACE_REMEDY))
         })
         .await
     }
@@ -312,5 +312,19 @@ impl Restores {
             job.with_disks(|disks, _| disks.drop_round()).await?;
         }
         self.save_job(restore, record).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landfall_replica::image::{ImageFormat, indirect};
+
+    use super::*;
+
+    #[test]
+    fn index_of_a_disk_whose_data_cannot_be_measured_is_estimated_as_if_it_were_full() {
+        let (path, bytes) = (indirect::of_network("rbd", "vms/db"), 1 << 40);
+        let image = Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Raw, bytes };
+        assert_eq!(estimate_index_bytes(&image), IndexForm::Leaves.bytes(bytes, bytes));
     }
 }
