@@ -96,40 +96,56 @@ type Outcome = (Channel, Result<String, Refusal>);
 /// The alerts that wait for a retry.
 #[derive(Default)]
 struct Retries {
-    /// For each channel, the alert that only other channels have delivered, and when to retry it. The agent does not
-    /// repeat such an alert. A newer alert replaces it, because every alert lists all open problems.
-    missed: BTreeMap<Channel, (Notice, Instant)>,
+    /// For each channel, the alert that only other channels have delivered. The agent does not repeat such an alert. A
+    /// newer alert replaces it, because every alert lists all open problems.
+    missed: BTreeMap<Channel, Notice>,
+    /// The file that keeps `missed` across restarts.
+    file: Option<PathBuf>,
+    /// When to retry `missed`.
+    retry_at: Option<Instant>,
     /// When to retry an alert that no channel has delivered. The agent repeats that one for as long as it applies.
     paused_until: Option<Instant>,
 }
 
 impl Retries {
+    /// Takes over the missed alerts that an earlier notifier has left in `directory`.
+    fn load(directory: Option<&Path>) -> Self {
+        let file = directory.map(|directory| directory.join("missed.json"));
+        let missed = file.as_ref().and_then(|file| serde_json::from_slice(&std::fs::read(file).ok()?).ok());
+        Self { missed: missed.unwrap_or_default(), file, ..Self::default() }
+    }
+
+    /// Ignores errors, because a full disk must not stop alerts, and this process retries from memory.
+    fn save(&self) {
+        if let (Some(file), Ok(json)) = (&self.file, serde_json::to_vec(&self.missed)) {
+            _ = std::fs::write(file, json);
+        }
+    }
+
     /// Delivers the `new` alert, or else the missed alerts that are due. Also returns whether `new` has reached anyone.
     async fn deliver(&mut self, new: Option<Notice>, to: &Recipients, delay: Duration) -> (Vec<Outcome>, bool) {
-        let channels = to.channels();
+        let (channels, saved) = (to.channels(), self.missed.clone());
         self.missed.retain(|channel, _| channels.contains(channel));
-        let now = Instant::now();
-        let new = new.filter(|_| self.paused_until.is_none_or(|until| until <= now));
-        let due: Vec<(Channel, Notice)> = if let Some(notice) = &new {
-            channels.iter().map(|channel| (*channel, notice.clone())).collect()
-        } else {
-            let missed = self.missed.iter().filter(|(_, (_, retry_at))| *retry_at <= now);
-            missed.map(|(channel, (notice, _))| (*channel, notice.clone())).collect()
+        let is_due = |time: Option<Instant>| time.is_none_or(|time| time <= Instant::now());
+        let new = new.filter(|_| is_due(self.paused_until));
+        let due: BTreeMap<Channel, Notice> = match &new {
+            Some(notice) => channels.iter().map(|channel| (*channel, notice.clone())).collect(),
+            None if is_due(self.retry_at) => self.missed.clone(),
+            None => BTreeMap::new(),
         };
         let outcomes = join_all(due.iter().map(|(channel, notice)| deliver(*channel, notice, to, None))).await;
-        let retry_at = Instant::now() + delay;
-        if new.is_some() && outcomes.iter().all(|(_, result)| result.is_err()) {
-            self.paused_until = Some(retry_at);
-            return (outcomes, false);
+        let has_arrived = new.is_some() && outcomes.iter().any(|(_, result)| result.is_ok());
+        if new.is_some() && !has_arrived {
+            self.paused_until = Some(Instant::now() + delay);
+        } else if !due.is_empty() {
+            let failed = due.into_iter().zip(&outcomes).filter(|(_, (_, result))| result.is_err());
+            self.missed = failed.map(|(missed, _)| missed).collect();
+            self.retry_at = Some(Instant::now() + delay);
         }
-        for ((channel, notice), (_, result)) in due.into_iter().zip(&outcomes) {
-            if result.is_ok() {
-                self.missed.remove(&channel);
-            } else {
-                self.missed.insert(channel, (notice, retry_at));
-            }
+        if self.missed != saved {
+            self.save();
         }
-        (outcomes, new.is_some())
+        (outcomes, has_arrived)
     }
 }
 
@@ -138,7 +154,9 @@ pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), 
         return silence(length, args.peer.clone(), session).await;
     }
     let (mut delivered, mut last_failure) = (false, None);
-    let mut retries = Retries::default();
+    // systemd sets this variable. A test must leave the service's alerts alone.
+    let state_directory = std::env::var_os("STATE_DIRECTORY").filter(|_| !args.test).map(PathBuf::from);
+    let mut retries = Retries::load(state_directory.as_deref());
     let mut attempts = Vec::new();
     loop {
         let hook = std::path::absolute(&args.hook).ok().filter(|hook| hook.exists());
@@ -316,6 +334,20 @@ mod tests {
         drop(command);
         // The pipe ends only when `sleep` has exited too.
         assert_eq!(std::io::read_to_string(output).unwrap(), "");
+    }
+
+    #[tokio::test]
+    async fn missed_alert_is_retried_after_each_restart_until_it_is_delivered() {
+        let directory = tempfile::tempdir().unwrap();
+        let level = landfall_api::shapes::doctor::Level::Critical;
+        let notice = Notice { level, subject: "r1 is down".into(), text: String::new(), findings: Vec::new() };
+        Retries { missed: [(Channel::Hook, notice)].into(), ..Retries::load(Some(directory.path())) }.save();
+        for (hook, expected) in [("false", Some(false)), ("true", Some(true)), ("true", None)] {
+            let to = Recipients { mail: None, hook: Some(hook.into()) };
+            let mut restarted = Retries::load(Some(directory.path()));
+            let (outcomes, _) = Box::pin(restarted.deliver(None, &to, Duration::from_secs(300))).await;
+            assert_eq!(outcomes.first().map(|(_, result)| result.is_ok()), expected, "{hook}");
+        }
     }
 
     #[test]
