@@ -144,7 +144,8 @@ async fn probe_control_port(node: &Node, target: &Target) -> Result<(Link, LinkI
         (_, _, Err(CallError::Late(_))) => ask().await?,
         answered => answered,
     };
-    let remote_time = answer?.map_err(|refusal| LinkError { message: refusal.message, remedy: None })?;
+    let remote_time =
+        answer?.map_err(|refusal| LinkError { message: refusal.message, remedy: Some(LinkError::REFUSED_REMEDY) })?;
     // Assume that the remote clock was read halfway between request and reply.
     let half_rtt_ms = u64::try_from(clock.now().since(sent_at).as_millis() / 2).unwrap_or(u64::MAX);
     let skew_ms = i128::from(remote_time.0) - i128::from(clock.wall().0.saturating_sub(half_rtt_ms));

@@ -247,12 +247,14 @@ mod tests {
 
     #[test]
     fn rejected_certificate_is_blamed_on_the_clock_or_the_pairing_and_only_silence_on_the_firewall() {
+        use landfall_proto::endpoint::close::Close;
         use landfall_proto::trust::Distrust;
         let address = "10.0.0.1:7443".parse().unwrap();
         for (error, advice) in [
             (DialError::Untrusted { address, distrust: Distrust::NotValidYet }, "fix the clock"),
             (DialError::Untrusted { address, distrust: Distrust::UnknownIssuer }, "pair the sites again"),
             (DialError::Outdated(address), landfall_proto::Refusal::INSTALL),
+            (DialError::Refused { address, close: Close::Removed, reason: String::new() }, "landfall peer list"),
             (DialError::Silent(address), "allow UDP"),
             (DialError::Failed { address, error: Distrust::Expired.to_string() }, "allow UDP"),
         ] {

@@ -95,12 +95,13 @@ pub async fn test_connection(node: &Node, port: &AgentPort) -> Result<LinkInfo, 
     Ok(LinkInfo { mtu, route })
 }
 
-/// Waits for path MTU discovery and returns the MTU. Returns `None` if the link is too slow to finish in time.
+/// Waits for path MTU discovery and returns the MTU. Returns `None` if the link closes, or is too slow to finish in time.
 pub async fn discover_mtu(link: &Link) -> Option<u16> {
     let end = Instant::now() + MTU_DEADLINE;
     loop {
         let path = link.connection().stats().path;
-        if path.current_mtu < ETHERNET_MTU && path.rtt * MTU_ROUND_TRIPS > MTU_DEADLINE {
+        // A host rejects a certificate only after the handshake has ended here, and then answers no probes.
+        if path.current_mtu < ETHERNET_MTU && (link.is_closed() || path.rtt * MTU_ROUND_TRIPS > MTU_DEADLINE) {
             return None;
         }
         if path.current_mtu >= ETHERNET_MTU || Instant::now() >= end {

@@ -138,6 +138,25 @@ fn unpaired_site_leaves_one_finding_and_a_replica_can_be_deleted_right_after_it_
     });
 }
 
+#[test]
+fn doctor_at_a_removed_site_blames_neither_the_firewall_nor_the_mtu() {
+    run_scenario(1, |seed| async move {
+        run_history(sites(seed, ONE_HOST), async |history| {
+            history.protect_shop().await;
+            history.expect(HUB, &removal(&cap(SHOP), "--yes"), 0).await;
+            // The shop's monitor has noticed the refusal only by the second time.
+            for _ in 0..2 {
+                let doctor = history.world.read(history.world.hosts_of(SHOP)[0], "doctor").await;
+                let findings = doctor["findings"].to_string();
+                assert!(findings.contains("unreachable_control"), "{doctor}");
+                assert!(!findings.contains("small_mtu") && !findings.contains("firewalls and NAT"), "{doctor}");
+                history.pass(2 * A_WHILE).await;
+            }
+        })
+        .await
+    });
+}
+
 /// What the removal of Home must not touch.
 struct Bystanders {
     /// The shop's VMs, each with the number of a labelled point.

@@ -2,6 +2,7 @@
 
 use landfall_api::shapes::doctor::{Level as Severity, Problem};
 use landfall_proto::calls::CallError;
+use landfall_proto::endpoint::DialError;
 use landfall_proto::id::{Fqdn, NodeName, StorageName, UnixMillis};
 use landfall_proto::level::Level;
 use landfall_proto::model::Family;
@@ -127,9 +128,20 @@ pub struct LinkError {
     pub remedy: Option<&'static str>,
 }
 
+impl LinkError {
+    /// The remedy if the other host has answered with a refusal, which shows that no firewall is in the way.
+    pub const REFUSED_REMEDY: &str = "the link works, so run `landfall event tail --no-follow` on the other host to see \
+         why it refuses; if it is at another site, check there that `landfall peer list` shows this one";
+}
+
 impl From<CallError> for LinkError {
     fn from(error: CallError) -> Self {
-        Self { message: error.to_string(), remedy: error.rejection_remedy() }
+        let has_answered = matches!(
+            error,
+            CallError::Closed { .. } | CallError::Dial(DialError::Refused { .. } | DialError::Unwanted { .. })
+        );
+        let remedy = error.rejection_remedy().or(has_answered.then_some(Self::REFUSED_REMEDY));
+        Self { message: error.to_string(), remedy }
     }
 }
 
