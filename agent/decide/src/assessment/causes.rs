@@ -8,6 +8,7 @@ use landfall_api::shapes::site::{SiteAction, SiteStatus, SiteStep};
 use landfall_store::State;
 
 use crate::codes;
+use crate::site::readiness::MISSING;
 use crate::site::summarize_names;
 
 /// How the subject of a cause relates to that of its consequence.
@@ -26,7 +27,7 @@ enum Scope {
 const LINK_FAULTS: &[&str] = &[codes::UNREACHABLE_CONTROL, codes::UNREACHABLE_DATA, codes::NO_ANSWER];
 
 /// Consequences, and the problems that explain them. A consequence does not alert, so its cause must if it would.
-const RULES: [(&[&str], Scope, &[&str]); 10] = [
+const RULES: [(&[&str], Scope, &[&str]); 11] = [
     (
         LINK_FAULTS,
         Scope::LinkEnd,
@@ -41,6 +42,7 @@ const RULES: [(&[&str], Scope, &[&str]); 10] = [
     (&[codes::POINT_LATE, codes::CYCLES_MISSED], Scope::Subject, &[codes::CANNOT_SEND]),
     (&[codes::CANNOT_SEND], Scope::Peer, &[codes::PEER_SILENT]),
     (&[codes::PEER_REMOVED, codes::REPLICATION_ENDED], Scope::Peer, &[codes::REPLICAS_UNPAIRED]),
+    (MISSING, Scope::Subject, &[codes::MISSING_HERE]),
 ];
 
 /// Sets the cause of each of the `problems` that another one explains, and returns the others in the order in which to

@@ -53,7 +53,7 @@ const BOOT_RISKS: [(&str, &str, &[&str]); 3] = [
     (codes::PARTS_UNTRIED, "only a real failover can try the whole definition of", &[codes::PARTS_UNTRIED]),
 ];
 /// The notes that keep a VM from starting as it is defined.
-const MISSING: &[&str] = &[codes::ADAPTER_UNCONNECTED, codes::UNTRUSTED_DEFINITION, codes::FILE_MISSING];
+pub(crate) const MISSING: &[&str] = &[codes::ADAPTER_UNCONNECTED, codes::UNTRUSTED_DEFINITION, codes::FILE_MISSING];
 /// The remedy of a reason whose details are problems of their own.
 const ASK_DOCTOR: &str = "run `landfall doctor` for the cause";
 /// How many characters of another site's message are shown.
@@ -133,10 +133,10 @@ impl ReadinessInputs<'_> {
             let mut peers = self.facts.site.peers.iter();
             let Some(peer) = peers.find(|peer| peer.cap == verdict.from || peer.cap == verdict.to) else { continue };
             let receives = peer.cap == verdict.from;
+            let vms = self.vms_in_direction(peer, receives);
             // The VMs are only old disks, or were left behind when the other VMs of a lost site were started here.
-            let is_failed_over =
-                self.vms_in_direction(peer, receives).iter().all(|vm| vm.phase == Some(Phase::Returning))
-                    || (peer.failed_over > 0 && peer.silent_since.is_some());
+            let is_failed_over = vms.iter().all(|vm| vm.phase == Some(Phase::Returning))
+                || (peer.failed_over > 0 && peer.silent_since.is_some());
             if is_failed_over {
                 continue;
             }
@@ -146,11 +146,22 @@ impl ReadinessInputs<'_> {
                     && reason.cause.is_none()
                     && (reason.code != local_code || reported.insert(local_code))
             };
-            findings.extend(verdict.reasons.iter().filter(|reason| is_news(reason)).map(|reason| Problem {
-                level: Level::Warning,
-                message: format!("{}: {}", verdict.sentence, reason.message),
-                ..reason.clone()
-            }));
+            for reason in verdict.reasons.iter().filter(|reason| is_news(reason)) {
+                // The notes say what is missing, but do not alert. Their findings replace them in the summary.
+                let is_detail = |note: &&Problem| {
+                    MISSING.contains(&note.code.as_str()) && vms.iter().any(|vm| note.vms.contains(&vm.uuid))
+                };
+                let details: Vec<&Problem> = match receives && reason.code == codes::MISSING_HERE {
+                    true => self.problems.iter().filter(is_detail).collect(),
+                    false => vec![reason],
+                };
+                findings.extend(details.into_iter().map(|detail| Problem {
+                    level: Level::Warning,
+                    code: reason.code.clone(),
+                    message: format!("{}: {}", verdict.sentence, detail.message),
+                    ..detail.clone()
+                }));
+            }
         }
         findings
     }

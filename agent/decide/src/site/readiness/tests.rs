@@ -184,6 +184,18 @@ fn every_reason_a_site_is_not_ready_for_failover_raises_one_alert_at_each_site()
 }
 
 #[test]
+fn missing_bridge_is_one_cause_that_names_the_bridge() {
+    let site = Site::new(true, |site| {
+        site.remove_network();
+        (site.notes[0].message, site.notes[0].remedy) = ("there is no br7".to_owned(), "create br7".to_owned());
+    });
+    let causes = site.causes();
+    let [cause] = &causes[..] else { panic!("{causes:?}") };
+    assert_eq!([&cause.code, &cause.about, &cause.remedy], [codes::MISSING_HERE, "web", "create br7"]);
+    assert!(cause.message.ends_with("there is no br7"), "{cause:?}");
+}
+
+#[test]
 fn an_unprotected_vm_under_a_protection_rule_is_reported_once() {
     let site = Site::new(false, |site| {
         site.status.protection = Some(samples::site_rule());
