@@ -165,6 +165,8 @@ fn failed_over_vms_found_stopped_after_reinstall_are_reported_and_started_by_sit
             history.reinstall_site(AWAY, true).await;
             if seed == 0 {
                 history.expect(AWAY, "storage import", 0).await;
+                let plan = history.world.read(AWAY, &format!("site failover {} --dry-run", cap(HOME))).await;
+                assert_eq!(plan["vms"][0]["loss_seconds"], 0, "the images have every write: {plan}");
             } else {
                 history.pair_again().await;
                 // A VM that Home has autostarted would be left out.

@@ -6,6 +6,7 @@ use landfall_api::shapes::run::{RunCounts, RunOutcome, RunResult, RunState, RunS
 use landfall_proto::display::{format_duration, format_size};
 use landfall_proto::id::{Fqdn, UnixMillis};
 use landfall_proto::model::{Action, Goal, Progress, RunChoices, RunStep, RunVm, SiteRun, StepOutcome};
+use landfall_proto::replica_record::Resumption;
 use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 use landfall_store::state::{VmRecord, departure_in};
@@ -320,11 +321,22 @@ fn describe_progress(run: &SiteRun, progress: &Progress, ready_seconds: Option<u
     }
 }
 
+/// Returns up to when the VM of `row` has its writes. An imported failover continues with newer data than its point.
+fn data_time(state: &State, run: &SiteRun, row: &RunVm) -> Option<UnixMillis> {
+    let (vm, is_open) = (state.vm(row.vm), run.goal == Goal::Failover && run.ended_at.is_none());
+    let continues = is_open && vm.failover().is_some_and(|failover| Some(failover.point) == row.progress.point);
+    match vm.awaits_start().filter(|_| continues) {
+        Some(Resumption::Running | Resumption::Images) => Some(run.begun_at),
+        Some(Resumption::Point(_, taken_at)) => Some(taken_at),
+        None => row.progress.taken_at,
+    }
+}
+
 fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<UnixMillis>) -> RunVmStatus {
-    let progress = &row.progress;
+    let (progress, data_time) = (&row.progress, data_time(state, run, row));
     let ready_seconds =
         progress.started_at.zip(progress.proof.as_ref()).map(|(start, (at, _))| seconds_between(start, *at));
-    let if_died = progress.taken_at.zip(silent_since).and_then(|(taken_at, since)| loss_if_died(taken_at, since));
+    let if_died = data_time.zip(silent_since).and_then(|(taken_at, since)| loss_if_died(taken_at, since));
     let damage_error =
         progress.fault.as_ref().filter(|fault| fault.code == codes::DISK_DAMAGED && progress.step == RunStep::LeftOut);
     // The run keeps a VM's former result until the cancellation has reached that VM.
@@ -354,8 +366,7 @@ fn vm_status(state: &State, run: &SiteRun, row: &RunVm, silent_since: Option<Uni
             .filter(|number| *number != landfall_proto::message::rounds::UNSTORED),
         taken_at: progress.taken_at.filter(|_| !run.goal.has_two_halves()).map(Into::into),
         root: progress.point.map(|point| point.root.into()),
-        loss_seconds: progress
-            .taken_at
+        loss_seconds: data_time
             // In a run with two halves, the field only tells that there are writes to save.
             .filter(|taken_at| run.goal.has_two_halves() || known_age_ms(*taken_at, run.begun_at).is_some())
             .map(|taken_at| seconds_between(taken_at, run.begun_at)),
