@@ -46,7 +46,9 @@ async fn step(context: &AgentContext, schedule: &mut Schedule) -> Result<(), Ref
     if schedule.minute.is_multiple_of(RECORD_MINUTES) {
         recorder.lock().close_all(node.outside.clock.wall().0);
     }
-    schedule.is_save_due |= schedule.minute.is_multiple_of(SAVE_MINUTES);
+    // Once a replication has ended, its record is the only trace of the VM.
+    let has_ended = recorder.lock().closed.iter().any(|record| record.ended_at.is_some());
+    schedule.is_save_due |= has_ended || schedule.minute.is_multiple_of(SAVE_MINUTES);
     if schedule.is_save_due {
         node.history.save_rpo().await?;
         schedule.is_save_due = false;

@@ -120,3 +120,23 @@ fn both_sites_report_a_link_outage_across_a_change_of_leader_and_a_moved_replica
         .await
     });
 }
+
+#[test]
+fn vm_that_was_enabled_and_disabled_shortly_before_a_crash_is_reported() {
+    run_scenario(1, |seed| async move {
+        let mut history = History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]);
+        history.world.minute = Duration::from_secs(60);
+        run_history(history, async |history| {
+            history.expect(HOME, "site protect --off", 0).await;
+            history.pass(4 * A_WHILE).await;
+            history.expect(HOME, "vm disable web", 0).await;
+            history.pass(4 * A_WHILE).await;
+            history.world.power_off(&[HOME]).await;
+            history.world.power_on(HOME).await;
+            history.pass(A_WHILE).await;
+            let report = history.month_report(HOME).await;
+            assert!(report.vms.iter().any(|vm| vm.name == "web"), "{report:?}");
+        })
+        .await
+    });
+}
