@@ -27,7 +27,6 @@ use crate::limits::{
     RETRY_WAIT_MAX,
 };
 use crate::message::broker::{BrokerAnswer, BrokerRequest, Location};
-use crate::model::VmSpec;
 use crate::refusal::{Class, Refusal};
 use crate::seam::Random;
 pub use placing::ReplicaRequest;
@@ -181,29 +180,14 @@ impl BrokerClient {
 
     /// Ends the VM's replication relationship. Returns the position of that change in the remote cluster's log.
     pub async fn remove(&self, vm: VmId, deadline: Duration) -> Result<Position, Refusal> {
-        self.send_mutation(
-            |request| BrokerRequest::Remove { request, vm },
-            deadline,
-            |answer| self.parse_commit_position(answer),
-        )
-        .await
-    }
-
-    /// Reports that the VM's disks or adapters changed. Returns the position of that change in the remote cluster's
-    /// log.
-    pub async fn respecify(&self, vm: &VmSpec, deadline: Duration) -> Result<Position, Refusal> {
-        let build_request = |request| BrokerRequest::Respecify { request, vm: Box::new(vm.clone()) };
-        self.send_mutation(build_request, deadline, |answer| self.parse_commit_position(answer)).await
-    }
-
-    fn parse_commit_position(&self, answer: BrokerAnswer) -> Result<Position, Box<BrokerAnswer>> {
-        match answer {
+        let parse_position = |answer: BrokerAnswer| match answer {
             BrokerAnswer::Done { position } => {
                 self.state.lock().record_position(position);
                 Ok(position)
             }
             other => Err(Box::new(other)),
-        }
+        };
+        self.send_mutation(|request| BrokerRequest::Remove { request, vm }, deadline, parse_position).await
     }
 
     /// Sends a mutating request. Such requests are serialized, and retries reuse the request ID.
