@@ -49,11 +49,6 @@ pub fn renewal_deadline(t0: Time, lease: Duration) -> Time {
     t0.after(lease / 4)
 }
 
-/// Returns the latest local time at which the address expires if its last lease was requested at `t0`.
-pub fn latest_expiry(t0: Time, lease: Duration) -> Time {
-    renewal_deadline(t0, lease).after(LIFETIME + EXPIRY_DELAY_MAX)
-}
-
 /// Returns the earliest time at which a leader elected at or before `elected` may assign the address.
 ///
 /// Assumes worst-case drift: the previous leader's clock is slow, and those of the new leader and the voters are fast.

@@ -6,6 +6,11 @@ use super::*;
 
 const L: Duration = Duration::from_secs(2);
 
+/// Returns the latest local time at which the address expires if its last lease was requested at `t0`.
+fn latest_expiry(t0: Time, lease: Duration) -> Time {
+    renewal_deadline(t0, lease).after(LIFETIME + EXPIRY_DELAY_MAX)
+}
+
 fn at(ms: u64) -> Time {
     Time(Duration::from_millis(ms))
 }
