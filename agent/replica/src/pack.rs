@@ -23,55 +23,26 @@ pub enum Carried {
     Packed(Packed),
 }
 
-/// The number of extents for each compression outcome.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// Extents that were compressed.
-    pub packed: u64,
-    /// Extents left uncompressed because their sample did not shrink enough.
-    pub not_by_sample: u64,
-    /// Extents left uncompressed because only their sample shrank enough.
-    pub not_by_whole: u64,
-}
-
 /// Compresses extents one at a time. Uses about a megabyte of memory after first use.
 pub struct Packer {
     compression: Compression,
     zstd: Option<Compressor<'static>>,
     sample: Vec<u8>,
     out: Vec<u8>,
-    counts: Counts,
 }
 
 impl Packer {
     /// Creates a packer for the given `compression` setting.
     pub fn new(compression: Compression) -> Self {
-        Self { compression, zstd: None, sample: Vec::new(), out: Vec::new(), counts: Counts::default() }
-    }
-
-    /// Returns the compression statistics so far.
-    pub fn counts(&self) -> Counts {
-        self.counts
+        Self { compression, zstd: None, sample: Vec::new(), out: Vec::new() }
     }
 
     /// Prepares `extent` for transfer, compressing it if worthwhile.
     pub fn pack(&mut self, extent: Extent) -> Carried {
         let Content::Data(data, hash) = &extent.content else { return Carried::Plain(extent) };
-        match self.try_compress(data) {
-            Ok(frame) => {
-                self.counts.packed += 1;
-                let length = data.len() as u32;
-                Carried::Packed(Packed { disk: extent.disk, offset: extent.offset, length, hash: *hash, frame })
-            }
-            Err(why) => {
-                match why {
-                    Plain::Off => {}
-                    Plain::SampleGainsNothing => self.counts.not_by_sample += 1,
-                    Plain::GainsNothing => self.counts.not_by_whole += 1,
-                }
-                Carried::Plain(extent)
-            }
-        }
+        let Ok(frame) = self.try_compress(data) else { return Carried::Plain(extent) };
+        let length = data.len() as u32;
+        Carried::Packed(Packed { disk: extent.disk, offset: extent.offset, length, hash: *hash, frame })
     }
 
     fn try_compress(&mut self, data: &[u8]) -> Result<Vec<u8>, Plain> {
@@ -200,22 +171,20 @@ mod tests {
             assert!(packed.frame.len() < length / 2, "{length}: {}", packed.frame.len());
             assert_eq!(unpacker.unpack(&packed).unwrap(), whole);
         }
-        assert_eq!(packer.counts(), Counts { packed: 5, ..Counts::default() });
     }
 
     #[test]
     fn incompressible_extent_is_sent_uncompressed_after_sampling() {
         let mut packer = Packer::new(Compression::Auto);
         for length in [1536, 4096, EXTENT_MAX] {
-            assert_eq!(packed(&mut packer, random_bytes(length, 7)), None);
+            assert_eq!(packer.try_compress(&random_bytes(length, 7)), Err(Plain::SampleGainsNothing));
         }
-        assert_eq!(packer.counts(), Counts { not_by_sample: 3, ..Counts::default() });
         // A misleading sample: the sampled ranges are compressible text, and the rest is random.
         let mut mixed = random_bytes(EXTENT_MAX, 8);
         let words = text(EXTENT_MAX);
         packing::sample(EXTENT_MAX).for_each(|range| mixed[range.clone()].copy_from_slice(&words[range]));
+        assert_eq!(packer.try_compress(&mixed), Err(Plain::GainsNothing));
         assert_eq!(packed(&mut packer, mixed), None);
-        assert_eq!(packer.counts().not_by_whole, 1);
         assert_eq!(packed(&mut Packer::new(Compression::Off), text(4096)), None);
         let zero = Extent { disk: 0, offset: 0, content: Content::Zero(1 << 20) };
         assert_eq!(packer.pack(zero.clone()), Carried::Plain(zero));
