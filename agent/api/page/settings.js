@@ -55,7 +55,6 @@ const GROUPS = {
     {
       bandwidth_limit: ["Bandwidth limit", "The total for all VMs, or a schedule such as 08:00-18:00=5, else=50."],
       compression: ["Compression", "With auto, data is compressed when that reduces its size."],
-      maximum_active_transfers: ["Concurrent transfers", "How many change sets a host sends at once."],
       maximum_initial_copies: ["Concurrent initial replications", "How many initial replications a host runs at once."],
       auto_resync: ["Resync window", "When a diverged replica may be resynced: always, never, or a daily window."],
     },
@@ -70,16 +69,12 @@ const GROUPS = {
         "Where to store replicas from sites that have no authorization entry.",
         "default",
       ],
-      authentication: ["Authentication", "How other sites authenticate."],
-      apply_disk_limit: ["Concurrent disks", "How many disks of one VM are written at once."],
-      apply_vm_limit: ["Concurrent VMs", "How many VMs of one site are written at once. 0 means unlimited."],
     },
   ],
   redundancy: [
     "Redundancy and verification",
     {
       copies: ["Copies", "How many hosts store each replica."],
-      placement: ["Placement", "How the host of a new replica is chosen."],
       node_down_after: ["Mark host as down after", "How long a host can be unreachable before other hosts take over its replicas."],
       rehome_without_copy_after: [
         "Rebuild replica after",
@@ -87,6 +82,16 @@ const GROUPS = {
       ],
       scrub_interval: ["Verification interval", "How often all replica data is verified against its checksums."],
       scrub_rate: ["Verification rate", "How fast the data is read. 0 disables periodic verification."],
+    },
+  ],
+  advanced: [
+    "Advanced",
+    {
+      maximum_active_transfers: ["Concurrent transfers", "How many change sets a host sends at once."],
+      apply_disk_limit: ["Concurrent disks", "How many disks of one VM are written at once."],
+      apply_vm_limit: ["Concurrent VMs", "How many VMs of one site are written at once. 0 means unlimited."],
+      authentication: ["Authentication", "How other sites authenticate."],
+      placement: ["Placement", "How the host of a new replica is chosen."],
     },
   ],
 };

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::declaration::DECLARATIONS;
+use super::declaration::{DECLARATIONS, Declaration, Kind};
 
 const HEAD: &str = "\
 # Settings
@@ -40,16 +40,23 @@ const TAIL: &str = "
 | DisableCertRevocationCheck | not needed: the member list cuts off a removed host immediately |
 ";
 
-/// Returns the settings reference as Markdown.
+/// Returns true if the setting has only one possible value, or mirrors a value in Hyper-V's registry.
+fn is_rarely_needed(declaration: &Declaration) -> bool {
+    matches!(declaration.kind, Kind::Choice { allowed: [_], .. }) || declaration.hyper_v.ends_with("(registry)")
+}
+
+/// Returns the settings reference as Markdown. The settings that are rarely needed come last.
 pub fn page() -> String {
+    let mut declarations = DECLARATIONS.to_vec();
+    declarations.sort_by_key(is_rarely_needed);
     let mut page = HEAD.to_owned();
-    for declaration in DECLARATIONS {
+    for declaration in &declarations {
         let default = declaration.default.map_or("none".to_owned(), |default| format!("`{default}`"));
         let hyper_v = if declaration.hyper_v.is_empty() { "-" } else { declaration.hyper_v };
         // Writing to a String cannot fail.
         let _ = writeln!(page, "| `{}` | {} | {default} | {hyper_v} |", declaration.key, declaration.kind.allowed());
     }
-    for declaration in DECLARATIONS {
+    for declaration in &declarations {
         let _ = write!(page, "\n## {}\n\n{}\n", declaration.key, declaration.prose);
     }
     page.push_str(TAIL);
