@@ -16,7 +16,7 @@ use crate::machine::{Machine, path};
 use crate::oracle::exported;
 use crate::site;
 use crate::site::{Host, Site};
-use crate::stage::{LONG, MAIL, enable_replication, migrate, wait_for_vm_show, wait_until_sent_by, while_paused};
+use crate::stage::{LONG, MAIL, enable_replication, migrate, now, wait_for_vm_show, wait_until_sent_by, while_paused};
 use crate::whole_site::sites;
 
 const FAST: &str = "interval_ms = 1000\npoint_interval_ms = 0";
@@ -181,12 +181,9 @@ impl<'a> History<'a> {
                 self.machine.stay_on(other, |there| there.write("vda", 9, &format!("-f {offset} 4k")));
             }
             Detach => {
-                host.run("rm", &["/sys/fs/bpf/landfall/program-1"]);
-                self.migrate();
+                host.run("rm", &["-r", "/sys/fs/bpf/landfall"]);
                 self.write();
                 self.migrate();
-                // The program that this host has loaded for the return knows nothing of the first segment.
-                host.run("rm", &["-r", "/sys/fs/bpf/landfall"]);
             }
             OwnWrite => self.restart(|history| {
                 let device = File::options().write(true).open(host.root().join(&LINK[1..]).read_link().unwrap());
@@ -234,15 +231,15 @@ impl<'a> History<'a> {
     fn run(&mut self, step: Step, expected: Option<&str>) {
         println!("seed {}: {step:?}", seed());
         self.p.first().cli(["vm", "pause", MAIL, "--wait"]);
+        let began = now();
         self.write();
         self.take(step);
         self.write();
         wait_until_sent_by(self.p.first(), self.machine.host.name());
         let damaged = self.resume_and_check();
-        // Each resume starts a new sender, which knows only of its own full reads.
-        let shown = self.p.first().cli(["vm", "show", MAIL]);
-        let read_whole = &shown["reading"]["read_whole"];
-        assert!(read_whole["code"].as_str() == expected || step == UnrecordedVisit, "{step:?}: {read_whole}");
+        let read_whole = self.p.first().cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
+        let reason = read_whole["code"].as_str().filter(|_| read_whole["at"].as_str() >= Some(&began));
+        assert!(reason == expected || step == UnrecordedVisit, "{step:?}: {read_whole}");
         assert!(damaged == 0 || [ForeignWrite, UnrecordedVisit].contains(&step), "{step:?} has led to a wrong point");
         assert!(damaged > 0 || step != ForeignWrite, "no point was taken before the comparison had ended");
     }
