@@ -130,7 +130,7 @@ pub struct Timing {
 
 impl Timing {
     /// A 500 ms heartbeat, a 1-2 s election timeout and a 2 s lease: ten times the worst p99 sync latency measured on a
-    /// busy disk. `docs/timing.md` has measurements for other leases.
+    /// busy disk. `docs/timing.md` says how to measure other leases.
     pub const STANDARD: Self = Self::of_lease(2000);
 
     /// Derives the timing from a lease duration in milliseconds.
