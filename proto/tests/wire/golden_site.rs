@@ -108,6 +108,35 @@ fn replacement_of_a_recovery_point_matches_golden_bytes() {
 }
 
 #[test]
+fn write_map_messages_match_golden_bytes() {
+    use std::time::Duration;
+
+    use landfall_proto::message::index::{IndexAnswer, IndexRequest};
+    use landfall_proto::message::write_map::{
+        ComparisonProgress, MapAnswer, MapPosition, MapRequest, Moment, RANGES_MAX, Segment, SegmentId, Volume,
+    };
+    let volume = Volume { target: "vda".parse().unwrap(), path: "/dev/vg/db".to_owned(), bytes: 1 << 40 };
+    let written = MapRequest::Written { since: MapPosition { segment: SegmentId(7), sectors: 8 }, from: 9 };
+    let ask = |request| IndexRequest::WriteMap(Form, volume.clone(), request);
+    crate::golden::check(
+        "write_map_request",
+        &[ask(MapRequest::Segments), ask(written), IndexRequest::Comparison(Form)],
+    );
+
+    let opened = Moment { wall: UnixMillis(36), age: Some(Duration::from_millis(37)) };
+    let segment = Segment { id: SegmentId(7), is_recorded: true, follows: Some(SegmentId(6)), opened, closed: None };
+    let progress = ComparisonProgress { offsets: [(volume.target, 1 << 30)].into(), has_failed: true };
+    let answers = [
+        IndexAnswer::WriteMap(Form, MapAnswer::Segments(vec![segment])),
+        IndexAnswer::WriteMap(Form, MapAnswer::Written(vec![0..4096, 1 << 40..1 << 41])),
+        IndexAnswer::Comparison(Form, progress),
+    ];
+    crate::golden::check("write_map_answer", &answers);
+    let largest = IndexAnswer::WriteMap(Form, MapAnswer::Written(vec![1 << 45..1 << 46; RANGES_MAX]));
+    assert!(landfall_proto::codec::encode(&largest).unwrap().len() < landfall_proto::limits::CONTROL_FRAME_MAX - 64);
+}
+
+#[test]
 fn retention_time_matches_golden_bytes() {
     let mark = Command::Mark(Default::default(), Since(Some(UnixMillis(35))));
     crate::golden::check("retention_time", &[mark]);

@@ -37,7 +37,7 @@ const ROUNDS: usize = 5;
 type Part = (&'static str, fn(&OnceCell<Stage>, &mut Table));
 
 /// All parts in order: the idle cluster comes before any request, and the parts that kill nodes come after it.
-const PARTS: [Part; 34] = [
+const PARTS: [Part; 35] = [
     ("floors", |_, table| table.extend(crate::floor::rows())),
     ("binary", |_, table| table.extend(binary::rows())),
     ("idle", |stage, table| table.extend(idle::rows(stage::of(stage)))),

@@ -170,13 +170,15 @@ mod tests {
         }
     }
 
-    fn after(previous: u64, segment: Segment) -> Segment {
-        Segment { follows: Some(SegmentId(previous)), ..segment }
+    fn after(previous: u64, mut segment: Segment) -> Segment {
+        segment.follows = Some(SegmentId(previous));
+        segment
     }
 
-    fn before_reboot(segment: Segment) -> Segment {
+    fn before_reboot(mut segment: Segment) -> Segment {
         let forget = |moment: Moment| Moment { age: None, ..moment };
-        Segment { opened: forget(segment.opened), closed: segment.closed.map(forget), ..segment }
+        (segment.opened, segment.closed) = (forget(segment.opened), segment.closed.map(forget));
+        segment
     }
 
     fn listing(segments: &[Segment]) -> Option<Listing> {

@@ -78,7 +78,7 @@ impl SourceReader {
             Ok(ScanOutcome::Spooled(scanned)) => *scanned,
             Ok(ScanOutcome::Deferred(changes)) => {
                 let mark = release_with_new_mark(node, standstill, backlog.mark_to_keep()).await?;
-                return Ok(CaptureOutcome::Deferred(changes, mark));
+                return Ok(CaptureOutcome::Deferred(*changes, mark));
             }
             Err(refusal) => {
                 drop(standstill.end().await);

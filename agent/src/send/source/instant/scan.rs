@@ -61,7 +61,7 @@ pub(super) struct ScanJob {
 pub(super) enum ScanOutcome {
     Spooled(Box<SpooledScan>),
     /// Nothing was spooled, so the changes go to the backlog.
-    Deferred(DeferredChanges),
+    Deferred(Box<DeferredChanges>),
 }
 
 /// What a scan job has found out about changes that it has not spooled.
@@ -205,7 +205,7 @@ impl ScanJob {
         let untracked = disks.iter().map(|disk| disk.is_untracked || !is_trusted(&disk.backlog.spec.target)).collect();
         let written =
             disks.into_iter().map(|disk| disk.to_read.filter(|_| is_trusted(&disk.backlog.spec.target))).collect();
-        Ok(ScanOutcome::Deferred(DeferredChanges { written, untracked, missed }))
+        Ok(ScanOutcome::Deferred(Box::new(DeferredChanges { written, untracked, missed })))
     }
 
     /// Returns the disk with those of its `differing` blocks that the `expected` writes do not explain, if there are any.
