@@ -1,12 +1,13 @@
 //! Decides what a sender's comparison of a VM's volumes means for the replica's recovery points.
 //!
 //! After a cold start, the sender takes points before it knows whether the volumes were written while the VM was off.
-//! The last point before these is held until it knows. If they were written, the points since then are damaged.
+//! The last point before these is held until it knows. If they were written, the points since then are damaged. So
+//! they are if a resync replaces the comparison and finds differences, because it cannot tell when those were written.
 
 use landfall_api::shapes::doctor::Problem;
 use landfall_proto::id::VmId;
 use landfall_proto::message::control::{Point, PointState};
-use landfall_proto::message::data::{ChangeSet, Comparison, Descent};
+use landfall_proto::message::data::{ChangeSet, Comparison, Descent, Tip};
 use landfall_proto::model::FailoverState;
 use landfall_proto::unusual_change::ComparisonStep;
 use landfall_proto::{Class, Refusal};
@@ -18,14 +19,14 @@ use crate::codes;
 use crate::vms::reason::Verdict;
 
 const CAUSE: &str =
-    "it lacks changes that another host or a snapshot merge made to the VM's volumes while the VM was off";
+    "it may lack changes that another host or a snapshot merge made to the VM's volumes while the VM was off";
 
-/// Returns the step to commit before `set` is applied to a replica whose newest point has the number `newest`, and the
+/// Returns the step to commit before `set` is applied to a replica whose newest point is `newest`, and the
 /// step to commit afterwards. A comparison ends only then, because the change set may never arrive in full.
 pub fn steps(
     known: &Comparisons,
     failover: Option<FailoverState>,
-    newest: u64,
+    Tip { sequence: newest, root }: Tip,
     set: &ChangeSet,
 ) -> (Option<ComparisonStep>, Option<ComparisonStep>) {
     // Until a failover is final, the primary site may get to finish its comparison.
@@ -38,7 +39,8 @@ pub fn steps(
         let begins = is_point && is_new && set.comparison.0 == Comparison::Pending;
         return (begins.then_some(ComparisonStep::Begin(newest)), None);
     };
-    let fails = set.comparison.0 == Comparison::Failed;
+    let is_resynced = is_point && set.descent.0 != Descent::Tracked && set.tip.root != root;
+    let fails = set.comparison.0 == Comparison::Failed || (set.comparison.0 == Comparison::Done && is_resynced);
     let finds_damage = fails && is_new && newest > confirmed && !known.is_damaged(newest);
     let has_failed = fails || known.is_damaged(confirmed.saturating_add(1));
     let holds_previous = has_failed || set.descent.0 != Descent::Tracked || failover.is_some();
@@ -84,11 +86,12 @@ mod tests {
     use landfall_proto::level::Since;
     use landfall_proto::message::control::Consistency;
     use landfall_proto::message::data::Comparison::{Done, Failed, Pending};
-    use landfall_proto::message::data::Tip;
     use landfall_proto::message::part;
     use landfall_proto::unusual_change::ComparisonStep::{Begin, End, Fail};
 
     use super::*;
+
+    const NEWEST: Tip = Tip { sequence: 5, root: Root([5; 32]) };
 
     fn set(sequence: u64, comparison: Comparison) -> ChangeSet {
         ChangeSet {
@@ -106,7 +109,7 @@ mod tests {
 
     /// Returns the steps for `set` after `earlier` ones, at a replica whose newest point is 5.
     fn decide(earlier: &[ComparisonStep], set: &ChangeSet) -> (Option<ComparisonStep>, Option<ComparisonStep>) {
-        steps(&earlier.iter().copied().fold(Comparisons::default(), Comparisons::after), None, 5, set)
+        steps(&earlier.iter().copied().fold(Comparisons::default(), Comparisons::after), None, NEWEST, set)
     }
 
     #[test]
@@ -134,9 +137,15 @@ mod tests {
         assert_eq!(decide(&[Begin(3)], &set(part::next_number(6, None), Done)), (None, None));
         assert_eq!(decide(&[Begin(3)], &set(6, Done)), end(false));
         assert_eq!(decide(&[Begin(3), Fail(5)], &set(6, Done)), end(true));
-        assert_eq!(decide(&[Begin(3)], &ChangeSet { descent: Since(Descent::Unknown), ..set(6, Done) }), end(true));
+        let resynced = ChangeSet { descent: Since(Descent::Unknown), ..set(6, Done) };
+        assert_eq!(
+            decide(&[Begin(3)], &resynced),
+            (Some(Fail(5)), end(true).1),
+            "nothing has confirmed points 4 and 5"
+        );
+        assert_eq!(decide(&[Begin(3)], &ChangeSet { tip: Tip { sequence: 6, ..NEWEST }, ..resynced }), end(true));
         let pending = Comparisons::default().after(Begin(3));
-        assert_eq!(steps(&pending, Some(FailoverState::Running), 5, &set(6, Done)), (None, None));
-        assert_eq!(steps(&pending, Some(FailoverState::Completed), 5, &set(6, Done)), end(true));
+        assert_eq!(steps(&pending, Some(FailoverState::Running), NEWEST, &set(6, Done)), (None, None));
+        assert_eq!(steps(&pending, Some(FailoverState::Completed), NEWEST, &set(6, Done)), end(true));
     }
 }

@@ -169,7 +169,7 @@ impl ChangeDetector {
             return;
         };
         let failover = state.vm(vm).failover().map(|failover| failover.state);
-        let (before, after) = comparisons::steps(&self.comparisons(vm), failover, newest.sequence, set);
+        let (before, after) = comparisons::steps(&self.comparisons(vm), failover, newest.tip(), set);
         if state.vm(vm).replica().is_some_and(|replica| replica.receiver() == self.node.me) {
             self.meters.0.lock().entry(vm).or_default().ending = after.map(|step| (set.tip, step));
             if let Some(step) = before {
