@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 
 use landfall_proto::Refusal;
+use landfall_proto::display::format_size;
 use landfall_proto::id::DiskTarget;
+use landfall_proto::message::write_map::ComparisonProgress;
+use landfall_proto::model::DiskSpec;
 use landfall_replica::image::{Blocks, search_range};
 use landfall_vm::instant::Mark;
 use tokio::sync::watch;
@@ -48,6 +51,21 @@ impl SourceReader {
             .offsets
             .retain(|target, _| backlog.disks.iter().any(|disk| disk.spec.target == *target && is_trusted(disk)));
         self.sender_folder.save_comparison(progress).await
+    }
+
+    /// Shows the `progress` that is about to be saved in the VM's status.
+    pub(super) fn report_comparison(&self, progress: &ComparisonProgress) {
+        let rest = |disk: &DiskSpec| Some(disk.bytes - progress.offsets.get(&disk.target)?);
+        let message = match self.primary.vm.disks.iter().filter_map(rest).sum() {
+            0 if !self.sender_folder.is_comparing() => return,
+            0 => "the VM was off, so its volumes were compared with the replica, and they are equal".to_owned(),
+            bytes => format!(
+                "the VM was off, so its new recovery points are unconfirmed until {} more of its volumes have been \
+                 compared with the replica",
+                format_size(bytes)
+            ),
+        };
+        self.reporter.record_full_scan("cold_start", message);
     }
 
     /// Compares the volumes until `wake` completes, and returns its result.

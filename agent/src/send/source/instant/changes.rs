@@ -176,6 +176,7 @@ impl SourceReader {
             Ok(CaptureOutcome::Point(captured)) => {
                 self.rounds.record_point(captured.bytes, available_bytes);
                 self.record_point(spool, &instant, captured);
+                self.report_comparison(&comparison);
                 self.sender_folder.save_comparison(ComparisonProgress { has_failed: false, ..comparison }).await?;
                 if let Some(cursor) = next_cursor {
                     self.sender_folder.run_locked(move |folder| cursor.save(&folder.path)).await?;

@@ -72,11 +72,6 @@ impl SourceReader {
         if instant.views.iter().any(|view| view.recorded.is_some()) {
             // What was compared before the VM stopped says nothing about the time in which it was off.
             self.compared = None;
-            if !comparison.offsets.is_empty() {
-                let why = "the VM was off, so its volumes are being compared with the replica. Recovery points continue \
-                           meanwhile";
-                self.reporter.record_full_scan("cold_start", why.to_owned());
-            }
         }
         self.sender_folder.save_comparison(comparison).await
     }
