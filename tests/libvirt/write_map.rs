@@ -42,6 +42,8 @@ enum Step {
     StayOff,
     /// The VM stops, runs on the other host, and starts here again.
     RunElsewhere,
+    /// The VM starts on the other host before its suspended first copy is stopped, and the volume is written in between.
+    StartBeforeStop,
     /// The kernel's program is detached while the VM runs.
     Detach,
     /// This host writes to the volume while the VM is off.
@@ -53,11 +55,12 @@ enum Step {
 }
 
 /// Each step, and why it makes Landfall read the whole volume. Only a `cold_start` lets points continue meanwhile.
-const STEPS: [(Step, Option<&str>); 13] = [
+const STEPS: [(Step, Option<&str>); 14] = [
     (Migrate, None),
     (Restart, Some("cold_start")),
     (ForeignWrite, Some("tracking_lost")),
     (UnrecordedVisit, Some("tracking_lost")),
+    (StartBeforeStop, Some("tracking_lost")),
     (Kill, Some("cold_start")),
     (StayOff, Some("cold_start")),
     (ForeignBoot, Some("tracking_lost")),
@@ -180,6 +183,15 @@ impl<'a> History<'a> {
                 let (other, offset) = (self.other_host(), self.below(500) * MIB);
                 self.machine.stay_on(other, |there| there.write("vda", 9, &format!("-f {offset} 4k")));
             }
+            StartBeforeStop => {
+                self.write_to(self.volumes[0].storage.as_file(), UNTOUCHED);
+                let definition = self.machine.file("moved.xml", &host.virsh(&["dumpxml", "--inactive", MAIL]));
+                self.machine.host = self.other_host();
+                self.machine.host.virsh(&["define", path(&definition)]);
+                self.machine.start();
+                host.virsh(&["destroy", MAIL, "--graceful"]);
+                host.virsh(&["undefine", MAIL]);
+            }
             Detach => {
                 host.run("rm", &["-r", "/sys/fs/bpf/landfall"]);
                 self.write();
@@ -239,8 +251,8 @@ impl<'a> History<'a> {
         let damaged = self.resume_and_check();
         let read_whole = self.p.first().cli(["vm", "show", MAIL])["reading"]["read_whole"].clone();
         let reason = read_whole["code"].as_str().filter(|_| read_whole["at"].as_str() >= Some(&began));
-        assert!(reason == expected || step == UnrecordedVisit, "{step:?}: {read_whole}");
-        assert!(damaged == 0 || [ForeignWrite, UnrecordedVisit].contains(&step), "{step:?} has led to a wrong point");
+        assert!(reason == expected, "{step:?}: {read_whole}");
+        assert!(damaged == 0 || step == ForeignWrite, "{step:?} has led to a wrong point");
         assert!(damaged > 0 || step != ForeignWrite, "no point was taken before the comparison had ended");
     }
 }
@@ -308,4 +320,5 @@ fn comparison_follows_a_migration_and_holds_up_a_planned_failover() {
     let (image, raw) = (listed.split_whitespace().last().unwrap(), history.machine.folder.join("there.raw"));
     away.run("qemu-img", &["convert", "-U", "-O", "raw", image, path(&raw)]);
     assert_eq!(blake3::Hasher::new().update_reader(File::open(raw).unwrap()).unwrap().finalize(), present);
+    assert!(history.points().iter().any(|point| point["state"] == "damaged"), "the unconfirmed points look intact");
 }

@@ -44,6 +44,8 @@ pub struct Segment {
     pub id: SegmentId,
     /// Whether the volume was recorded at all. If not, the segment shows only that the VM has run.
     pub is_recorded: bool,
+    /// Whether the VM has arrived by a live migration.
+    pub is_incoming: bool,
     /// The host's previous segment, if the volume looked as that one had left it.
     pub follows: Option<SegmentId>,
     /// When the recording began.

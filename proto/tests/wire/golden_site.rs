@@ -124,7 +124,14 @@ fn write_map_messages_match_golden_bytes() {
     );
 
     let opened = Moment { wall: UnixMillis(36), age: Some(Duration::from_millis(37)) };
-    let segment = Segment { id: SegmentId(7), is_recorded: true, follows: Some(SegmentId(6)), opened, closed: None };
+    let segment = Segment {
+        id: SegmentId(7),
+        is_recorded: true,
+        is_incoming: false,
+        follows: Some(SegmentId(6)),
+        opened,
+        closed: None,
+    };
     let progress = ComparisonProgress { offsets: [(volume.target, 1 << 30)].into(), has_failed: true };
     let answers = [
         IndexAnswer::WriteMap(Form, MapAnswer::Segments(vec![segment])),

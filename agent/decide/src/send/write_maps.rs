@@ -2,8 +2,8 @@
 //!
 //! A host that has recorded nothing looks like one on which the VM never ran, so each hand-over needs a proof:
 //!
-//! - In a **live migration**, the new host opens its segment before the old one closes its own. The VM therefore had no time
-//!   to run anywhere else.
+//! - In a **live migration**, the new host opens its segment for an incoming VM before the old one closes its own. The VM
+//!   therefore had no time to run anywhere else.
 //! - At a **cold start**, the same host has found the volume as it had left it, and no other host has run the VM in between.
 //!   That only makes other writes unlikely, so the chain has a *gap*, and the whole volume must still be compared.
 
@@ -118,6 +118,10 @@ pub fn chain(listings: &[Option<Listing>], from: SegmentId, to: SegmentId, is_of
             }
         };
         for link in failed.into_iter().chain(next) {
+            // An overlap alone proves nothing: a host closes its segment late if libvirt was down when the VM died.
+            if link.host != current.host && !link.segment.is_incoming {
+                return Err(Doubt::Broken("the VM has started on another host"));
+            }
             if !link.segment.is_recorded {
                 return Err(Doubt::Broken("a host has run the VM without recording its writes"));
             }
@@ -164,6 +168,7 @@ mod tests {
         Segment {
             id: SegmentId(id),
             is_recorded: true,
+            is_incoming: true,
             follows: None,
             opened: moment(opened),
             closed: closed.into().map(moment),
@@ -171,7 +176,7 @@ mod tests {
     }
 
     fn after(previous: u64, mut segment: Segment) -> Segment {
-        segment.follows = Some(SegmentId(previous));
+        (segment.follows, segment.is_incoming) = (Some(SegmentId(previous)), false);
         segment
     }
 
@@ -198,8 +203,7 @@ mod tests {
 
     #[test]
     fn overlapping_segments_prove_live_migrations() {
-        let there_and_back =
-            [listing(&[run(1, 10, 100), after(1, run(3, 200, None))]), listing(&[run(2, 95, 205)]), None];
+        let there_and_back = [listing(&[run(1, 10, 100), run(3, 200, None)]), listing(&[run(2, 95, 205)]), None];
         assert_eq!(follow(&there_and_back, 3, false), Ok((vec![1, 2, 3], false)));
         let after_a_failure =
             [listing(&[run(1, 10, 100)]), listing(&[run(9, 1, 12), run(2, 50, 51), run(3, 95, None)])];
@@ -211,6 +215,11 @@ mod tests {
         assert!(is_broken(&[listing(&[run(1, 10, 100)]), listing(&[run(2, 101, None)])], 2));
         let unrecorded = Segment { is_recorded: false, ..run(2, 95, 205) };
         assert!(is_broken(&[listing(&[run(1, 10, 100), run(3, 200, None)]), listing(&[unrecorded])], 3));
+    }
+
+    #[test]
+    fn cold_start_on_another_host_is_no_migration_although_the_segments_overlap() {
+        assert!(is_broken(&[listing(&[run(1, 10, 100)]), listing(&[after(9, run(2, 95, None))])], 2));
     }
 
     #[test]

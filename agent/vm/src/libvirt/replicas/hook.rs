@@ -33,9 +33,6 @@ const FAILED_OVER_MESSAGE: &str = "this VM is failed over, and must stay on its 
 /// The UUID of the diskless domain that verifies the hook. A working hook rejects its start.
 pub(in crate::libvirt) const PROBE_VM: VmId = VmId(uuid::uuid!("1a9dfa11-0000-4000-8000-00000000100c"));
 
-/// How long the hook waits for a write map to be opened or saved.
-const WRITE_MAP_SECONDS: u32 = 5;
-
 /// The UUID prefix of helper domains, which the hook allows to open reserved disks.
 const HELPER_UUID_PREFIX: u128 = 0x1a9d_fa11_0001_4000_8000;
 
@@ -236,7 +233,7 @@ fn hook_script(locks: &Path, write_map: Option<&Path>) -> String {
 locks='{locks}'
 program='{program}'
 maps=${{locks%/*}}/{MAPS_DIR}
-case $2 in prepare | started | stopped | release) ;; *) exit 0 ;; esac
+case $2 in migrate | prepare | started | stopped | release) ;; *) exit 0 ;; esac
 # record OPERATION [FILE]: a failure is ignored, because libvirt would kill the VM.
 record() {{
   events=${{locks%/*}}/{EVENTS_DIR} operation=$1 reference=$2
@@ -253,8 +250,10 @@ while IFS= read -r line; do
     line=${{line#*<uuid>}}
     vm=${{line%%</uuid>*}}
     case $vm in {helper}*) exit 0 ;; esac
-    [ "$2" != release ] || continue
-    [ "$2" = prepare ] || {{ record "$2"; exit 0; }}
+    case $2 in
+    migrate | release) continue ;;
+    started | stopped) record "$2"; exit 0 ;;
+    esac
     if [ -e "$locks/$vm" ]; then
       while IFS= read -r line; do
         case $line in *'<landfall:role '*part=?failed-over*)
@@ -276,8 +275,8 @@ while IFS= read -r line; do
   *'<disk '*"device='disk'"*) is_disk=yes disks=$((disks + 1)) ;;
   *'</disk>'*) is_disk= ;;
   *'<source '*)
-    [ "$2" = prepare ] || continue
     case $is_disk$line in yes*" dev='"* | yes*" pool='"*) has_volume=yes ;; esac
+    [ "$2" = prepare ] || continue
     case $is_disk$line in yes*" file='/"*)
       file=${{line#*" file='"}}
       record "written$disks" "${{file%%"'"*}}"
@@ -296,9 +295,10 @@ while IFS= read -r line; do
     ;;
   esac
 done
-# Neither a failure nor hung storage may keep libvirt waiting: timeout kills itself too, and libvirt's pipes stay closed.
+# Neither a failure nor hung storage may keep libvirt waiting. The inner timeout kills the program, and the outer one stops
+# waiting for its end. Without --foreground, they would kill libvirt too wherever SELinux denies them a process group.
 if [ -n "$program" ] && [ -n "$vm" ] && {{ [ -n "$has_volume" ] || [ -d "$maps/$vm" ]; }}; then
-  timeout -s KILL {WRITE_MAP_SECONDS} "$program" vm-hook "$maps" "$vm" "$2" "$run" "$marks"
+  timeout --foreground -s KILL 8 timeout --foreground -s KILL 5 "$program" vm-hook "$maps" "$vm" "$2" "$run" "$marks"
 fi </dev/null >/dev/null 2>&1
 exit 0
 "#
@@ -431,6 +431,26 @@ mod tests {
         }
         fs::remove_dir(&folder).unwrap();
         assert!(run_hook(&hook, "web", "started").0);
+    }
+
+    #[test]
+    fn libvirt_hook_starts_the_vm_if_the_write_map_program_fails_or_hangs() {
+        let root = tempfile::tempdir().unwrap();
+        let (program, mut hook) = (root.path().join("program"), Hook::new(root.path(), root.path().join("locks")));
+        hook.write_map = Some(program.clone());
+        hook.install().unwrap();
+        fs::create_dir_all(root.path().join(MAPS_DIR).join(VM)).unwrap();
+        assert!(run_hook(&hook, "web", "prepare").0, "there is no program");
+        write_atomic(
+            &program,
+            "#!/bin/sh\necho $4 >>$0.log\necho noise >&2\n[ $4 = prepare ] && exec sleep 600\n",
+            0o755,
+        )
+        .unwrap();
+        for operation in ["migrate", "prepare", "started", "release"] {
+            assert_eq!(run_hook(&hook, "web", operation), (true, String::new()));
+        }
+        assert_eq!(fs::read_to_string(program.with_extension("log")).unwrap(), "migrate\nprepare\nrelease\n");
     }
 
     #[test]

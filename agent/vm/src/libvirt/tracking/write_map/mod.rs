@@ -26,7 +26,7 @@ use landfall_replica::image::indirect::is_indirect;
 use landfall_replica::image::qemu::is_device;
 use landfall_replica::image::{BLOCK_BYTES, Blocks};
 
-use self::segments::{Segment, Segments, State, Track, in_parallel};
+use self::segments::{Beginning, Segment, Segments, State, Track, in_parallel};
 use super::device::Device;
 use crate::aside::{aside, blocking};
 use crate::codes;
@@ -81,7 +81,7 @@ impl std::fmt::Display for MapMark {
     }
 }
 
-/// Runs `landfall vm-hook FOLDER VM prepare|release RUN MARKS`. `MARKS` has one [`MapMark`] in each line, newest first.
+/// Runs `landfall vm-hook FOLDER VM migrate|prepare|release RUN MARKS`. `MARKS` has one [`MapMark`] in each line, newest first.
 pub fn run_hook(arguments: &[OsString]) -> ExitCode {
     let run = || {
         let [folder, words @ ..] = arguments else { return None };
@@ -91,12 +91,18 @@ pub fn run_hook(arguments: &[OsString]) -> ExitCode {
         let marks: Vec<MapMark> = marks.lines().filter_map(MapMark::parse).filter(|mark| mark.vm == vm).collect();
         let segments = Segments(Path::new(folder).join(vm.to_string()));
         let (_lock, now) = (segments.lock().ok()?, HostTime::now());
+        if operation == "migrate" {
+            return segments.expect_migration(&now).ok();
+        }
+        let is_incoming = segments.take_migration(&now);
         if operation == "prepare" {
             let volumes: Vec<_> = marks.first().into_iter().flat_map(|mark| &mark.volumes).collect();
             let start = |previous: Option<&Segment>| {
+                let previous = previous.filter(|_| !is_incoming);
                 in_parallel(&volumes, |(target, (path, _))| Track::start(target, path, previous, &now))
             };
-            return segments.open(run.parse().ok()?, true, &now, start).ok().map(drop);
+            let beginning = if is_incoming { Beginning::BeforeIncomingMigration } else { Beginning::BeforeColdStart };
+            return segments.open(run.parse().ok()?, beginning, &now, start).ok().map(drop);
         }
         let first_needed = |segment, target: &DiskTarget| {
             let own = |mark: &MapMark| mark.position(target).filter(|position| position.segment == segment);
@@ -231,7 +237,13 @@ impl WriteMaps {
         let (Some(segments), vm) = (self.segments(domain.id).filter(|_| is_marked), domain.id) else {
             return Vec::new();
         };
-        let latest = aside(move || segments.list().ok()?.pop()).await.ok().flatten();
+        // The service replaces a segment in which the hook has failed, but the next start will fail in the same way.
+        let latest = move || {
+            let mut all = segments.list().ok()?;
+            let latest = all.pop()?;
+            Some(all.pop().filter(|replaced| replaced.is_replaced_by(&latest)).unwrap_or(latest))
+        };
+        let latest = aside(latest).await.ok().flatten();
         let note = |track: Track| {
             let State::Failed(why) = track.state else { return None };
             let message = format!(
@@ -241,7 +253,7 @@ impl WriteMaps {
                 track.path
             );
             let remedy = "use a whole block device, such as a logical volume, on Linux 5.15 or newer with /sys/fs/bpf and \
-                          /sys/kernel/tracing mounted; or set `write_map = false` in this host's configuration file";
+                          /sys/kernel/tracing mounted; with SELinux, run `/usr/share/landfall/label`; or set `write_map = false` in this host's configuration file";
             Some(Note { vm, code: codes::WRITE_MAP_FAILED.to_owned(), message, remedy: remedy.to_owned() })
         };
         latest.into_iter().flat_map(|latest| latest.tracks).filter_map(note).collect()
@@ -278,7 +290,7 @@ fn open_segment(segments: &Segments, vm: VmId, run: u32, volumes: &[Volume]) -> 
     let now = HostTime::now();
     let is_current = |segment: &Segment| {
         // The hook may lack a permission that the service has.
-        let may_retry = segment.is_whole_run || segment.age(&now) > RETRY_INTERVAL;
+        let may_retry = segment.beginning != Beginning::MidRun || segment.age(&now) > RETRY_INTERVAL;
         let fits = |volume: &Volume| {
             let track = segment.tracks.iter().find(|track| track.target == volume.target && track.path == volume.path);
             track.is_some_and(|track| match &track.state {
@@ -306,7 +318,7 @@ fn open_segment(segments: &Segments, vm: VmId, run: u32, volumes: &[Volume]) -> 
         Some(_) => Track::start(&volume.target, &volume.path, None, &now),
         None => Track::failed(&volume.target, &volume.path, "the disk is not all of that device".to_owned()),
     };
-    segments.open(run, false, &now, |_| volumes.iter().zip(files).map(track).collect())
+    segments.open(run, Beginning::MidRun, &now, |_| volumes.iter().zip(files).map(track).collect())
 }
 
 #[cfg(test)]

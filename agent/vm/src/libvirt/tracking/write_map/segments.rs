@@ -25,6 +25,10 @@ const SEGMENTS_MAX: usize = 16;
 /// How many chunks of a volume are compared at a cold start. They take a hard disk a quarter of a second.
 const SAMPLES: usize = 16;
 const SAMPLE_BYTES: u64 = 1 << 20;
+/// libvirt announces an incoming migration in an earlier call of the hook, which leaves this file.
+const INCOMING_FILE: &str = "incoming";
+/// That file is ignored after this time, because the migration may have been refused before it started QEMU.
+const INCOMING_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Segment {
@@ -33,12 +37,20 @@ pub(super) struct Segment {
     boot_id: String,
     /// libvirt's ID of the running domain.
     run: u32,
-    /// Whether the recordings began before QEMU started.
-    pub is_whole_run: bool,
+    pub beginning: Beginning,
     /// The wall clock and the uptime.
     opened: (UnixMillis, Duration),
     closed: Option<(UnixMillis, Duration)>,
     pub tracks: Vec<Track>,
+}
+
+/// When the recordings of a segment began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Beginning {
+    BeforeColdStart,
+    BeforeIncomingMigration,
+    /// The VM service found the VM running.
+    MidRun,
 }
 
 /// One volume in a segment.
@@ -77,6 +89,12 @@ impl Segment {
         self.run == run && self.boot_id == now.boot_id
     }
 
+    /// Returns true if the hook has failed to record a volume here, and the VM service has opened `next` instead.
+    pub(super) fn is_replaced_by(&self, next: &Self) -> bool {
+        let has_failed = self.tracks.iter().any(|track| matches!(track.state, State::Failed(_)));
+        has_failed && self.beginning != Beginning::MidRun && (self.run, &self.boot_id) == (next.run, &next.boot_id)
+    }
+
     /// Returns the time since the segment was opened, which must have been in this boot.
     pub(super) fn age(&self, now: &HostTime) -> Duration {
         now.uptime.saturating_sub(self.opened.1)
@@ -93,10 +111,11 @@ impl Segment {
             wall,
             age: now.uptime.checked_sub(uptime).filter(|_| self.boot_id == now.boot_id),
         };
-        let track = self.track(volume).filter(|_| self.is_whole_run);
+        let track = self.track(volume).filter(|_| self.beginning != Beginning::MidRun);
         wire::Segment {
             id: self.id,
             is_recorded: track.is_some(),
+            is_incoming: self.beginning == Beginning::BeforeIncomingMigration,
             follows: track.and_then(|track| track.follows),
             opened: moment(self.opened),
             closed: self.closed.map(moment),
@@ -192,11 +211,25 @@ impl Segments {
         Ok(segments)
     }
 
+    /// Notes that the VM's next start is an incoming migration.
+    pub(super) fn expect_migration(&self, now: &HostTime) -> io::Result<()> {
+        fs::write(self.0.join(INCOMING_FILE), serde_json::to_vec(&(&now.boot_id, now.uptime))?)
+    }
+
+    /// Returns true, once, if an incoming migration was announced just now.
+    pub(super) fn take_migration(&self, now: &HostTime) -> bool {
+        let file = self.0.join(INCOMING_FILE);
+        let announced = fs::read(&file).ok().and_then(|text| serde_json::from_slice::<(String, Duration)>(&text).ok());
+        fs::remove_file(file).is_ok()
+            && announced
+                .is_some_and(|(boot_id, uptime)| boot_id == now.boot_id && now.uptime < uptime + INCOMING_TIMEOUT)
+    }
+
     /// Opens a segment for `run`. `start` gets the previous one, and starts the recordings. The caller must hold the lock.
     pub(super) fn open(
         &self,
         run: u32,
-        is_whole_run: bool,
+        beginning: Beginning,
         now: &HostTime,
         start: impl FnOnce(Option<&Segment>) -> Vec<Track>,
     ) -> io::Result<Segment> {
@@ -209,7 +242,7 @@ impl Segments {
             id: SegmentId(u64::from_le_bytes(seed.as_bytes().as_chunks().0[0])),
             boot_id: now.boot_id.clone(),
             run,
-            is_whole_run,
+            beginning,
             opened: (now.wall, now.uptime),
             closed: None,
             tracks: start(latest),

@@ -127,6 +127,10 @@ fn cold_start_follows_the_previous_segment_only_if_the_volume_is_as_it_was_left(
     write(&file, 40 * MIB);
     assert_eq!(hook("prepare", &mark).follows, None, "this host has written");
     assert_eq!(hook("prepare", &mark).follows, None, "the previous segment was never closed");
+    hook("release", &mark);
+    hook("migrate", &mark);
+    let incoming = hook("prepare", &mark);
+    assert!(incoming.is_incoming && incoming.follows.is_none() && !hook("prepare", &mark).is_incoming);
     assert!(!hook("prepare", &mark.replace("c0e2", "c0e3")).is_recorded, "a clone records the original's volume");
 }
 
