@@ -24,7 +24,7 @@ use crate::node::{network::rpc, quorum::confirm};
 use crate::vms::actions::power::set_power;
 use crate::vms::context::AgentContext;
 use crate::vms::extension::claims;
-use crate::vms::requests::{ask_peer_unless_cut_off, join_bounded};
+use crate::vms::requests::join_bounded;
 
 /// How long a host may take to report its run log.
 const HOST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -88,7 +88,7 @@ async fn find(context: &AgentContext, peer: &Fqdn) -> Result<Vec<VmId>, Refusal>
         return Err(unknown(Class::Refused, codes::OLDER_VERSION, "or this site still has hosts of an older version"));
     }
     let question = rpc::site(SiteRequest::LeftOff(Form, cancelled.clone()));
-    let answer = timeout(PEER_TIMEOUT, ask_peer_unless_cut_off(context, peer, &question, PEER_TIMEOUT)).await.ok();
+    let answer = timeout(PEER_TIMEOUT, context.ask_peer_unless_cut_off(peer, &question, PEER_TIMEOUT)).await.ok();
     let answer = answer.filter(|answer| !answer.as_ref().is_err_and(|why| why.code == codes::PEER_UNREACHABLE));
     let answer = answer.ok_or_else(|| unknown(Class::Unreachable, codes::PEER_UNREACHABLE, "does not answer"))??;
     let SiteAnswer::LeftOff(_, mut vms, cancelled_there) = answer else {

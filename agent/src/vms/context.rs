@@ -1,16 +1,21 @@
 //! The context that request handlers and commands use to reach a member's components.
 
-use landfall_proto::id::VmId;
+use std::time::Duration;
+
+use landfall_proto::id::{Fqdn, VmId};
 use landfall_proto::level::Since;
 use landfall_proto::message::control::Figures;
+use landfall_proto::{Class, Refusal};
 
 use crate::cluster::membership::enrolment::IdentityFiles;
 use crate::decide::vms::health::reversal_error;
 use crate::failover::Dispatcher;
 use crate::node::Node;
+use crate::node::network::rpc::Question;
 use crate::replica_host::replicas::Replicas;
 use crate::send::senders::Senders;
 use crate::vms::placements::Placements;
+use crate::vms::requests::{UNREACHABLE_REMEDY, ask_peer};
 
 /// A node and the handles to its components.
 #[derive(Clone)]
@@ -34,6 +39,21 @@ pub struct AgentContext {
 }
 
 impl AgentContext {
+    /// Like [`ask_peer`], but fails at once if requests to `peer` are known to fail.
+    pub(crate) async fn ask_peer_unless_cut_off<A>(
+        &self,
+        peer: &Fqdn,
+        question: &Question<A>,
+        deadline: Duration,
+    ) -> Result<A, Refusal> {
+        if !self.monitor.is_cut_off(peer) {
+            return ask_peer(&self.node, peer, question, deadline).await;
+        }
+        let reason = self.monitor.refusal_of(peer).map(|why| format!(": {}", why.message)).unwrap_or_default();
+        Err(Refusal::new(Class::Unreachable, crate::codes::PEER_UNREACHABLE, format!("{peer} does not answer{reason}"))
+            .remedy(UNREACHABLE_REMEDY))
+    }
+
     /// Returns this node's statistics for `vm`, as its sender and as its replica host.
     pub async fn vm_stats(&self, vm: VmId) -> Figures {
         let mut figures = self.replicas.stats(vm).await;

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use landfall_proto::Refusal;
 use landfall_proto::display::format_duration;
 use landfall_proto::id::Fqdn;
-use landfall_proto::{Class, Refusal};
 use tokio::time::{Instant, timeout};
 
 use crate::node::Node;
 use crate::node::network::{peers, rpc::Question};
-use crate::vms::context::AgentContext;
 
 /// Maximum number of VMs processed concurrently. With more, requests would time out while queued.
 pub(crate) const VM_CONCURRENCY: usize = 64;
 
-const UNREACHABLE_REMEDY: &str = "repeat the command once `landfall status` shows that the site is reachable";
+pub(super) const UNREACHABLE_REMEDY: &str =
+    "repeat the command once `landfall status` shows that the site is reachable";
 const SLOW_REMEDY: &str = "repeat the command, unless `landfall site status` shows that it has started; if it times \
      out again, run `landfall doctor` at that site to find the host or storage that is slow";
 
@@ -65,23 +65,10 @@ async fn unanswered_error(
     Refusal { message: format!("{peer} does not answer: {}", why.message), ..why }.remedy(UNREACHABLE_REMEDY)
 }
 
-/// Like [`ask_peer`], but fails at once if requests to `peer` are known to fail.
-pub(crate) async fn ask_peer_unless_cut_off<A>(
-    context: &AgentContext,
-    peer: &Fqdn,
-    question: &Question<A>,
-    deadline: Duration,
-) -> Result<A, Refusal> {
-    if !context.monitor.is_cut_off(peer) {
-        return ask_peer(&context.node, peer, question, deadline).await;
-    }
-    let reason = context.monitor.refusal_of(peer).map(|why| format!(": {}", why.message)).unwrap_or_default();
-    Err(Refusal::new(Class::Unreachable, crate::codes::PEER_UNREACHABLE, format!("{peer} does not answer{reason}"))
-        .remedy(UNREACHABLE_REMEDY))
-}
-
 #[cfg(test)]
 mod tests {
+    use landfall_proto::Class;
+
     use super::*;
 
     #[tokio::test]

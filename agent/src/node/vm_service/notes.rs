@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use landfall_proto::id::{MemberId, VmId};
-use landfall_proto::refusal::quoted;
 use landfall_vm::instant::Note;
 use tokio::time::timeout;
 
@@ -29,7 +28,7 @@ pub async fn collect_local(node: &Node, vm: Option<VmId>) -> Vec<Note> {
     let host_notes = || node.supervisor.notes().into_iter().chain(node.retention_clock.note()).collect();
     let host_notes = if vm.is_none() { host_notes() } else { Vec::new() };
     let mut notes = [host_notes, node.vms.notes(vm).await].concat();
-    notes.retain(|note| !is_outdated(node, note) && !is_about_unsent_disk(node, note));
+    notes.retain(|note| !is_outdated(node, note) && !is_about_unsent_vm(node, note));
     notes
 }
 
@@ -40,13 +39,8 @@ fn is_outdated(node: &Node, note: &Note) -> bool {
         && node.state().vm(note.vm).sending().and_then(|sending| sending.sender).is_some_and(|sender| sender != node.me)
 }
 
-/// Returns true for a note on the resync of a disk that this node does not replicate, such as an excluded one.
-fn is_about_unsent_disk(node: &Node, note: &Note) -> bool {
-    if !RESYNC_NOTES.contains(&note.code.as_str()) {
-        return false;
-    }
-    let state = node.state();
-    let primary = state.vm(note.vm).primary().filter(|primary| primary.sender == Some(node.me));
-    let mut disks = primary.into_iter().flat_map(|primary| &primary.vm.disks);
-    !disks.any(|disk| note.message.starts_with(&format!("disk {} ", quoted(disk.target.as_str()))))
+/// Returns true for a note on the cost of a resync, if this node does not replicate the VM.
+fn is_about_unsent_vm(node: &Node, note: &Note) -> bool {
+    RESYNC_NOTES.contains(&note.code.as_str())
+        && node.state().vm(note.vm).primary().is_none_or(|primary| primary.sender != Some(node.me))
 }

@@ -22,7 +22,7 @@ use crate::site::ask_node;
 use crate::site::commands::resolve_all;
 use crate::vms::census::collect_inventory;
 use crate::vms::context::AgentContext;
-use crate::vms::requests::{ask_peer_unless_cut_off, join_bounded};
+use crate::vms::requests::join_bounded;
 
 /// Timeout for a request to a host or the other site. Missing replies are noted in the estimate.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -116,7 +116,7 @@ pub(super) fn average_limit(state: &State) -> Option<u64> {
 async fn fetch_peer_space(context: &AgentContext, site: Option<&Fqdn>) -> Result<Option<SiteSpace>, String> {
     let Some(site) = site else { return Ok(None) };
     let question = rpc::site(SiteRequest::Space);
-    match ask_peer_unless_cut_off(context, site, &question, REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
+    match context.ask_peer_unless_cut_off(site, &question, REQUEST_TIMEOUT).await.map_err(|why| why.message)? {
         SiteAnswer::Space(space) => Ok(Some(space)),
         _ => Err("that site sent an unexpected response".to_owned()),
     }

@@ -24,7 +24,6 @@ use crate::site::left_off;
 use crate::site::protection::rule;
 use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
-use crate::vms::requests::ask_peer_unless_cut_off;
 use crate::vms::status::{notes, summaries};
 
 /// Timeout for a replica site's readiness check. Stays below the ten seconds that monitoring tools allow in total.
@@ -64,7 +63,7 @@ async fn ask_replica_sites(context: &AgentContext) -> PeerObstacles {
     let question = rpc::site(SiteRequest::Readiness);
     let ask = async |site: Fqdn| match timeout(
         PEER_DEADLINE,
-        ask_peer_unless_cut_off(context, &site, &question, PEER_DEADLINE),
+        context.ask_peer_unless_cut_off(&site, &question, PEER_DEADLINE),
     )
     .await
     {

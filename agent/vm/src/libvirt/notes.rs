@@ -82,8 +82,7 @@ pub(super) fn vm_notes(entry: &Entry) -> Vec<Note> {
         .collect()
 }
 
-/// Returns the cost of a resync if `disk` is a large raw file or network disk. The agent relies on the message starting
-/// with the disk's name.
+/// Returns the cost of a resync if `disk` is a large raw file or network disk.
 fn long_resync_note(domain: &Domain, disk: &DiskImage) -> Option<Note> {
     if domain.marks.is_empty() || !disk.in_memory || disk.image.format != ImageFormat::Raw {
         return None;
@@ -104,8 +103,8 @@ fn long_resync_note(domain: &Domain, disk: &DiskImage) -> Option<Note> {
         None => return None,
     };
     let message = format!(
-        "disk {} is {kind} {} of data, which is read in full after each start and migration. That takes about {} at \
-         {RESYNC_MB_PER_SECOND} MB/s, and the VM gets no recovery point meanwhile",
+        "disk {} is {kind} {} of data. Unless excluded, it is read in full after each start and migration. That takes \
+         about {} at {RESYNC_MB_PER_SECOND} MB/s, and the VM gets no recovery point meanwhile",
         quoted(disk.image.target.as_str()),
         format_size(bytes),
         format_duration(seconds.next_multiple_of(60))

@@ -4,7 +4,7 @@
 //! The numbers and layouts are those of `linux/bpf.h` and `linux/perf_event.h`. The kernel accepts a shortened structure,
 //! and takes the missing fields as zero.
 
-#![allow(unsafe_code)]
+#![allow(unsafe_code, reason = "no crate offers these system calls without an object file")]
 
 use std::ffi::CString;
 use std::io;
