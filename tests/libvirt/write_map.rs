@@ -16,7 +16,7 @@ use crate::machine::{Machine, path};
 use crate::oracle::exported;
 use crate::site;
 use crate::site::{Host, Site};
-use crate::stage::{LONG, MAIL, enable_replication, migrate, now, wait_for_vm_show, wait_until_sent_by, while_paused};
+use crate::stage::{LONG, MAIL, enable_replication, migrate, now, wait_until_sent_by, while_paused};
 use crate::whole_site::sites;
 
 const FAST: &str = "interval_ms = 1000\npoint_interval_ms = 0";
@@ -311,7 +311,8 @@ fn comparison_follows_a_migration_and_holds_up_a_planned_failover() {
 
     let present = history.note_state();
     history.p.first().cli(["failover", "planned", MAIL, "--yes"]);
-    wait_for_vm_show(history.p.first(), "the failover to wait", |shown| shown.to_string().contains("being compared"));
+    let is_waiting = |status: &Value| status.to_string().contains("has not been shut down yet");
+    history.p.first().wait_for(LONG, "the failover to wait", ["failover", "status", MAIL], is_waiting);
     assert_eq!(to.virsh(&["domstate", MAIL]), "paused");
     eventually(LONG, "the stop", || to.try_virsh(&["destroy", MAIL, "--graceful"]));
     let away = &site.hosts()[2];
