@@ -24,7 +24,8 @@ const TURNS: usize = 15;
 /// The rows of the write map.
 pub fn rows() -> Vec<Row> {
     let Some(sites) = Sites::start(None, None) else { return Vec::new() };
-    let gib = setting("LANDFALL_VOLUME_GIB", 100).max(10);
+    // A volume counts as full, so the replica site needs this much free space.
+    let gib = setting("LANDFALL_VOLUME_GIB", 20).max(10);
     let restarts = [gib / 10, gib].into_iter().flat_map(|gib| after_restart(&sites, gib).unwrap_or_default());
     restarts.chain(request_cost(&sites)).collect()
 }
