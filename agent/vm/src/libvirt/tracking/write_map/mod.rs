@@ -81,7 +81,7 @@ impl std::fmt::Display for MapMark {
     }
 }
 
-/// Runs `landfall vm-hook FOLDER VM migrate|prepare|release RUN MARKS`. `MARKS` has one [`MapMark`] in each line, newest first.
+/// Runs `landfall vm-hook FOLDER VM migrate|prepare|release RUN MARKS`. `MARKS` has one `MapMark` in each line, newest first.
 pub fn run_hook(arguments: &[OsString]) -> ExitCode {
     let run = || {
         let [folder, words @ ..] = arguments else { return None };
