@@ -276,8 +276,7 @@ impl Vm {
         }
         if let Some(group) = &mut core.processes {
             group.terminate(&*inner.options.clock, TERM_GRACE_PERIOD)?;
-            core.processes = None;
-            core.advance_run(inner);
+            core.end_run(inner);
         }
         Ok(())
     }

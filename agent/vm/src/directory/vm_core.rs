@@ -96,12 +96,21 @@ impl VmCore {
         let has_exited = self.processes.as_mut().is_some_and(|group| group.has_exited(processes));
         if has_exited {
             tracing::info!(vm = %self.id, "VM stopped");
-            self.processes = None;
             self.desired = DesiredState::Ended;
-            self.advance_run(inner);
+            self.end_run(inner);
             self.save_exit(inner);
         }
         has_exited
+    }
+
+    /// Records that the VM's processes are gone. The images are inspected now, because the next scan would take the
+    /// guest's last writes for those of another program, and so invalidate a read of the stopped VM.
+    pub(super) fn end_run(&mut self, inner: &Inner) {
+        if !self.is_hidden {
+            self.check_images(inner);
+        }
+        self.processes = None;
+        self.advance_run(inner);
     }
 
     fn save_exit(&self, inner: &Inner) {
@@ -120,8 +129,8 @@ impl VmCore {
                 tracing::error!(vm = %self.id, err = %refusal, "a replica is running, although only a failover may start it");
                 return;
             }
-            (self.processes, self.desired) = (None, DesiredState::Ended);
-            self.advance_run(inner);
+            self.desired = DesiredState::Ended;
+            self.end_run(inner);
             self.save_exit(inner);
         }
     }

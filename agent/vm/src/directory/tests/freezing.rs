@@ -119,6 +119,19 @@ async fn exited_vm_process_is_not_mistaken_for_another_program_writing_to_the_di
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn last_writes_of_a_stopped_guest_are_not_mistaken_for_those_of_another_program() {
+    let path = tempfile::tempdir().unwrap();
+    let (service, _) = service_with_guest(path.path(), options("p1", path.path())).await;
+    let (vm, _no_scan) = (service.find_vm(vm_id(1)).unwrap(), service.inner.scans.pause().await);
+    let image = fs::File::open(&vm.report().images[0].path).unwrap();
+    image.set_modified(std::time::UNIX_EPOCH).unwrap();
+    service.stop(vm_id(1)).await.unwrap();
+    let run = vm.report().run;
+    vm.check(&service.inner, &vm::HostSnapshot::default());
+    assert_eq!(vm.report().run, run);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn vm_freeze_that_times_out_resumes_the_guest_and_is_reported_as_broken() {
     let path = tempfile::tempdir().unwrap();
     let (service, folder) = service_with_guest(path.path(), options("p1", path.path())).await;
