@@ -5,7 +5,6 @@ pub use landfall_proto::codes::*;
 landfall_proto::declare_codes! {
     BAD_CHANGE_SET = "bad_change_set", Stays, "A stored file of replicated changes is incomplete or invalid.";
     BAD_COPY = "bad_copy", Stays, "Another host sent an invalid copy of a replica.";
-    BAD_HASHES = "bad_hashes", Stays, "The other site sent invalid hashes during a resync.";
     BAD_MANIFEST = "bad_manifest", Stays, "A replica's manifest, which lists its recovery points, cannot be read.";
     BAD_RECORD = "bad_record", Stays, "The record beside a replica, which `storage import` reads, is damaged.";
     BRANCH_UNUSABLE = "branch_unusable", Stays, "The branch (a saved version of the VM's disks) cannot be started or exported.";
