@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterName, DiskTarget, Epoch, Fqdn, MemberId, Position, StorageName, UnixMillis, VmId, VmName};
+use crate::level::Since;
 use crate::model::{
     Addresses, BehindReport, Divergence, Failover, FailoverId, Frequency, GuestNetwork, KnownDisk, Label, PointName,
     Provenance, ReportedRestore, RuleServers, Subnet, VmPlan, VmSpec,
 };
-use crate::unusual_change::ChangeHold;
+use crate::unusual_change::{ChangeHold, Comparisons};
 
 /// The content of a replica's `record` file. It holds no key or secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,6 +122,8 @@ pub struct PointsRecord {
     pub behind: Option<BehindReport>,
     /// The points that are held because an unusual change followed them.
     pub held: Vec<ChangeHold>,
+    /// The points that lack writes to the VM's volumes, or may.
+    pub comparisons: Since<10, Comparisons>,
 }
 
 /// A daily or weekly point.

@@ -107,3 +107,67 @@ pub enum ComparisonStep {
         holds_previous: bool,
     },
 }
+
+/// What the comparisons of a VM's volumes with its replica have shown about the replica's points.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Comparisons {
+    /// The number of the last point before the pending comparison, or else of the point that ended the latest one.
+    pub confirmed: u64,
+    /// Whether a comparison is pending.
+    pub is_pending: bool,
+    /// The first and last number of each range of damaged points, oldest first.
+    pub damaged: Vec<(u64, u64)>,
+    /// The same for the points that were taken during a comparison that has ended. It cannot have checked the blocks
+    /// that the guest overwrote first, so it confirms only its last point.
+    pub uncompared: Vec<(u64, u64)>,
+}
+
+impl Comparisons {
+    /// The number of ranges in each list. A damaged range takes a write to a stopped VM's volume and a resync, so the
+    /// points of the oldest have normally expired.
+    pub const RANGES_MAX: usize = 64;
+
+    /// Returns the number of the last confirmed point, while a comparison is pending.
+    pub fn confirmed_point(&self) -> Option<u64> {
+        self.is_pending.then_some(self.confirmed)
+    }
+
+    /// Returns true if a comparison has shown that the point with this number lacks writes.
+    pub fn is_damaged(&self, point: u64) -> bool {
+        self.damaged.iter().any(|(first, last)| (*first..=*last).contains(&point))
+    }
+
+    /// Returns true if the point with this number was taken during a comparison.
+    pub fn is_uncompared(&self, point: u64) -> bool {
+        let is_in_ended = self.uncompared.iter().any(|(first, last)| (*first..=*last).contains(&point));
+        is_in_ended || (self.is_pending && point > self.confirmed)
+    }
+
+    /// Returns the result of `step`. Point numbers only grow, so a repeated or late step changes nothing.
+    #[must_use]
+    pub fn after(mut self, step: ComparisonStep) -> Self {
+        let first = self.confirmed.saturating_add(1);
+        match step {
+            ComparisonStep::Begin(point) if !self.is_pending && point >= self.confirmed => {
+                (self.confirmed, self.is_pending) = (point, true);
+            }
+            ComparisonStep::Fail(last) if self.is_pending && last >= first && !self.is_damaged(last) => {
+                self.damaged.retain(|(other, _)| *other != first);
+                self.damaged.drain(..self.damaged.len().saturating_sub(Self::RANGES_MAX - 1));
+                self.damaged.push((first, last));
+            }
+            ComparisonStep::End { point, .. } if self.is_pending && point >= first => {
+                self.uncompared.extend((point > first).then_some((first, point - 1)));
+                if self.uncompared.len() > Self::RANGES_MAX {
+                    // Every cold start adds a range. Doubting a good point is safer than forgetting a doubt.
+                    let (oldest, _) = self.uncompared.remove(0);
+                    self.uncompared[0].0 = oldest;
+                }
+                (self.confirmed, self.is_pending) = (point, false);
+            }
+            _ => {}
+        }
+        self
+    }
+}

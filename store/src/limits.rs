@@ -130,9 +130,6 @@ pub const STAYS: usize = 32;
 /// Cancelled failovers per VM whose recovery points are still tracked.
 pub const CANCELLED_FAILOVERS: usize = 8;
 
-/// Failed comparisons per VM whose recovery points are still marked as damaged. Each takes a write to a stopped VM's
-/// volume and a resync, so the points of the oldest have normally expired.
-pub const FAILED_COMPARISONS: usize = 64;
 /// Maximum failed-over VM instances that hosts still have to stop: one per replica, as after losing every host.
 pub const ENDED_INSTANCES: usize = REPLICAS;
 /// Maximum number of restored disks whose new image a host has yet to use, summed over all hosts.

@@ -243,7 +243,7 @@ impl<'a> History<'a> {
     fn run(&mut self, step: Step, expected: Option<&str>) {
         println!("seed {}: {step:?}", seed());
         self.p.first().cli(["vm", "pause", MAIL, "--wait"]);
-        let began = now();
+        let (began, before) = (now(), self.points().last().unwrap()["point"].as_u64());
         self.write();
         self.take(step);
         self.write();
@@ -254,6 +254,20 @@ impl<'a> History<'a> {
         assert!(reason == expected, "{step:?}: {read_whole}");
         assert!(damaged == 0 || step == ForeignWrite, "{step:?} has led to a wrong point");
         assert!(damaged > 0 || step != ForeignWrite, "no point was taken before the comparison had ended");
+        if step == Restart {
+            self.check_plans_name_uncompared_point(before);
+        }
+    }
+
+    /// The guest could have overwritten a foreign write after that point, and so hidden it from the comparison.
+    fn check_plans_name_uncompared_point(&self, before: Option<u64>) {
+        let mut numbers = self.points().into_iter().map(|point| point["point"].as_u64());
+        let first = numbers.find(|point| *point > before).flatten().unwrap().to_string();
+        let drill = self.r.first().call(["failover", "test", MAIL, "--point", &first, "--dry-run"]);
+        let restore = self.p.first().call(["vm", "restore", MAIL, "--point", &first, "--dry-run"]);
+        for plan in [drill.to_string(), restore.to_string()] {
+            assert!(plan.split_whitespace().collect::<Vec<_>>().join(" ").contains("had been compared"), "{plan}");
+        }
     }
 }
 

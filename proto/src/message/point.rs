@@ -27,6 +27,8 @@ pub struct Point {
     pub stays: bool,
     /// When the point was last verified, by the verifying node's wall clock.
     pub verified_at: Option<UnixMillis>,
+    /// Whether the point was taken after a cold start, before the VM's volumes had been compared with the replica.
+    pub is_uncompared: Since<10, bool>,
 }
 
 /// The consistency guarantee of a recovery point.

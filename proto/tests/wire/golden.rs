@@ -344,6 +344,7 @@ pub fn point() -> Point {
         state: PointState::Listed,
         stays: true,
         verified_at: Some(UnixMillis(1_795_305_700_000)),
+        is_uncompared: Default::default(),
     }
 }
 

@@ -12,9 +12,9 @@ use landfall_proto::replica_record::{
     FailoverRecord, FolderImport, Fork, FoundFolder, FoundFolders, ImportReport, ImportRequest, ImportStep, KeptRecord,
     LastImagesRecord, LineageRecord, MappingRule, PointsRecord, ReplicaRecord, Resumption, Standing, StartRecord, Stay,
 };
-use landfall_proto::unusual_change::ChangeHold;
+use landfall_proto::unusual_change::{ChangeHold, Comparisons};
 
-use crate::golden::{cap, check_all, epoch, failover_id, point_name, vm};
+use crate::golden::{cap, check, check_all, epoch, failover_id, point_name, vm};
 use crate::golden_extension;
 
 /// A record with every field set. Released versions have written such files, so never edit this one: give a new field a
@@ -87,6 +87,7 @@ fn points() -> PointsRecord {
         restore: Some(ReportedRestore { target: point, replaced: point, finished_at: Some(UnixMillis(38)) }),
         behind: Some(BehindReport { point: 7, newest: 8 }),
         held: vec![ChangeHold { point, arrived_at: UnixMillis(33), until: UnixMillis(39) }],
+        comparisons: Default::default(),
     }
 }
 
@@ -217,8 +218,14 @@ fn replica_metadata_json_of_released_version_parses_to_same_value() {
 
 #[test]
 fn replica_metadata_serializes_to_golden_json() {
-    let golden = String::from_iter(extended_json().split_whitespace());
-    assert_eq!(serde_json::to_string(&extended_record()).unwrap(), golden);
+    let mut record = extended_record();
+    record.points.comparisons.0 =
+        Comparisons { confirmed: 9, is_pending: true, damaged: vec![(2, 3)], uncompared: vec![(6, 8)] };
+    check("points_record", &[record.points.clone()]);
+    let level_10 = r#","comparisons":{"confirmed":9,"is_pending":true,"damaged":[[2,3]],"uncompared":[[6,8]]}"#;
+    let mut golden = String::from_iter(extended_json().split_whitespace());
+    golden.insert_str(golden.find(r#"},"lineage":"#).unwrap(), level_10);
+    assert_eq!(serde_json::to_string(&record).unwrap(), golden);
     let states = [CascadeState::Active, CascadeState::Inactive, CascadeState::Off];
     assert_eq!(serde_json::to_string(&states).unwrap(), r#"["active","inactive","off"]"#);
     assert_eq!(serde_json::to_string(&STANDINGS).unwrap(), r#"["current","moved","ended","local","unfinished"]"#);

@@ -75,7 +75,7 @@ pub struct PointStatus {
 
 impl From<Point> for PointStatus {
     fn from(point: Point) -> Self {
-        let Point { sequence, taken_at, consistency, bytes, root, copies, state, stays, verified_at } = point;
+        let Point { sequence, taken_at, consistency, bytes, root, copies, state, stays, verified_at, .. } = point;
         let (taken_at, root, verified_at) = (taken_at.into(), root.into(), verified_at.map(Utc::from));
         let (damaged_at, kept_at) = (Vec::new(), None);
         Self {

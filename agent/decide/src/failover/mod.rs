@@ -210,6 +210,7 @@ mod tests {
             state: PointState::Listed,
             stays: true,
             verified_at: None,
+            is_uncompared: Default::default(),
         }
     }
 

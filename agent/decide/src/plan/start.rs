@@ -20,9 +20,9 @@ use crate::failover::estimate_loss;
 use crate::failover::last_images::last_images_note;
 use crate::operations::unreachable_peer::loss_if_died;
 use crate::replica_host::arrival_times::{capture_time, newest_before, point_name};
-use crate::replica_host::comparisons::damage_error;
+use crate::replica_host::comparisons::{damage_error, uncompared_note};
 use crate::replica_host::folder_import::describe_resumption;
-use crate::replica_host::points::nodes_with_intact;
+use crate::replica_host::points::{damaged_error, nodes_with_intact};
 use crate::replica_host::reported_restores::start_note;
 use crate::site::deleted_vm_error;
 use crate::site::run::repeated_commands::may_rewind;
@@ -152,7 +152,7 @@ pub(super) fn plan(
         plan.notes.push(DAMAGE_ACCEPTED.to_owned());
         return Ok(());
     }
-    plan.notes.extend(unconfirmed_note(request, state, vm, point.sequence));
+    plan.notes.extend(comparison_note(request, state, vm, point.sequence));
     // The run checks the point again once a replica host answers.
     if known.points.is_from_copy || plan.course == Course::Continues {
         return Ok(());
@@ -165,18 +165,18 @@ pub(super) fn plan(
         .map_err(|why| (if may_be_repaired { Waits } else { Fails }, why))
 }
 
-/// Returns what an unplanned failover must say if `point` has not been compared with the VM's volumes yet.
-fn unconfirmed_note(request: Request<'_>, state: &State, vm: VmId, point: u64) -> Option<String> {
-    let applies = request.action() == Unplanned && !state.vm(vm).is_own_point(point);
-    let confirmed = state.vm(vm).confirmed_point().filter(|confirmed| applies && *confirmed < point)?;
+/// Returns what the plan must say if `point` was taken before the VM's volumes had been compared with the replica.
+fn comparison_note(request: Request<'_>, state: &State, vm: VmId, point: u64) -> Option<String> {
+    let note = state.vm(vm).is_uncompared(point).then(|| uncompared_note(point))?;
+    let Some(confirmed) = state.vm(vm).confirmed_point().filter(|confirmed| *confirmed < point) else {
+        return Some(note);
+    };
     let how = match request.run() {
+        Some(_) if request.action() == Test => return Some(note),
         Some(_) => format!("add --except {vm}, then run {}", Action::Unplanned.of(vm).point(confirmed)),
         None => format!("add --point {confirmed}"),
     };
-    Some(format!(
-        "the recovery points since the VM's last start have not been compared with its volumes yet, so they lack any \
-         changes made there while it was off; to use point {confirmed}, the last confirmed one, {how}"
-    ))
+    Some(format!("{note}; to use point {confirmed}, the last confirmed one, {how}"))
 }
 
 /// Returns the error for a VM without a replica. In a site's run that VM has moved here, and must fail: otherwise the
@@ -350,11 +350,7 @@ fn plan_verification(
         (false, _) if request.options().skip_verify => Verification::Skipped,
         (false, _) if known.is_found_damaged == Some(false) => Verification::Unneeded,
         (false, _) => Verification::Needed,
-        (true, _) if plan.course == Course::GoesBack => {
-            let remedy = format!("choose another recovery point from `landfall point list {}`", plan.vm);
-            let message = format!("recovery point {} is damaged", point.sequence);
-            return Err(Refusal::new(Class::Refused, codes::DAMAGED, message).field("point").remedy(remedy));
-        }
+        (true, _) if plan.course == Course::GoesBack => return Err(damaged_error(plan.vm, point.sequence)),
         (true, Some(other)) => Verification::RepairFrom(*other),
         (true, None) if request.run().is_none() && request.options().force && !copies_raw_images(replica) => {
             plan.notes.push(DAMAGE_ACCEPTED.to_owned());

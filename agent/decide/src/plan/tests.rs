@@ -13,7 +13,7 @@ use super::other_sites::PrimarySite;
 use super::*;
 use crate::codes;
 use crate::failover::peer_vm::PeerVmState;
-use crate::replica_host::comparisons::{damage_problem, mark_damaged};
+use crate::replica_host::comparisons::{damage_problem, mark_points, uncompared_note};
 use crate::replica_host::holds::committed_holds;
 use crate::site::capacity::NodeCapacities;
 use crate::vms::next_step::tests::reachable;
@@ -77,6 +77,7 @@ fn observed<'a>(state: &'a State, request: Request<'_>, given: &Given<'_>) -> Fa
             state: if is("has a damaged point") { PointState::Damaged } else { PointState::Listed },
             stays: true,
             verified_at: None,
+            is_uncompared: Default::default(),
         };
         let silence = Refusal::new(Class::Unreachable, "holder_unreachable", "n1 does not answer");
         let (source, error) = (state.vm(vm).replica().cloned(), is("is on a silent host").then_some(silence));
@@ -189,7 +190,7 @@ fn failover_names_the_confirmed_point_and_falls_back_to_it_if_the_comparison_fai
         let mut facts = observed(state, Request::Vm(vm, &command), &[]);
         let listed = &mut facts.vms[0].1.points.listed;
         listed.insert(0, Point { sequence: confirmed, ..listed[0].clone() });
-        mark_damaged(state, vm, listed);
+        mark_points(state, vm, listed);
         let is_critical = damage_problem(state, vm, listed).is_some();
         (one_vm::prepare(vm, &command, &facts), is_critical)
     };
@@ -199,6 +200,11 @@ fn failover_names_the_confirmed_point_and_falls_back_to_it_if_the_comparison_fai
     let (pending, is_critical) = prepare(&state, None, false);
     assert_eq!((pending.plan.point, pending.vm.notes.len(), is_critical), (Some(newest), 1, false));
     assert!(pending.vm.notes[0].ends_with(&format!("add --point {confirmed}")), "{:?}", pending.vm.notes);
+
+    let mut passed = state.clone();
+    compare(&mut passed, ComparisonStep::End { point: newest + 1, holds_previous: false });
+    assert_eq!(prepare(&passed, Some(newest), false).0.vm.notes, [uncompared_note(newest)]);
+    assert!(prepare(&passed, Some(confirmed), false).0.vm.notes.is_empty());
 
     compare(&mut state, ComparisonStep::Fail(newest));
     let (failed, is_critical) = prepare(&state, None, false);

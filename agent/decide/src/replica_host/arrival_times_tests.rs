@@ -18,6 +18,7 @@ fn point(sequence: u64, content: u8, taken_at: u64) -> Point {
         state: PointState::Listed,
         stays: true,
         verified_at: None,
+        is_uncompared: Default::default(),
     }
 }
 

@@ -5,18 +5,17 @@
 //! they are if a resync replaces the comparison and finds differences, because it cannot tell when those were written.
 
 use landfall_api::shapes::doctor::Problem;
+use landfall_proto::Refusal;
 use landfall_proto::id::VmId;
+use landfall_proto::level::Since;
 use landfall_proto::message::control::{Point, PointState};
 use landfall_proto::message::data::{ChangeSet, Comparison, Descent, Tip};
 use landfall_proto::model::FailoverState;
-use landfall_proto::unusual_change::ComparisonStep;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::unusual_change::{ComparisonStep, Comparisons};
 use landfall_store::State;
-use landfall_store::state::Comparisons;
 
-use super::points::newest_reachable;
+use super::points::{damaged_error, newest_reachable};
 use crate::codes;
-use crate::vms::reason::Verdict;
 
 const CAUSE: &str =
     "it may lack changes that another host or a snapshot merge made to the VM's volumes while the VM was off";
@@ -49,9 +48,10 @@ pub fn steps(
     (finds_damage.then_some(ComparisonStep::Fail(newest)), ends.then_some(end))
 }
 
-/// Marks those `points` of `vm` as damaged that lack writes. The replica's store knows only of damaged files.
-pub fn mark_damaged(state: &State, vm: VmId, points: &mut [Point]) {
+/// Marks those `points` of `vm` that lack writes, or may. The replica's store knows only of damaged files.
+pub fn mark_points(state: &State, vm: VmId, points: &mut [Point]) {
     for point in points {
+        point.is_uncompared = Since(state.vm(vm).is_uncompared(point.sequence));
         if point.state == PointState::Listed && state.vm(vm).lacks_writes(point.sequence) {
             point.state = PointState::Damaged;
         }
@@ -60,19 +60,20 @@ pub fn mark_damaged(state: &State, vm: VmId, points: &mut [Point]) {
 
 /// Returns the error for the use of `point`, if it lacks writes.
 pub fn damage_error(state: &State, vm: VmId, point: u64) -> Option<Refusal> {
-    state.vm(vm).lacks_writes(point).then(|| {
-        Refusal::new(Class::Refused, codes::DAMAGED, format!("recovery point {point} is damaged: {CAUSE}"))
-            .field("point")
-            .remedy(format!("this point cannot be repaired, so choose another from `landfall point list {vm}`"))
-    })
+    let why = state.vm(vm).lacks_writes(point).then(|| damaged_error(vm, point))?;
+    Some(Refusal { message: format!("{}: {CAUSE}", why.message), ..why })
 }
 
-/// Adds a problem to `verdict` if the newest of `points` lacks writes. Older points like that need no attention.
-pub fn with_damage_problem(state: &State, vm: VmId, points: &[Point], verdict: Verdict) -> Verdict {
-    verdict.with(damage_problem(state, vm, points))
+/// Returns what a plan says about a `point` that was taken during a comparison.
+pub fn uncompared_note(point: u64) -> String {
+    format!(
+        "recovery point {point} was taken after a cold start, before the VM's volumes had been compared with the \
+         replica, so {CAUSE}"
+    )
 }
 
-pub(crate) fn damage_problem(state: &State, vm: VmId, points: &[Point]) -> Option<Problem> {
+/// Returns a problem if the newest of `points` lacks writes. Older points like that need no attention.
+pub fn damage_problem(state: &State, vm: VmId, points: &[Point]) -> Option<Problem> {
     let newest = newest_reachable(points).filter(|point| state.vm(vm).lacks_writes(point.sequence))?;
     let message = format!("the newest recovery point, {}, is damaged: {CAUSE}", newest.sequence);
     let remedy = "there is nothing to repair, because Landfall resyncs the VM automatically; until then, a failover \
@@ -83,7 +84,6 @@ pub(crate) fn damage_problem(state: &State, vm: VmId, points: &[Point]) -> Optio
 #[cfg(test)]
 mod tests {
     use landfall_proto::id::{Root, UnixMillis};
-    use landfall_proto::level::Since;
     use landfall_proto::message::control::Consistency;
     use landfall_proto::message::data::Comparison::{Done, Failed, Pending};
     use landfall_proto::message::part;

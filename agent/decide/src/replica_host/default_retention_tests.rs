@@ -38,6 +38,7 @@ fn pruned(state: &State, replica: &Replica, also_held: &[(u64, HoldReason)], is_
         state: PointState::Listed,
         stays: true,
         verified_at: None,
+        is_uncompared: Default::default(),
     };
     let held = |point| {
         let more = also_held.iter().filter(|(held, _)| *held == point).map(|(_, reason)| *reason);

@@ -21,6 +21,7 @@ fn point(sequence: u64, taken_at: u64) -> Point {
         state,
         stays: true,
         verified_at: None,
+        is_uncompared: Default::default(),
     }
 }
 

@@ -10,6 +10,7 @@ use landfall_api::shapes::Utc;
 use landfall_api::shapes::doctor::Problem;
 use landfall_proto::id::{MemberId, UnixMillis, VmId};
 use landfall_proto::message::point::{Point, PointState};
+use landfall_proto::{Class, Refusal};
 
 use crate::codes;
 use crate::vms::health_rules::known_age_ms;
@@ -20,6 +21,13 @@ use crate::vms::reason::Verdict;
 /// the time between cycles.
 pub fn should_retain(last_point_age: Option<Duration>, interval: Duration, frequency: Duration) -> bool {
     last_point_age.is_none_or(|last_point_age| last_point_age + frequency.min(interval) / 2 >= interval)
+}
+
+/// Returns the error for the use of the damaged `point` of `vm`.
+pub fn damaged_error(vm: VmId, point: u64) -> Refusal {
+    Refusal::new(Class::Refused, codes::DAMAGED, format!("recovery point {point} is damaged"))
+        .field("point")
+        .remedy(format!("choose another recovery point from `landfall point list {vm}`"))
 }
 
 /// Estimates the age of the last retained point after the replica host has restarted or taken over the replica. Uses
@@ -120,6 +128,7 @@ mod tests {
             state,
             stays: true,
             verified_at: None,
+            is_uncompared: Default::default(),
         }
     }
 

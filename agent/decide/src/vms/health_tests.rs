@@ -35,6 +35,7 @@ fn point(age_s: u64, state: PointState) -> Point {
         state,
         stays: true,
         verified_at: None,
+        is_uncompared: Default::default(),
     }
 }
 

@@ -52,7 +52,7 @@ impl Verdict {
     }
 
     /// Adds `problems`, each after those of the same severity.
-    pub(crate) fn with(self, problems: impl IntoIterator<Item = Problem>) -> Self {
+    pub fn with(self, problems: impl IntoIterator<Item = Problem>) -> Self {
         Self::new(self.state, self.details.into_iter().chain(problems))
     }
 

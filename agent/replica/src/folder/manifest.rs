@@ -132,6 +132,7 @@ impl PointEntry {
             state: PointState::Listed,
             stays: self.stays,
             verified_at: None,
+            is_uncompared: Default::default(),
         }
     }
 }

@@ -162,6 +162,7 @@ mod tests {
             state: PointState::Listed,
             stays: true,
             verified_at: None,
+            is_uncompared: Default::default(),
         };
         records.recorder.lock().observe(record(vm), Some(&point), at);
     }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::obstacles::Obstacles;
 use super::retention::arrival_times::ArrivalTimes;
-use crate::decide::replica_host::comparisons::mark_damaged;
+use crate::decide::replica_host::comparisons::mark_points;
 use crate::node::{Node, history};
 
 /// How long a statistics query waits for a staged change set to be committed. Shorter than the callers' timeouts.
@@ -161,7 +161,7 @@ impl Statistics {
         let mut stats = self.cache.lock().get(&vm).cloned()?;
         hide_cancelled(&self.node.state(), vm, &mut stats.points);
         // The cache itself shows only damaged files, so that no repair is tried on these points.
-        mark_damaged(&self.node.state(), vm, &mut stats.points);
+        mark_points(&self.node.state(), vm, &mut stats.points);
         let staging_error = || self.staging_errors.lock().get(&vm).map(|(_, refusal)| refusal.to_string());
         // Report why the VM could not start only if there is a point to start from. For a failed-over VM, the failover
         // reports this itself.

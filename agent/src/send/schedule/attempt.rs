@@ -110,6 +110,7 @@ impl Sender {
                     // The replica host reports the actual values when the next session opens.
                     stays: false,
                     verified_at: None,
+                    is_uncompared: Default::default(),
                 };
                 self.record_point_acknowledged(point, session.confirmed).await
             }

@@ -187,6 +187,7 @@ mod tests {
             state: PointState::Listed,
             stays: true,
             verified_at: None,
+            is_uncompared: Default::default(),
         }
     }
 

@@ -20,11 +20,12 @@ use landfall_proto::{Class, Refusal};
 use landfall_store::State;
 
 use super::options::{ensure_no_new_options, ensure_supported};
-use crate::codes;
 use crate::decide::failover::own_disks::NO_UNDO_NOTE;
 use crate::decide::plan::site::{Selection, bare_plan, empty_run};
 use crate::decide::replica_host::arrival_times;
 use crate::decide::replica_host::arrival_times::point_name;
+use crate::decide::replica_host::comparisons::uncompared_note;
+use crate::decide::replica_host::points::damaged_error;
 use crate::decide::site::restore_source::{self, Arrival};
 use crate::decide::vms::verb::no_replica_error;
 use crate::node::network::answers::unexpected_response_error;
@@ -154,17 +155,13 @@ async fn plan_remote_restore(
     let (point, disks) =
         rewind::build_point(which, |request| rewind::ask_replica_site(&context.node, primary, request)).await?;
     if point.state == PointState::Damaged {
-        return Err(Refusal::new(
-            Class::Refused,
-            codes::DAMAGED,
-            format!("recovery point {} is damaged", point.sequence),
-        )
-        .remedy(format!("choose another recovery point from `landfall point list {vm}`")));
+        return Err(damaged_error(vm, point.sequence));
     }
     let request = RewindRequest::Restore(RestoreRequest::Plan(disks, choices.clone()));
-    let RewindAnswer::Notes(notes) = rewind_points::send_to_member(context, sender, vm, request).await? else {
+    let RewindAnswer::Notes(mut notes) = rewind_points::send_to_member(context, sender, vm, request).await? else {
         return Err(unexpected_response_error("the VM's host"));
     };
+    notes.extend(point.is_uncompared.0.then(|| uncompared_note(point.sequence)));
     Ok(RestoreMethod {
         goal: Goal::Restore,
         progress: Progress { node: Some(member_name(state, sender)), ..initial_progress(&point) },
@@ -200,6 +197,7 @@ async fn plan_local_restore(
     let node = Some(member_name(state, rewind.node));
     state.check_history(vm, &HistoryStep::Rewind(Box::new(rewind)))?;
     let mut notes = rewind_points::dropped_data_warnings(context, vm, point.sequence).await?;
+    notes.extend(state.vm(vm).is_uncompared(point.sequence).then(|| uncompared_note(point.sequence)));
     notes.extend(state.vm(vm).third_destination().map(|to| {
         format!(
             "the VM's initial replication to {to} will stop; after the restore, run `landfall site protect --to \

@@ -16,6 +16,8 @@ use super::points::resolve_including_former;
 use super::rewind_points::{find_points_host, send_to_member};
 use crate::codes;
 use crate::decide::replica_host::arrival_times::point_name;
+use crate::decide::replica_host::comparisons::uncompared_note;
+use crate::decide::replica_host::points::damaged_error;
 use crate::decide::site::restore_source;
 use crate::node::network::answers::unexpected_response_error;
 use crate::node::replication::rewind::{ask_replica_site, build_point};
@@ -64,12 +66,7 @@ pub async fn restore_as(context: &AgentContext, vm: &VmSelector, request: Restor
         None => build_point(which, |request| send_to_member(context, host, vm, request)).await?,
     };
     if point.state == PointState::Damaged {
-        return Err(Refusal::new(
-            Class::Refused,
-            codes::DAMAGED,
-            format!("recovery point {} is damaged", point.sequence),
-        )
-        .remedy(format!("choose another recovery point from `landfall point list {vm}`")));
+        return Err(damaged_error(vm, point.sequence));
     }
     let image_dir = image_dir.map(|folder| folder.to_string_lossy().into_owned());
     let is_local = primary.is_none();
@@ -87,6 +84,6 @@ pub async fn restore_as(context: &AgentContext, vm: &VmSelector, request: Restor
         taken_at: point.taken_at.into(),
         dir: report.folder.into(),
         needed_bytes: report.needed_bytes,
-        notes: report.notes,
+        notes: report.notes.into_iter().chain(point.is_uncompared.0.then(|| uncompared_note(point.sequence))).collect(),
     })
 }

@@ -237,6 +237,7 @@ mod tests {
             state,
             stays: true,
             verified_at: None,
+            is_uncompared: Default::default(),
         }
     }
 

@@ -23,7 +23,7 @@ use landfall_vm::naming;
 use super::census::{VmInventory, collect_inventory, copy_stats, fetch_vm_stats, member_name, owners, resolve};
 use crate::codes;
 use crate::decide::operations::unreachable_peer;
-use crate::decide::replica_host::comparisons::with_damage_problem;
+use crate::decide::replica_host::comparisons::damage_problem;
 use crate::decide::replica_host::points::{
     newest_reachable, newest_recoverable, recoverable_rpo, with_verification_warning,
 };
@@ -222,7 +222,7 @@ async fn replica_status(
         None => verdict,
     };
     let points = figures.as_ref().map_or(&[][..], |figures| &figures.points);
-    let verdict = with_damage_problem(state, vm.id, points, verdict);
+    let verdict = verdict.with(damage_problem(state, vm.id, points));
     let verdict = protection::with_peer_decisions(vm, doubts::with_behind_report(state, replica, points, verdict));
     let (rpo, has_usable_point) = (recoverable_rpo(points, now), newest_recoverable(points).is_some());
     let loss_if_died = newest_recoverable(points).zip(reports.silent_since.filter(|_| !vm.is_failed_over()));

@@ -12,6 +12,7 @@ use landfall_proto::model::{
     ReportedRestore, Return, Rival, TestFailover, UnknownRight, VmPlan,
 };
 use landfall_proto::replica_record::{Fork, Stay};
+use landfall_proto::unusual_change::Comparisons;
 
 use crate::state::cluster::Entry;
 use crate::state::part::{ByValue, Keyed};
@@ -20,8 +21,8 @@ use crate::state::site::Site;
 use crate::state::table::Table;
 use crate::state::vms::facts::{FromRow, Lifetime, VmTable, facts};
 use crate::state::vms::values::{
-    CancelledPoints, ChangeHistory, Comparisons, DisableNotice, EndedInstance, Extension, FailedOver, FormerOptions,
-    Imported, Inbound, Instance, LastImages, Origin, Outbound, PendingRewind, PendingStart, PlannedRestart, Rebuild,
+    CancelledPoints, ChangeHistory, DisableNotice, EndedInstance, Extension, FailedOver, FormerOptions, Imported,
+    Inbound, Instance, LastImages, Origin, Outbound, PendingRewind, PendingStart, PlannedRestart, Rebuild,
     SavedSendOptions, StorageMove, TimedPause, VolumeBar,
 };
 
@@ -171,8 +172,8 @@ facts! {
         Points: forks: Table<VmId, Fork> = 130 => fork: Option<Fork>;
         /// The ranges of points created during cancelled failovers, oldest first.
         Points: cancelled: Table<VmId, Vec<CancelledPoints>> = 131 => cancelled_points: Option<&'a Vec<CancelledPoints>>;
-        /// The points that await a comparison with the VM's volumes, and those that one has shown to be damaged.
-        Points: comparisons: Table<VmId, Comparisons> = 171 level 10 => comparisons: Option<&'a Comparisons>;
+        /// The points that were taken during a comparison with the VM's volumes, and those that one has shown to be damaged.
+        Replication: comparisons: Table<VmId, Comparisons> = 171 level 10 => comparisons: Option<&'a Comparisons>;
         /// The disk identities of each VM, keyed by the first point to which they apply.
         Pruned: disks: Table<(VmId, u64), Vec<KnownDisk>> = 125;
         /// When each VM has run at this site, oldest first.

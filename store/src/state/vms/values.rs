@@ -321,16 +321,6 @@ pub struct ChangeHistory {
     pub loss: Since<10, Option<DataLoss>>,
 }
 
-/// What the comparisons of a VM's volumes with its replica have shown about the replica's points.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Comparisons {
-    /// The number of the last point before the pending comparison, or else of the point that ended the latest one.
-    pub(crate) confirmed: u64,
-    pub(crate) is_pending: bool,
-    /// The first and last number of each range of damaged points, oldest first.
-    pub(crate) damaged: Vec<(u64, u64)>,
-}
-
 /// The range of recovery points created during a failover that was later cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CancelledPoints {

@@ -64,6 +64,7 @@ fn point(taken_at: i64) -> Point {
         state: PointState::Listed,
         stays: true,
         verified_at: None,
+        is_uncompared: Default::default(),
     }
 }
 

@@ -76,6 +76,7 @@ impl RewindPoint {
             state: PointState::Listed,
             stays: false,
             verified_at: None,
+            is_uncompared: Default::default(),
         }
     }
 }

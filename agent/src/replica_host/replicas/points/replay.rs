@@ -62,7 +62,7 @@ impl Points {
             let points = this.stores.statistics.points(&store);
             let mut point = points.into_iter().find(|point| point.sequence == sequence).unwrap_or(entry.point());
             point.taken_at = arrival_times::capture_time(&this.node.state(), vm, &point);
-            comparisons::mark_damaged(&this.node.state(), vm, std::slice::from_mut(&mut point));
+            comparisons::mark_points(&this.node.state(), vm, std::slice::from_mut(&mut point));
             Ok(RewindAnswer::Point(point, entry.specs()))
         })
         .await

@@ -80,6 +80,7 @@ mod tests {
                 state: PointState::Listed,
                 stays: true,
                 verified_at: None,
+                is_uncompared: Default::default(),
             };
             sightings.update(&State::default(), vm, &[point], UnixMillis(hour * HOUR));
             sightings.get(vm).last().map(|seen| seen.seen_at.0 / HOUR)

@@ -322,6 +322,7 @@ impl VmEditor<'_> {
         if self.vm(vm).first_own_point().is_some() && self.vm(vm).present_stay().is_none() {
             self.begin_stay(vm, FROM_NEWEST);
         }
+        self.abandon_comparison(vm);
         self.forget_forks(vm);
     }
 

@@ -3,12 +3,10 @@
 use landfall_proto::id::UnixMillis;
 use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{Command, SiteChange};
-use landfall_proto::unusual_change::ChangeStep;
 use landfall_proto::unusual_change::ComparisonStep::{self, Begin, End, Fail};
+use landfall_proto::unusual_change::{ChangeStep, Comparisons};
 
-use crate::limits;
 use crate::state::fixture::{Bench, vm};
-use crate::state::vms::values::Comparisons;
 
 /// Returns the confirmed point, the damaged points and the held points after `steps`.
 fn after(steps: &[ComparisonStep]) -> (Option<u64>, Vec<u64>, Vec<u64>) {
@@ -30,6 +28,15 @@ fn successful_comparison_leaves_no_damage_and_no_hold() {
 }
 
 #[test]
+fn successful_comparison_confirms_only_its_last_point() {
+    let uncompared = |known: &Comparisons| Vec::from_iter((0..9).filter(|point| known.is_uncompared(*point)));
+    let pending = Comparisons::default().after(Begin(3));
+    assert_eq!(uncompared(&pending), [4, 5, 6, 7, 8]);
+    assert_eq!(uncompared(&pending.clone().after(End { point: 6, holds_previous: false })), [4, 5]);
+    assert!(uncompared(&pending.after(End { point: 4, holds_previous: false })).is_empty());
+}
+
+#[test]
 fn failed_comparison_marks_only_the_unconfirmed_points_and_holds_the_confirmed_one() {
     assert_eq!(after(&[Fail(5)]), (None, vec![], vec![]));
     assert_eq!(after(&[Begin(3), Fail(3)]), (Some(3), vec![], vec![]));
@@ -46,9 +53,9 @@ fn late_steps_of_an_earlier_comparison_change_nothing() {
 }
 
 #[test]
-fn number_of_damaged_ranges_is_limited() {
+fn number_of_ranges_is_limited_and_no_doubt_is_forgotten() {
     let steps = |at: u64| [Begin(2 * at), Fail(2 * at + 1), End { point: 2 * at + 2, holds_previous: true }];
-    let known =
-        (0..=limits::FAILED_COMPARISONS as u64).flat_map(steps).fold(Comparisons::default(), Comparisons::after);
-    assert_eq!((known.damaged.len(), known.damaged[0]), (limits::FAILED_COMPARISONS, (3, 3)));
+    let known = (0..=Comparisons::RANGES_MAX as u64).flat_map(steps).fold(Comparisons::default(), Comparisons::after);
+    assert_eq!((known.damaged.len(), known.damaged[0]), (Comparisons::RANGES_MAX, (3, 3)));
+    assert_eq!((known.uncompared.len(), known.uncompared[0]), (Comparisons::RANGES_MAX, (1, 3)));
 }

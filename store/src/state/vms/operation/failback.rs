@@ -351,10 +351,10 @@ impl VmEditor<'_> {
         }
         self.record_last_images(vm);
         self.end_instance(vm, InstanceEnd::HandedOver, self.entry.wall);
+        self.abandon_comparison(vm);
         if !planted::is(Bug::HandBackForksBack) {
             self.vms.forks.take(&vm);
         }
-        self.abandon_comparison(vm);
         self.vms.pending_starts.take(&vm);
         self.vms.forget(vm, Lifetime::Failover);
         self.end_forwarding_after_failback(vm);

@@ -1,6 +1,7 @@
 //! Collects what the committed state knows about a replica, for the record beside its files. `imports` reads it back.
 
 use landfall_proto::id::UnixMillis;
+use landfall_proto::level::Since;
 use landfall_proto::model::{KeptPoint, PointName, Provenance, Replica};
 use landfall_proto::replica_record::{
     FailoverRecord, KeptRecord, LastImagesRecord, LineageRecord, PointsRecord, ReplicaRecord, Standing, StartRecord,
@@ -114,6 +115,7 @@ impl VmRecord<'_> {
             restore: self.reported_restore(),
             behind: self.behind_report(),
             held: self.change_holds(now),
+            comparisons: Since(self.comparisons().cloned().unwrap_or_default()),
         }
     }
 

@@ -414,6 +414,7 @@ impl VmEditor<'_> {
         replica.acknowledged = true;
         cancel_transfers(replica);
         self.forget_forks(vm);
+        self.vms.comparisons.take(&vm);
         Ok(Outcome::Epoch(epoch))
     }
 

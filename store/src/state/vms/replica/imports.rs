@@ -14,7 +14,7 @@ use landfall_proto::replica_record::{
     FailoverRecord, FolderImport, ImportStep, LastImagesRecord, LineageRecord, MappingRule, PointsRecord,
     ReplicaRecord, Resumption, StartRecord,
 };
-use landfall_proto::unusual_change::ChangeHold;
+use landfall_proto::unusual_change::{ChangeHold, Comparisons};
 
 use crate::state::site::Permit;
 use crate::state::table::check_limit;
@@ -56,6 +56,8 @@ fn check_record(vm: VmId, record: &ReplicaRecord, level: Level) -> Result<(), Re
         ("dates", points.dates.len(), limits::dates(level)),
         ("stays", points.stays.len(), limits::STAYS),
         ("cancelled", points.cancelled.len(), limits::CANCELLED_FAILOVERS),
+        ("damaged", points.comparisons.0.damaged.len(), Comparisons::RANGES_MAX),
+        ("uncompared", points.comparisons.0.uncompared.len(), Comparisons::RANGES_MAX),
         ("disks", points.disks.len(), limits::DISK_CHANGES + 1),
         ("disks", points.disks.values().map(Vec::len).max().unwrap_or(0), limits::DISKS),
         ("addresses", start.addresses.len(), limits::ADAPTERS),
@@ -346,6 +348,7 @@ impl VmEditor<'_> {
         }
         points.restore.into_iter().for_each(|restore| vms.reported_restores.put(vm, restore));
         points.behind.into_iter().for_each(|report| vms.behind.put(vm, report));
+        vms.comparisons.set(vm, Some(points.comparisons.0.clone()).filter(|known| *known != Comparisons::default()));
     }
 
     fn import_lineage(&mut self, vm: VmId, home: &Fqdn, lineage: &LineageRecord) -> Result<(), Refusal> {

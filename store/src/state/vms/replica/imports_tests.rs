@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use landfall_proto::id::UnixMillis;
-use landfall_proto::level::Level;
+use landfall_proto::level::{Form, Level};
 use landfall_proto::model::{
     Adapter, AdapterKind, Addresses, Amendment, Boot, Command, Dating, FailoverStep, Found, Goal, HistoryStep, Label,
     Loss, NetworkChange, NetworkRule, PointName, Progress, Provenance, Replica, RuleServers, RunStep, RunVm,
@@ -13,7 +13,7 @@ use landfall_proto::model::{
 use landfall_proto::replica_record::{
     FailoverRecord, FolderImport, ImportStep, LineageRecord, PointsRecord, ReplicaRecord, Resumption,
 };
-use landfall_proto::unusual_change::{ChangeStep, UnusualChange};
+use landfall_proto::unusual_change::{ChangeStep, ComparisonStep, UnusualChange};
 
 use crate::limits;
 use crate::state::State;
@@ -168,6 +168,38 @@ fn replica_import_keeps_recovery_point_protected_from_expiry_without_raising_war
     assert_eq!(Vec::from_iter(holds.iter().map(|hold| hold.point)), [point(4)]);
     assert_eq!(holds, lost.state.vm(vm_id()).change_holds(now));
     assert_eq!(site.state.vm(vm_id()).change_history().unwrap().warning, None);
+}
+
+/// Returns [`lost_site`] after a comparison has shown that point 4 lacks writes.
+fn site_with_damaged_point() -> Bench {
+    let mut site = lost_site();
+    site.ok(Command::Raise(Level::OWN));
+    for step in [ComparisonStep::Begin(3), ComparisonStep::Fail(4)] {
+        site.ok(change(SiteChange::Changes(vm_id(), ChangeStep::Compare(Form, step))));
+    }
+    site
+}
+
+#[test]
+fn point_that_lacks_writes_stays_damaged_after_an_import() {
+    let mut site = new_site();
+    site.ok(Command::Raise(Level::OWN));
+    site.ok(import(&record_of(&site_with_damaged_point()), None));
+    let record = site.state.vm(vm_id());
+    assert_eq!((record.lacks_writes(3), record.lacks_writes(4), record.confirmed_point()), (false, true, Some(3)));
+}
+
+#[test]
+fn point_that_lacks_writes_stays_damaged_after_a_reversal() {
+    let mut site = site_with_damaged_point();
+    let (epoch, id, loss) = (site.replica(VM).epoch, id(1), Loss::default());
+    let start = FailoverStep::Unplanned { epoch, id, point: point(3), loss, if_died: Default::default() };
+    for step in [start, FailoverStep::Complete { id }, FailoverStep::Reverse { id }, FailoverStep::Reversed { id }] {
+        site.ok(Command::Failover { vm: vm_id(), step: Box::new(step) });
+    }
+    let record = site.state.vm(vm_id());
+    assert!(record.primary().is_some() && record.lacks_writes(4));
+    assert_eq!(record.confirmed_point(), None, "the volumes of the other site send no more points");
 }
 
 #[test]
