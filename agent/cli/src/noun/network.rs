@@ -84,7 +84,8 @@ pub(crate) enum MapVerb {
         /// gateway, mapped with the same host bits. Example: --gateway 10.9.0.1
         #[arg(long, value_name = "ADDRESS", value_parser = parse_ip)]
         gateway: Vec<IpAddr>,
-        /// DNS server for the guests (up to three). Default: each guest's own servers. Example: --dns 10.9.0.53
+        /// DNS server for the guests, of the same IP version as TO. Repeat for up to three. Default: each guest's own
+        /// servers, mapped if a rule covers them. Example: --dns 10.9.0.53
         #[arg(long, value_name = "ADDRESS", value_parser = parse_ip)]
         dns: Vec<IpAddr>,
         /// Name or CAP of the paired site. Default: the only peer. Example: --peer Home
