@@ -93,6 +93,11 @@ fn site_start_covers_a_vm_that_was_shut_down_in_the_disaster_and_starts_nothing_
             }
             history.pass(2 * A_WHILE).await;
             assert_eq!(history.left_off_at(0).await, json!(["db", "web"]));
+            history.expect(0, "vm stop web", 0).await;
+            history.pass(A_WHILE).await;
+            for site in [0, 1] {
+                assert_eq!(history.left_off_at(site).await, json!(["db"]));
+            }
 
             history.cut_link(0, 1);
             history.pass(A_WHILE).await;
