@@ -74,7 +74,7 @@ landfall_proto::declare_codes! {
     KEPT_POINTS_EXPOSED = "kept_points_exposed", Stays, "The primary site is allowed to run programs here, so it could erase retained recovery points.";
     LARGE_DISKS_STALL = "large_disks_stall", Stays, "A VM's disks are so large that each of its frequent cycles stalls their I/O noticeably.";
     LATENCY_HIGH = "latency_high", Stays, "Replication cycles are slow compared with the replication interval.";
-    LEFT_OFF = "left_off", Stays, "VMs run at no site since their failover was cancelled. Run `landfall site start` at their primary site.", Alerts;
+    LEFT_OFF = "left_off", Stays, "VMs run at no site since their failover was cancelled. Run `landfall site start` at their primary site, or `landfall vm stop` for a VM that should stay off.", Alerts;
     LEVEL_KEPT_DOWN = "level_kept_down", Stays, "A host with an older version prevents the site from using new features.";
     LINE_TOO_SLOW = "line_too_slow", Stays, "The guest writes data faster than the link can transfer it.";
     MISSING_HERE = "missing_here", Stays, "The replica site lacks a network, device or file that VMs need.", Alerts;

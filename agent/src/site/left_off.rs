@@ -18,7 +18,7 @@ use super::commands::resolve_all;
 use super::names::pick_peer;
 use super::{ask_node, minutes};
 use crate::codes;
-use crate::decide::site::left_off::{cancelled_failovers, may_be_left_off, off_since, was_in_use};
+use crate::decide::site::left_off::{cancelled_failovers, is_kept_off, may_be_left_off, off_since, was_in_use};
 use crate::node::network::answers::{count_fitting, unexpected_response_error};
 use crate::node::{network::rpc, quorum::confirm};
 use crate::vms::actions::power::set_power;
@@ -41,7 +41,9 @@ fn cancelled_here(context: &AgentContext, home: &Fqdn) -> Vec<CancelledFailover>
 async fn confirm_off(context: &AgentContext, site: &Fqdn, failover: CancelledFailover) -> Option<VmId> {
     let (node, state, vm) = (&context.node, context.node.state(), failover.vm);
     let now = node.outside.clock.wall();
-    if !may_be_left_off(&state, vm, site) || !was_in_use(&state, &failover, now, node.config.testing.day_ms()) {
+    let should_run =
+        was_in_use(&state, &failover, now, node.config.testing.day_ms()) && !is_kept_off(&state, &failover, now);
+    if !may_be_left_off(&state, vm, site) || !should_run {
         return None;
     }
     let ended = FailoverTime::At(UnixMillis(now.0.saturating_sub(failover.ended_ms_ago)));

@@ -543,6 +543,8 @@ pub enum SiteChange {
     PausedAtPeer(Form<10>, VmId, bool),
     /// Holds back the alerts about a peer, or else all, for some seconds from now. Zero ends that.
     Silence(Form<10>, Option<Fqdn>, u64),
+    /// Records that an operator has stopped a primary that was already off.
+    KeepOff(Form<10>, VmId),
 }
 
 /// A failback action that requires the consent of an operator at the VM's home site.

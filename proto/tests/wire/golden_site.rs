@@ -86,6 +86,7 @@ fn changes() -> Vec<SiteChange> {
         SiteChange::RetentionExpired(Form, vm()),
         SiteChange::PausedAtPeer(Form, vm(), true),
         SiteChange::Silence(Form, None, 3600),
+        SiteChange::KeepOff(Form, vm()),
     ]);
     other_changes().into_iter().chain(imports).chain(unusual_changes()).chain(later).collect()
 }

@@ -229,6 +229,8 @@ impl State {
                 self.vms.paused_at_peer.put(*vm, ())
             }
             SiteChange::PausedAtPeer(_, vm, _) => _ = self.vms.paused_at_peer.take(vm),
+            SiteChange::KeepOff(_, vm) if self.vms.primaries.contains(vm) => self.vms.kept_off.put(*vm, entry.wall),
+            SiteChange::KeepOff(..) => {}
             SiteChange::Silence(_, peer, seconds) => self.peers.silence(entry, peer.as_ref(), *seconds)?,
             SiteChange::Allow(vm, consent) => self.edit(entry).grant_consent(*vm, *consent)?,
             SiteChange::InPlace(run) => self.runs.allow_in_place(*run)?,

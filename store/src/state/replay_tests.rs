@@ -23,7 +23,7 @@ use crate::state::sessions::ANSWER_TAG;
 use crate::state::snapshot::Head;
 
 /// The commands that are newer than the recorded logs.
-const NOT_RECORDED: [&str; 2] = ["PausedAtPeer", "Silence"];
+const NOT_RECORDED: [&str; 3] = ["KeepOff", "PausedAtPeer", "Silence"];
 
 /// One recorded entry.
 struct Entry<'a> {

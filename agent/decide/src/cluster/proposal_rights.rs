@@ -184,7 +184,7 @@ mod tests {
         Site.Diverged any    Site.ImageReplaced itself  Site.ImageFollowed itself
         Site.FollowExclusions sender  Site.Behind any  Site.Storage any  Site.Rebuild any  Site.Import any
         Site.Changes any     Site.Extension any   Site.ExtendAll any
-        Site.RetentionExpired any  Site.PausedAtPeer any  Site.Silence any
+        Site.RetentionExpired any  Site.PausedAtPeer any  Site.Silence any  Site.KeepOff any
     ";
 
     /// Decodes the messages in a file of golden bytes.

@@ -72,6 +72,11 @@ pub fn was_in_use(state: &State, failover: &CancelledFailover, now: UnixMillis, 
     !is_long_off(state.vm(failover.vm), UnixMillis(now.0.saturating_sub(failover.began_ms_ago)), day_ms)
 }
 
+/// At the primary site: returns true if an operator has run `vm stop` since `failover` ended.
+pub fn is_kept_off(state: &State, failover: &CancelledFailover, now: UnixMillis) -> bool {
+    state.vm(failover.vm).kept_off_at().is_some_and(|at| at.0 >= now.0.saturating_sub(failover.ended_ms_ago))
+}
+
 /// Returns the problem of the VMs that `peer` lists as left off, if there are any.
 pub fn problem(state: &State, peer: &SitePeer) -> Option<Problem> {
     peer.left_off.first()?;
@@ -85,7 +90,9 @@ pub fn problem(state: &State, peer: &SitePeer) -> Option<Problem> {
         state.vms.primaries.keys().chain(state.vms.replicas.keys()).copied().filter(is_listed).collect();
     let is_home = vms.iter().any(|vm| state.vm(*vm).primary().is_some());
     let start = if is_home { Action::SiteStart.bare() } else { Action::SiteStart.bare().at(cap) };
-    let (names, remedy) = (summarize_names(&peer.left_off), format!("run {start} to start the VMs in boot order"));
+    let names = summarize_names(&peer.left_off);
+    let place = if is_home { "" } else { " there" };
+    let remedy = format!("run {start} to start the VMs in boot order; `landfall vm stop VM`{place} keeps one off");
     let (message, remedy) = match peer.silent_since {
         Some(_) => (
             format!("a failover was cancelled, and {cap} is unreachable, so these VMs may run at no site: {names}"),

@@ -5,9 +5,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use landfall_api::events::Happening;
 use landfall_api::shapes::vm::{VmPower, VmSelector, VmStart, VmState};
+use landfall_proto::id::VmId;
+use landfall_proto::level::Form;
 use landfall_proto::message::control::LocalVm;
-use landfall_proto::model::Member;
-use landfall_proto::{Class, Refusal};
+use landfall_proto::model::{Member, SiteChange};
+use landfall_proto::{Class, Refusal, feature};
 use landfall_vm::bars::locked_remedy;
 use landfall_vm::service::STOP_DEADLINE;
 
@@ -67,6 +69,8 @@ pub(crate) async fn set_power(
             let result = set_power_on_member(node, member, local, on).await?;
             if state.vm(id).failover().is_some_and(|failover| failover.host == member.id) {
                 record_desired_state(node, &result).await;
+            } else if !on && !local.running {
+                keep_off(node, id).await;
             }
             Ok(vec![result])
         }
@@ -129,6 +133,14 @@ async fn record_desired_state(node: &Node, result: &VmPower) {
             result.name, refusal.message
         );
         node.events.record(Happening::warning("vm_power", message).vm(result.uuid).node(&result.node));
+    }
+}
+
+/// Commits that the primary `vm` is off on purpose, which ends `left_off`. Without a quorum, that problem remains.
+async fn keep_off(node: &Node, vm: VmId) {
+    let state = node.state();
+    if state.vm(vm).primary().is_some() && state.cluster.level >= feature::IDLE_VMS {
+        drop(node.proposer.commit_change(SiteChange::KeepOff(Form, vm)).await);
     }
 }
 

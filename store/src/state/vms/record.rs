@@ -67,6 +67,8 @@ facts! {
         Replication: timed_pauses: Table<VmId, TimedPause> = 141 => timed_pause: Option<&'a TimedPause>;
         /// The last resync of each VM that an operator has requested.
         Replication: ordered_resyncs: Table<VmId, Position> = 154 => ordered_resync: Option<Position>;
+        /// When an operator last stopped each primary that was already off.
+        Replication: kept_off: Table<VmId, UnixMillis> = 172 level 10 => kept_off_at: Option<UnixMillis>;
         /// The replication options that each VM had before it left this site.
         Home: sent_as: Table<VmId, SavedSendOptions> = 105 => send_options: Option<&'a SavedSendOptions>;
         /// The options of VMs whose replication has ended.
