@@ -85,6 +85,21 @@ fn failover_uses_a_newer_recovery_point_and_warns_if_the_restored_one_lacks_a_di
 }
 
 #[test]
+fn paused_vm_reports_the_recovery_point_to_which_it_was_restored() {
+    run_scenario(1, |seed| async move {
+        run_history(two_hosts(seed), async |history| {
+            let target = history.point_before_more_writes().await;
+            history.expect(HOME, "vm pause db", 0).await;
+            history.restore_without_undo(target).await;
+            let shown = history.world.read(HOME, "vm show db").await;
+            assert!(shown["recoverable_rpo_seconds"].is_u64(), "{shown}");
+            history.expect(HOME, "vm resume db", 0).await;
+        })
+        .await
+    });
+}
+
+#[test]
 fn changes_discarded_by_restore_need_no_space_at_replica_site() {
     run_scenario(1, |seed| async move {
         run_history(two_hosts(seed), async |history| {
