@@ -10,11 +10,14 @@ use std::path::{Path, PathBuf};
 
 use landfall_proto::display::format_size;
 use landfall_proto::id::{DiskTarget, Fqdn, NodeName};
-use landfall_proto::model::{Action, Overlap};
+use landfall_proto::message::data::Tip;
+use landfall_proto::message::point::{Consistency, Point, PointState};
+use landfall_proto::model::{Action, Goal, Overlap, PointName, Primary};
 use landfall_proto::planted::{self, Bug};
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Code, Refusal};
 use landfall_replica::image::{Image, LEAF_BYTES};
+use landfall_store::State;
 use landfall_vm::service::VmReport;
 
 use crate::codes;
@@ -23,6 +26,27 @@ use crate::codes;
 const HEADROOM_DIVISOR: u64 = 50;
 /// Upper limit of the free space that writes must leave. A new image always leaves this much.
 pub const HEADROOM_MAX: u64 = 1 << 30;
+
+/// Returns the recovery point of a paused VM whose sender a restore has reset to `content`. No cycle follows that would
+/// create a newer one. The run records neither the point's hosts nor its consistency, so the weakest is assumed.
+pub fn restored_point(state: &State, primary: &Primary, content: Tip) -> Option<Point> {
+    let (vm, Tip { sequence, root }) = (primary.vm.id, content);
+    let is_paused = primary.paused.is_some() || state.vm(vm).is_paused_at_peer();
+    let restores = state.runs.runs_with(&primary.to).filter(|(_, run)| is_paused && run.goal == Goal::Restore);
+    let mut rows = restores.filter_map(|(_, run)| run.row(vm));
+    let row = rows.find(|row| row.progress.point == Some(PointName { sequence, root }))?;
+    Some(Point {
+        sequence,
+        taken_at: row.progress.taken_at?,
+        consistency: Consistency::Crash,
+        bytes: 0,
+        root,
+        copies: Vec::new(),
+        state: PointState::Listed,
+        stays: true,
+        verified_at: None,
+    })
+}
 
 /// Returns the remedy for a restore that cannot write the VM's own images.
 fn failover_remedy() -> String {

@@ -24,7 +24,9 @@ use landfall_replica::image::{durable, inspect};
 use self::backlog::{Backlog, PartCoverage};
 use self::folder::SenderFolder;
 use self::record::{PointContent, SenderRecord};
+use crate::decide::failover::own_disks::restored_point;
 use crate::decide::send::behind::Continuity;
+use crate::node::Node;
 use crate::node::workers::blocking::blocking;
 use crate::send::context::SenderContext;
 use crate::send::statistics::Reporter;
@@ -32,6 +34,7 @@ use crate::send::statistics::progress::Progress;
 
 /// One sender's change set in flight, and its record of the points that the replica host has acknowledged.
 pub(crate) struct Spool {
+    node: Node,
     primary: Arc<Primary>,
     reporter: Reporter,
     pub sender_folder: SenderFolder,
@@ -54,6 +57,7 @@ impl Spool {
     /// Creates an empty spool without reading `sender_folder`.
     pub(super) fn new(context: &SenderContext, sender_folder: SenderFolder, reporter: Reporter) -> Self {
         Self {
+            node: context.node.clone(),
             primary: Arc::clone(&context.primary),
             reporter,
             sender_folder,
@@ -199,7 +203,9 @@ impl Spool {
     /// Publishes the newest confirmed point, and any unconfirmed point after it.
     pub(super) fn publish_points(&self) {
         let (newest, unconfirmed) = self.record.newest_points();
-        self.reporter.set_points(newest, unconfirmed);
+        let content = self.record.acknowledged.as_ref().filter(|_| self.record.points.is_empty());
+        let restored = content.and_then(|content| restored_point(&self.node.state(), &self.primary, content.tip));
+        self.reporter.set_points(newest.or(restored.as_ref()), unconfirmed);
     }
 
     /// Publishes the change set that is about to be sent, unless it is only a part (batch).
