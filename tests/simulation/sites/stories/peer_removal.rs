@@ -29,8 +29,10 @@ impl History {
     async fn protect_shop(&mut self) -> [VmId; 2] {
         let host = self.world.hosts_of(SHOP)[0];
         let vms = ["db", "payroll"].map(|name| self.hypervisors().create(host, name, &["vda"], false));
-        self.pass(A_WHILE).await;
+        // The VM service has not reported these VMs yet.
         self.expect(SHOP, &format!("site protect --to {} --yes --wait", cap(HUB)), 0).await;
+        let state = self.world.state(SHOP).unwrap();
+        assert!(vms.iter().all(|vm| state.vm(*vm).primary().is_some()), "a new VM was missed");
         self.pass(A_WHILE).await;
         vms
     }
