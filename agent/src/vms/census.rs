@@ -167,6 +167,8 @@ pub(crate) async fn resolve_unprotected(node: &Node, vm: &VmSelector) -> Result<
 
 /// Like [`collect_inventory`], but waits briefly for hosts that cannot list their VMs yet.
 pub(crate) async fn collect_full_inventory(node: &Node) -> VmInventory {
+    // Other hosts ask their VM service, but this host's list comes from its last report.
+    node.vms.wait_for_new_vms().await;
     let deadline = Instant::now() + RECONNECT_DEADLINE;
     loop {
         let inventory = collect_inventory(node).await;

@@ -249,6 +249,13 @@ impl VmSide {
         self.wait_for_report(|reports| !has_primary(reports, vm)).await;
     }
 
+    /// Waits briefly until a report has every VM that the service knows now.
+    pub(crate) async fn wait_for_new_vms(&self) {
+        let listed = self.query_local_vms().await.unwrap_or_default();
+        let has_vm = |reports: &[VmReport], vm: VmId| reports.iter().any(|report| report.vm.id == vm);
+        self.wait_for_report(|reports| listed.iter().all(|local| has_vm(reports, local.vm.id))).await;
+    }
+
     async fn wait_for_report(&self, is_expected: impl Fn(&[VmReport]) -> bool) {
         let mut reports = self.watch();
         _ = tokio::time::timeout(STATUS_LIFETIME, reports.wait_for(|report| is_expected(&report.vms))).await;
