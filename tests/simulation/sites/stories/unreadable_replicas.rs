@@ -73,6 +73,34 @@ fn cluster_recover_keeps_replica_whose_storage_is_unmounted() {
 }
 
 #[test]
+fn replica_that_reappears_during_its_rebuild_has_no_disk_reported_as_replaced() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+            history.expect(0, "vm pause web", 0).await;
+            history.world.kill_agent(1).await;
+            history.unmount_replica(1);
+            history.world.start_agent(1).await;
+            history.pass(A_WHILE).await;
+            history.world.limit_bandwidth(3000);
+            history.expect(1, "storage rebuild db --yes", 0).await;
+            history.pass(A_WHILE / 3).await;
+            let state = history.world.state(1).unwrap();
+            assert!(!state.vm(history.id(DB)).replica().unwrap().acknowledged, "the rebuild has already ended");
+
+            history.world.kill_agent(1).await;
+            history.mount_replica(1);
+            history.world.net.widen_all();
+            history.world.start_agent(1).await;
+            let since = history.now();
+            assert!(history.wait_until(4 * A_WHILE, |history| history.is_protected(DB, since)).await);
+            let findings = history.world.read(1, "doctor").await["findings"].to_string();
+            assert!(!findings.contains("unusual_change"), "{findings}");
+        })
+        .await
+    });
+}
+
+#[test]
 fn site_failover_reports_failure_if_one_replica_is_unreadable() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
