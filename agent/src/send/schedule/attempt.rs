@@ -33,6 +33,7 @@ impl Sender {
         let (location, mut session) = self.transport.connect(&mut self.spool).await?;
         self.reconcile_in_flight(&session).await?;
         if self.spool.in_flight.is_none() {
+            self.abandon_initial_backlog(&session).await?;
             self.source.spool_next_change_set(&mut self.spool, &mut session).await?;
         }
         if self.spool.in_flight.is_none() {
@@ -115,6 +116,16 @@ impl Sender {
                 self.record_point_acknowledged(point, session.confirmed).await
             }
         }
+    }
+
+    /// Drops the backlog of an initial replication if the replica has a point after all, as when lost storage is
+    /// mounted again. That backlog would send every block, and count each as data that the replica loses.
+    async fn abandon_initial_backlog(&mut self, session: &Session) -> Result<(), SessionError> {
+        let has_point = !session.is_prepared && session.newest.is_some_and(|newest| !newest.is_part());
+        if has_point && self.spool.saved_backlog().await?.is_some_and(|saved| saved.is_initial.0) {
+            self.spool.drop_backlog().await?;
+        }
+        Ok(())
     }
 
     /// Recovers from a failure to send the change set. A change set that can never be applied is dropped.

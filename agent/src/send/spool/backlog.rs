@@ -46,6 +46,8 @@ pub(crate) struct Backlog {
     /// The bytes of disk data sent in the current round.
     pub sent_bytes: u64,
     pub disks: Vec<DiskBacklog>,
+    /// Whether the replica had no content when this backlog was created. Its blocks are then not differences.
+    pub is_initial: Since<10, bool>,
     #[serde(skip)]
     pub is_saved: bool,
 }
@@ -140,6 +142,7 @@ impl Backlog {
             in_round: false,
             sent_bytes: 0,
             disks: Vec::new(),
+            is_initial: Since(base.is_none()),
             is_saved: false,
         }
     }
@@ -262,6 +265,7 @@ mod tests {
             in_round: true,
             sent_bytes: 7,
             disks: vec![disk("vda", [0..1, 9000..20_000].into_iter().collect()), disk("vdb", Blocks::all(1 << 30))],
+            is_initial: Since(true),
             is_saved: true,
         };
         let bytes = backlog.encode().unwrap();
