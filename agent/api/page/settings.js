@@ -5,10 +5,10 @@ import { make } from "./dom.js";
 import { form } from "./form.js";
 import { clock, isolate } from "./format.js";
 import { confirmRetention } from "./retention.js";
-import { need, want } from "./store.js";
-import { advice, alert, card, pending } from "./widgets.js";
+import { need, redraw, want } from "./store.js";
+import { advice, alert, button, card, pending, refused } from "./widgets.js";
 
-/** @import {DeliveryStatus, SettingDeclaration, Settings, SettingsRevision} from "Api" */
+/** @import {DeliveryStatus, NoticeDue, SettingDeclaration, Settings, SettingsRevision} from "Api" */
 /** @import {Refusal} from "./agent.js" */
 /** @import {Known} from "./known.js" */
 /** A label, a line of help, and an example. @typedef {[string, string, string?]} About */
@@ -127,7 +127,21 @@ function row(control, { key, default: standard, unit, choices, allowed }, [title
   );
 }
 
-/** The notifier is a separate service on each host, so the API cannot make it send an alert. */
+/** @type {{seconds?: number, refusal?: unknown}} */
+let lastTest = {};
+
+/** The notifier is a separate service, which fetches the test alert with its next poll. */
+async function sendTestAlert() {
+  try {
+    /** @type {NoticeDue} */
+    const due = await ask("notices", "POST", { test: true, queue: true });
+    lastTest = { seconds: due.again_seconds };
+  } catch (refusal) {
+    lastTest = { refusal };
+  }
+  redraw();
+}
+
 function alertNotes() {
   /** @type {DeliveryStatus | undefined} */
   const deliveries = want("site/deliveries", 15).value;
@@ -136,8 +150,13 @@ function alertNotes() {
     alert(
       "info",
       "Send a test alert",
-      make("p", "", advice("each host sends its own alerts. Save, then run `landfall notify --test` on every host.")),
+      make("p", "", advice("save first. Each host sends its own alerts, so run `landfall notify --test` on the other hosts.")),
+      make("p", "", button("Send from this host", sendTestAlert, { id: "test-alert" })),
+      ...(lastTest.seconds
+        ? [make("p", "", advice(`the alert is due within ${lastTest.seconds} s. If none arrives, read \`journalctl -u landfall-notify\`.`))]
+        : []),
     ),
+    ...(lastTest.refusal ? [refused(lastTest.refusal)] : []),
   ];
 }
 

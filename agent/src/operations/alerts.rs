@@ -195,11 +195,13 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
     let again_seconds = (settings.notify_after.as_secs() / 10).clamp(1, 30);
     let mails_root = settings.notify_mail.is_none() && !request.hook && request.sendmail;
     let mail = settings.notify_mail.clone().or_else(|| mails_root.then(|| "root".to_owned()));
-    let mut due = NoticeDue { notice: None, mail, again_seconds };
+    let mut due = NoticeDue { notice: None, mail, again_seconds, test: None };
     let origin = notice_text::Origin { cluster: cluster.cluster.to_string(), node: node.name.to_string() };
     if request.test {
+        monitor.lock().deliveries.is_test_queued |= request.queue;
         return Ok(NoticeDue { notice: Some(notice_text::test_notice(&origin)), ..due });
     }
+    due.test = std::mem::take(&mut monitor.lock().deliveries.is_test_queued).then(|| notice_text::test_notice(&origin));
     monitor.lock().deliveries.record_root_mail(mails_root, node.outside.clock.wall());
     if request.hook {
         monitor.lock().deliveries.record_hook(node.outside.clock.wall());

@@ -52,6 +52,9 @@ pub struct NoticePoll {
     pub delivered: bool,
     /// Requests a test alert, without changing any state.
     pub test: bool,
+    /// With `test`: leaves the test alert for this host's notifier, which receives it with its next poll.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub queue: bool,
 }
 
 /// The response to a poll for alerts.
@@ -64,6 +67,9 @@ pub struct NoticeDue {
     pub mail: Option<String>,
     /// How long to wait before polling again.
     pub again_seconds: u64,
+    /// A queued test alert, to deliver once on every channel.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub test: Option<Notice>,
 }
 
 /// An alert for operators.

@@ -165,9 +165,10 @@ pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), 
             sendmail: hook.is_none() && sendmail().is_some(),
             delivered,
             test: args.test,
+            queue: false,
         };
         let answer = session.client().send(Method::POST, "/v1/notices", Some(&poll), Patience::Quick).await;
-        let NoticeDue { notice, mail, again_seconds } = match answer.and_then(|answer| answer.shape()) {
+        let NoticeDue { notice, mail, again_seconds, test } = match answer.and_then(|answer| answer.shape()) {
             Ok(due) => due,
             Err(refusal) if args.test => return Err(refusal.into()),
             Err(refusal) => {
@@ -189,7 +190,7 @@ pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), 
         if args.test {
             return Box::pin(finish_test(args, session, outcomes)).await;
         }
-        for outcome in outcomes {
+        for outcome in outcomes.into_iter().chain(Box::pin(deliver_test(test, &to)).await) {
             attempts.push(log_outcome(session, outcome)?);
         }
         let report = DeliveryReport {
@@ -206,6 +207,12 @@ pub(crate) async fn run(args: &Notify, session: &mut Session<'_>) -> Result<(), 
             sleep(Duration::from_secs(again_seconds)).await;
         }
     }
+}
+
+/// Delivers a queued test alert, if any. It bypasses [`Retries`], where it would replace or delay a real alert.
+async fn deliver_test(test: Option<Notice>, to: &Recipients) -> Vec<Outcome> {
+    let Some(notice) = test else { return Vec::new() };
+    join_all(to.channels().into_iter().map(|channel| deliver(channel, &notice, to, None))).await
 }
 
 /// Reports deliveries to the agent. Errors are ignored, because a channel that still fails is reported again at its

@@ -31,6 +31,8 @@ pub struct Deliveries {
     hook_seen_at: Option<UnixMillis>,
     root_mail_seen_at: Option<UnixMillis>,
     heartbeat_at: Option<UnixMillis>,
+    /// Whether a test alert waits for the notifier's next poll.
+    pub is_test_queued: bool,
 }
 
 impl Deliveries {

@@ -141,6 +141,22 @@ fn only_a_long_link_outage_raises_an_alert_during_thirty_simulated_nights() {
 }
 
 #[test]
+fn queued_test_alert_reaches_the_notifier_once() {
+    run_scenario(1, |seed| async move {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
+            let client = history.world.nodes[HOME].life.as_ref().unwrap().client.clone();
+            let queue = NoticePoll { test: true, queue: true, ..NoticePoll::default() };
+            for (request, has_test) in [(queue, false), (NoticePoll::default(), true), (NoticePoll::default(), false)] {
+                let answer = client.send(Method::POST, "/v1/notices", Some(&request), Patience::Quick).await.unwrap();
+                let due: NoticeDue = answer.shape().unwrap();
+                assert_eq!(due.test.is_some(), has_test, "{request:?}");
+            }
+        })
+        .await
+    });
+}
+
+#[test]
 fn opting_a_vm_out_of_replication_clears_its_unprotected_alert_while_auto_protection_is_off() {
     run_scenario(1, |seed| async move {
         run_history(History::new(seed, &[ONE_HOST; 2], vec![[HOME, AWAY]]), async |history| {
