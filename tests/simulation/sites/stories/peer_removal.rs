@@ -113,8 +113,10 @@ fn interrupted_removal_names_the_host_that_is_down_and_is_finished_by_repeating_
 
             history.repair(1, true).await;
             history.pass(A_WHILE).await;
-            let doctor = history.world.read(host, "doctor").await;
-            assert!(doctor["findings"].to_string().contains("files_left"), "{doctor}");
+            for asked in [host, history.other_host(host)] {
+                let doctor = history.world.read(asked, "doctor").await;
+                assert!(doctor["findings"].to_string().contains("files_left"), "{doctor}");
+            }
             history.expect(HUB, &line, 0).await;
             history.check_only_shop_is_gone(shop_vms).await;
         })
