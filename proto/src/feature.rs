@@ -23,7 +23,8 @@ pub const SILENCE: Level = Level(10);
 pub const COPIED_BYTES: Level = Level(10);
 /// A site that has imported a failover forwards its points once the VM's home site has confirmed the cascade.
 pub const IMPORTED_FORWARDING: Level = Level(10);
-/// A host measures each primary site's use of its quota, and deletes a removed site's files, for the other hosts.
+/// A host measures each primary site's use of its quota, lists its leftover files, and deletes a removed site's files,
+/// for the other hosts.
 pub const FILES_BY_SITE: Level = Level(10);
 /// A host makes a recovery point into a new VM at another host's request.
 pub const RESTORE_AS: Level = Level(10);

@@ -32,6 +32,7 @@ use crate::node::members::levels::member_versions;
 use crate::node::{Node, members::member_view};
 use crate::site::plan::space_check;
 use crate::site::protection::estimate;
+use crate::site::report::leftovers;
 use crate::site::report::overview::{self, fact, known};
 use crate::site::run::hook_scripts;
 use crate::vms::context::AgentContext;
@@ -70,7 +71,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         notes::replica_site_findings(context, &state, wait / 2),
         probe_all_hosts(node, &state, &skipped, deadline),
         cap_address::probe_addresses(node, &state, deadline),
-        timeout_at(deadline, storage::leftover_replicas(context)),
+        timeout_at(deadline, Box::pin(leftovers::list(context))),
     );
     hosts.problems.extend(
         [hooks, run_space, claimed].into_iter().flat_map(|found| known(found, &mut facts.unknown)).chain(unstartable),

@@ -17,7 +17,7 @@ use landfall_vm::site::FilesQuestion;
 use super::plan::{arrival, planned_move, space_check};
 use super::points::{file_removal, removal};
 use super::protection::{estimate, pauses};
-use super::report::{charts, free_space};
+use super::report::{charts, free_space, leftovers};
 use super::run::{drill_connections, hook_scripts, screenshots, vm_probes};
 use crate::codes;
 use crate::failover::failed_over::takeover;
@@ -41,11 +41,12 @@ fn empty_reply() -> MemberAnswer {
 /// Handles a request from a host of this site. Returns `None` on success if there is no reply value.
 pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Result<Option<MemberAnswer>, Refusal> {
     let (AgentContext { failover, replicas, senders, .. }, inventory) = (context, &context.replicas.inventory);
+    let failed_over = &failover.failed_over;
     Ok(Some(match request {
         MemberRequest::Signs(vms) => observe_vms(context, vms),
         MemberRequest::Screenshot { run, vm, offset } => read_screenshot(context, run, vm, offset).await?,
         MemberRequest::Frames(drill, frames) => {
-            failover.failed_over.test_networks.deliver_frames(drill, &frames);
+            failed_over.test_networks.deliver_frames(drill, &frames);
             return Ok(None);
         }
         MemberRequest::History(vm) => MemberAnswer::History(charts::local_samples(context, vm)),
@@ -64,7 +65,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
             replicas.begin_from_branch(vm, id, run).await.map(|()| empty_reply())?
         }
         MemberRequest::GiveUpInstance(vm, to) => {
-            Box::pin(failover.failed_over.abandon_lost_instance(vm, to)).await.map(|()| empty_reply())?
+            Box::pin(failed_over.abandon_lost_instance(vm, to)).await.map(|()| empty_reply())?
         }
         MemberRequest::Branches(vm) => MemberAnswer::Branches(replicas.points.list_branches(vm).await?),
         MemberRequest::RemovePoints(vm, names) => MemberAnswer::Freed(removal::remove_local(context, vm, names).await?),
@@ -95,9 +96,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::LastRun(vm) => super::plan::last_run::local_last_run(&context.node, vm).await?,
         MemberRequest::ImageUsers(vm, files) => failover.disks.image_users(vm, files).await?,
         MemberRequest::EstimateImages(vm) => MemberAnswer::Images(inventory.estimate_images(vm).await?),
-        MemberRequest::HasTestFiles(vm, id) => {
-            MemberAnswer::HasTestFiles(failover.failed_over.has_test_files(vm, id).await?)
-        }
+        MemberRequest::HasTestFiles(vm, id) => MemberAnswer::HasTestFiles(failed_over.has_test_files(vm, id).await?),
         MemberRequest::Activity(vm, id) => MemberAnswer::Activity(local_activity(context, vm, id).await),
         MemberRequest::Folders { first, last } => Box::pin(find_folders(context, first, last)).await?,
         MemberRequest::Import(request) => Box::pin(import_folder(context, *request)).await?,
@@ -106,6 +105,7 @@ pub async fn handle_member(context: &AgentContext, request: MemberRequest) -> Re
         MemberRequest::QuotaUse(_) => free_space::local_quota_use(context).await?,
         MemberRequest::RemoveFiles(_, vm, site) => Box::pin(file_removal::purge_of_site(context, vm, &site)).await?,
         MemberRequest::Events(_, page) => context.node.history.read_page(page).await?,
+        MemberRequest::Leftovers(_) => Box::pin(leftovers::answer(context)).await?,
         _ => return Err(unsupported_error()),
     }))
 }

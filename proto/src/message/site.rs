@@ -7,7 +7,7 @@ use crate::id::{Fqdn, MemberId, StorageName, UnixMillis, VmId, VmName};
 use crate::level::{Form, Since};
 use crate::message::point::Point;
 use crate::message::rewind::{RewindAnswer, RewindRequest};
-use crate::message::space::{SiteSpace, SpaceNeed, VmLoad, VmUsage};
+use crate::message::space::{Leftover, SiteSpace, SpaceNeed, VmLoad, VmUsage};
 use crate::model::{Boot, DiskSpec, FailoverId, GuestNetwork, PointName, Proven, SiteRun, StepFile, VmPlan};
 use crate::refusal::Refusal;
 
@@ -280,6 +280,8 @@ pub enum MemberRequest {
     RemoveFiles(Form<10>, VmId, Fqdn),
     /// Reads a page of the node's event history.
     Events(Form<10>, EventPage),
+    /// Lists the node's replica folders that are not replicas of the site.
+    Leftovers(Form<10>),
 }
 
 /// A position in a log of events: the number of a segment, and a byte offset in it.
@@ -547,6 +549,8 @@ pub enum MemberAnswer {
     QuotaUse(Form<10>, Vec<(Fqdn, u64)>),
     /// The response to `Events`: one line of JSON for each event, and where to continue unless the log has ended.
     Events(Form<10>, Vec<u8>, Option<EventCursor>),
+    /// The response to `Leftovers`, truncated to fit into a message.
+    Leftovers(Form<10>, Vec<Leftover>),
 }
 
 /// Identifies a file on a shared file system, which each host may mount at another path.

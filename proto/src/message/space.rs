@@ -1,10 +1,42 @@
-//! Messages for disk space estimates: whether there is enough to protect, move or fail back VMs.
+//! Messages about disk space: whether there is enough to protect, move or fail back VMs, and which files are left over.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeName, VmId};
 use crate::level::Since;
 use crate::model::DiskSpec;
+
+/// Why a folder is not a replica of this site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum LeftoverKind {
+    /// Another installation wrote the folder, and `storage import` would import it.
+    Importable,
+    /// Another installation wrote the folder, which was stale by then.
+    Stale,
+    /// Another installation wrote the folder, and this site has another replica of the VM.
+    Duplicate,
+    /// The folder has no record, and was renamed to make room for this site's replica of the VM.
+    Renamed,
+    /// This site has ended the VM's replication.
+    Ended,
+}
+
+/// A folder that is not a replica of this site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leftover {
+    /// The node and the storage location.
+    #[serde(deserialize_with = "crate::received_text::clean")]
+    pub location: String,
+    /// Why the folder is not a replica.
+    pub kind: LeftoverKind,
+    /// The VM's name, or else its UUID.
+    #[serde(deserialize_with = "crate::received_text::clean")]
+    pub name: String,
+    /// The disk space that the files use.
+    pub bytes: u64,
+    /// Whether the folder has branches, or the images of a failover.
+    pub has_writes: bool,
+}
 
 /// The amount of data that moves with a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

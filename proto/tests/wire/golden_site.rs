@@ -13,7 +13,9 @@ use landfall_proto::message::site::{
     FreeSpace, GuestSigns, KeptBranch, MemberAnswer, MemberRequest, RunPlan, Sample, SharedFile, Signs, SiteAnswer,
     SiteRequest,
 };
-use landfall_proto::message::space::{DiskLoad, HostSpace, SiteSpace, SpaceNeed, VmLoad, VmUsage, Writes};
+use landfall_proto::message::space::{
+    DiskLoad, HostSpace, Leftover, LeftoverKind, SiteSpace, SpaceNeed, VmLoad, VmUsage, Writes,
+};
 use landfall_proto::model::{
     Addresses, Attachment, Boot, Command, Consent, Dating, DiskSpec, Divergence, FailoverStep, FailoverTime, Frequency,
     Goal, GuestAdapter, GuestNetwork, HeldPoint, HistoryStep, HoldReason, ImageName, Label, Loss, Moment, NetworkRule,
@@ -78,6 +80,11 @@ fn run() -> SiteRun {
 
 fn disks() -> Vec<DiskSpec> {
     vec![DiskSpec { target: "vda".parse().unwrap(), bytes: 1 << 30 }]
+}
+
+fn leftover() -> Leftover {
+    let (location, name) = ("r1:default".to_owned(), "web".to_owned());
+    Leftover { location, kind: LeftoverKind::Ended, name, bytes: 4096, has_writes: true }
 }
 
 fn changes() -> Vec<SiteChange> {
@@ -556,11 +563,13 @@ fn site_wide_failover_commands_and_messages_match_golden_bytes() {
         MemberRequest::QuotaUse(Form),
         MemberRequest::RemoveFiles(Form, vm(), cap()),
         MemberRequest::Events(Form, page),
+        MemberRequest::Leftovers(Form),
     ];
     check_all("job_request", &[job_requests(), later].concat());
     let later = vec![
         MemberAnswer::QuotaUse(Form, vec![(cap(), 4096)]),
         MemberAnswer::Events(Form, b"{}".to_vec(), Some((3, 2))),
+        MemberAnswer::Leftovers(Form, vec![leftover()]),
     ];
     check_all("job_answer", &[job_answers(), later].concat());
     check_all("moment", &[Moment::Begin, Moment::VmReady(vm()), Moment::End]);

@@ -4,39 +4,10 @@ use std::collections::BTreeMap;
 
 use landfall_api::shapes::doctor::Problem;
 use landfall_proto::display::format_size;
+pub use landfall_proto::message::space::{Leftover, LeftoverKind};
 
 use crate::codes;
 use crate::site::summarize_names;
-
-/// Why a folder is not a replica of this site.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LeftoverKind {
-    /// Another installation wrote the folder, and `storage import` would import it.
-    Importable,
-    /// Another installation wrote the folder, which was stale by then.
-    Stale,
-    /// Another installation wrote the folder, and this site has another replica of the VM.
-    Duplicate,
-    /// The folder has no record, and was renamed to make room for this site's replica of the VM.
-    Renamed,
-    /// This site has ended the VM's replication.
-    Ended,
-}
-
-/// A folder that is not a replica of this site.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Leftover {
-    /// The node and the storage location.
-    pub location: String,
-    /// Why the folder is not a replica.
-    pub kind: LeftoverKind,
-    /// The VM's name, or else its UUID.
-    pub name: String,
-    /// The disk space that the files use.
-    pub bytes: u64,
-    /// Whether the folder has branches, or the images of a failover.
-    pub has_writes: bool,
-}
 
 /// Returns one warning for each kind of leftover in each storage location.
 pub fn findings(leftovers: &[Leftover]) -> Vec<Problem> {
@@ -56,6 +27,11 @@ fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Problem
     let size = format_size(folders.iter().fold(0, |sum, folder| folder.bytes.saturating_add(sum)));
     let has_writes = folders.iter().any(|folder| folder.has_writes);
     let writes = if has_writes { ", including branches or the images of a failover" } else { "" };
+    let host = location.split(':').next().unwrap_or_default();
+    let removal = format!(
+        "if a VM no longer exists, these files may be its only copy, which `landfall storage import VM` makes usable; \
+         if you have retired it for good, run `landfall storage remove VM` on {host}"
+    );
     let (code, message, remedy) = match kind {
         LeftoverKind::Importable => (
             codes::NOT_IMPORTED,
@@ -85,8 +61,7 @@ fn finding(kind: LeftoverKind, location: &str, folders: &[&Leftover]) -> Problem
         LeftoverKind::Ended => (
             codes::FILES_LEFT,
             format!("{subject} left over after replication ended ({size}{writes})"),
-            "if a VM no longer exists, these files may be its only copy, which `landfall storage import VM` makes \
-             usable; if you have retired it for good, run `landfall storage remove VM` on this host",
+            removal.as_str(),
         ),
     };
     Problem::warning(code, location, message, remedy)

@@ -6,7 +6,7 @@ mod listing;
 mod rebuild;
 
 pub(super) use import::import;
-pub(super) use listing::{leftover_replicas, list};
+pub(super) use listing::list;
 pub(super) use rebuild::rebuild;
 
 pub(super) use crate::site::points::file_removal::{purge, remove};

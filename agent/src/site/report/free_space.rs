@@ -83,7 +83,7 @@ async fn measure(context: &AgentContext, is_wanted: impl Fn(MemberId) -> bool) -
 }
 
 /// Sends `request` to each live host for which `is_wanted` holds, and returns the answers that arrive in time.
-async fn ask_live_hosts(
+pub(super) async fn ask_live_hosts(
     context: &AgentContext,
     request: &MemberRequest,
     is_wanted: impl Fn(MemberId) -> bool,

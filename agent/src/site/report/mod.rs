@@ -3,6 +3,7 @@
 
 pub mod charts;
 pub mod free_space;
+pub mod leftovers;
 pub mod overview;
 pub mod rpo;
 pub mod runs;
