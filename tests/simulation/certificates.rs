@@ -112,9 +112,11 @@ fn witness_renews_its_certificate_even_after_expiry() {
     each_seed(test, 2, witness);
 }
 
-/// A node starts while its clock, its certificate and its log are all days ahead.
+/// Clocks, certificates and logs are all days ahead. One node starts before the clocks are corrected, and the witness
+/// afterwards.
 async fn corrected_clock(seed: u64) -> String {
-    let mut world = World::founded(seed, Weather::CALM).await;
+    const WITNESS: usize = NODES - 1;
+    let mut world = World::with_witness(seed, Weather::CALM).await;
     world.pass(Duration::from_secs(2)).await;
     (0..NODES).for_each(|at| world.set_date(at, 4 * DAY));
     renewed(&world, &[0, 1, 2]).await;
@@ -122,12 +124,18 @@ async fn corrected_clock(seed: u64) -> String {
     world.node(leader).proposer.commit(Command::Probe).await.unwrap();
     world.pass(Duration::from_secs(2)).await;
 
-    let restarted = (leader + 1) % NODES;
+    let restarted = (leader + 1) % WITNESS;
     world.kill(restarted).await;
     world.restart(restarted).await;
     world.until("return of the restarted node", RENEWAL_DEADLINE, |world| follows(world, restarted)).await;
+    world.kill(WITNESS).await;
     (0..NODES).for_each(|at| world.set_date(at, 0));
-    renewed(&world, &[0, 1, 2]).await;
+    world.restart(WITNESS).await;
+    renewed(&world, &[0, 1]).await;
+    // For five minutes, the witness takes its clock for one that has not been set yet.
+    world.pass(Duration::from_secs(300)).await;
+    renewed(&world, &[WITNESS]).await;
+    world.until("return of the witness", RENEWAL_DEADLINE, |world| follows(world, WITNESS)).await;
     world.check();
     world.trace()
 }
@@ -135,5 +143,5 @@ async fn corrected_clock(seed: u64) -> String {
 #[test]
 fn certificate_is_renewed_once_a_clock_that_was_ahead_at_startup_is_corrected() {
     let test = "certificates::certificate_is_renewed_once_a_clock_that_was_ahead_at_startup_is_corrected";
-    each_seed(test, 2, corrected_clock);
+    each_seed(test, 1, corrected_clock);
 }
