@@ -6,6 +6,9 @@ use landfall_proto::certificate::{BACKDATED, LEAF_LIFE};
 use landfall_proto::id::UnixMillis;
 use landfall_proto::planted::{self, Bug};
 
+/// The start of 2026. A clock that shows an earlier time has been reset.
+const EARLIEST_TIME: UnixMillis = UnixMillis(1_767_225_600_000);
+
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -18,9 +21,13 @@ fn lifetime_midpoint(ends_at: UnixMillis) -> UnixMillis {
 /// Returns true if a certificate that expires at `ends_at` needs renewal: half of its lifetime has passed, or it is not
 /// yet valid because the issuer's clock was wrong.
 pub fn is_due(now: UnixMillis, ends_at: UnixMillis) -> bool {
-    let begins_at = ends_at.0.saturating_sub(millis(LEAF_LIFE + BACKDATED));
     let renewed_at = if planted::is(Bug::CertificateRenewedLate) { ends_at } else { lifetime_midpoint(ends_at) };
-    now >= renewed_at || now.0 < begins_at
+    now >= renewed_at || is_postdated(now, ends_at)
+}
+
+/// Returns true if a certificate that expires at `ends_at` is not valid yet.
+pub fn is_postdated(now: UnixMillis, ends_at: UnixMillis) -> bool {
+    now.0 < ends_at.0.saturating_sub(millis(LEAF_LIFE + BACKDATED))
 }
 
 /// Returns true if a certificate that is valid until `ends_at` has expired.
@@ -36,6 +43,14 @@ pub fn is_expired(now: UnixMillis, ends_at: UnixMillis) -> bool {
 pub fn time_lower_bound(committed: Option<UnixMillis>, ends_at: UnixMillis) -> UnixMillis {
     let latest = if planted::is(Bug::WildClockBelieved) { UnixMillis(u64::MAX) } else { lifetime_midpoint(ends_at) };
     committed.unwrap_or_default().min(latest)
+}
+
+/// Returns true if the lower `bound` takes the place of the clock's time `wall`.
+///
+/// A clock that is behind the log may not have been set yet, or may have been corrected after it has dated the log.
+/// Once it has had time to be set, it is therefore believed, unless its time is impossible.
+pub fn overrides_clock(bound: UnixMillis, wall: UnixMillis, is_starting: bool) -> bool {
+    wall < bound && (is_starting || wall < EARLIEST_TIME)
 }
 
 #[cfg(test)]
@@ -69,6 +84,13 @@ mod tests {
         let wild = floor_of(NOW + 30_000 * DAY);
         // A node that renews in time has a certificate that was made at most half a life before this one's.
         assert!(!is_expired(wild, expiry_if_issued_days_ago(1)) && !is_expired(wild, expiry_if_issued_days_ago(4)));
+    }
+
+    #[test]
+    fn time_from_raft_log_overrides_a_plausible_clock_only_at_startup() {
+        let bound = UnixMillis(EARLIEST_TIME.0 + 9 * DAY);
+        let overrides = |wall| [true, false].map(|is_starting| overrides_clock(bound, UnixMillis(wall), is_starting));
+        assert_eq!([0, bound.0 - 4 * DAY, bound.0].map(overrides), [[true, true], [true, false], [false, false]]);
     }
 
     proptest! {

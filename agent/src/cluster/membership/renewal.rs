@@ -41,6 +41,9 @@ const EXPIRED_RETRY: Duration = Duration::from_secs(2);
 /// The uptime after which a node without a leader checks whether its CA was retired. Longer than an election.
 const LEADER_WAIT: Duration = Duration::from_secs(30);
 
+/// The uptime after which the clock is assumed to have been set. Allows for a router that boots with its site.
+const CLOCK_WAIT: Duration = Duration::from_secs(300);
+
 /// The maximum random delay before a node requests a certificate from a new CA.
 const ROTATION_JITTER_MS: u128 = 500;
 
@@ -61,6 +64,9 @@ pub async fn run(node: Node, identity_files: IdentityFiles) {
             true = ca_changed => sleep(rotation_jitter(&node)).await,
             () = sleep(ROTATION_RETRY), if !rotation_done => {}
             () = sleep(EXPIRED_RETRY), if has_expired(&node) => {}
+        }
+        if node.started_at.elapsed() >= CLOCK_WAIT {
+            set_clock_floor(&node);
         }
         let cas = node.state().trust.ca.line.clone();
         if let Err(refusal) = save_ca_succession(&node, &identity_files, &cas) {
@@ -177,13 +183,13 @@ pub fn has_expired(node: &Node) -> bool {
     certificate_expiry(node).is_none_or(|expiry| renewal::is_expired(now, expiry))
 }
 
-/// Sets a lower bound for the time used in certificate checks, if the system clock is behind at startup.
-///
-/// Any other clock gets no bound. It may be ahead and have dated the log, and the bound would outlast its correction.
+/// Sets a lower bound for the time used in certificate checks if the system clock is behind, and otherwise removes it.
 pub fn set_clock_floor(node: &Node) {
     if let Some(expiry) = certificate_expiry(node) {
         let floor = renewal::time_lower_bound(node.consensus.last_time(), expiry);
-        node.trust.not_before(if node.outside.clock.wall() < floor { floor } else { UnixMillis(0) });
+        let applies =
+            renewal::overrides_clock(floor, node.outside.clock.wall(), node.started_at.elapsed() < CLOCK_WAIT);
+        node.trust.not_before(if applies { floor } else { UnixMillis(0) });
     }
 }
 
@@ -192,7 +198,9 @@ async fn renew(node: &Node, identity_files: &IdentityFiles) -> Result<UnixMillis
     let public_key = identity.key().public_key().to_vec();
     let cas = node.ca_line();
     let mut authority = identity_files.authority(cas.newest())?;
-    if authority.is_none() && has_expired(node) {
+    let now = node.trust.time(node.outside.clock.wall());
+    let is_postdated = certificate_expiry(node).is_some_and(|expiry| renewal::is_postdated(now, expiry));
+    if authority.is_none() && (has_expired(node) || is_postdated) {
         rejoin::apply_welcome(node, identity_files, rejoin::request_welcome(node).await?)?;
         return certificate_expiry(node).ok_or_else(|| unexpected_response_error("the issuer"));
     }
