@@ -27,6 +27,16 @@ fn identical_copies() -> (tempfile::TempDir, Primary, ReplicaStore, ReplicaStore
     (folder, primary, host, second)
 }
 
+/// Returns a replica with one point of a larger disk, which was copied to the subfolder `copy`.
+fn copied_replica() -> (tempfile::TempDir, Primary, ReplicaStore) {
+    let folder = tempfile::tempdir().unwrap();
+    let mut primary = Primary::new(&folder.path().join("scratch"), &[3_000_000], 21);
+    let mut host = ReplicaStore::open(&folder.path().join("holder"), VM).unwrap();
+    primary.replicate(&mut host).unwrap();
+    copy(&mut host, &folder.path().join("copy"), true);
+    (folder, primary, host)
+}
+
 /// Copies a replica's files as another node does, and returns the bytes that came from the other folder.
 fn copy(from: &mut ReplicaStore, to: &std::path::Path, reuse: bool) -> u64 {
     let mut source = from.copy_source(true).unwrap();
@@ -174,11 +184,7 @@ fn diverged_or_damaged_second_copy_is_rebuilt_to_match_the_replica() {
 
 #[test]
 fn second_replica_copy_without_common_recovery_point_receives_only_differing_data() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut primary = Primary::new(&folder.path().join("scratch"), &[3_000_000], 21);
-    let mut host = ReplicaStore::open(&folder.path().join("holder"), VM).unwrap();
-    primary.replicate(&mut host).unwrap();
-    copy(&mut host, &folder.path().join("copy"), true);
+    let (folder, mut primary, mut host) = copied_replica();
     for _ in 0..4 {
         primary.disks[0].1[1_000_000] ^= 1;
         primary.replicate(&mut host).unwrap();
@@ -195,12 +201,8 @@ fn second_replica_copy_without_common_recovery_point_receives_only_differing_dat
 
 #[test]
 fn second_replica_copy_that_missed_the_growth_of_a_disk_receives_only_differing_data() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut primary = Primary::new(&folder.path().join("scratch"), &[3_000_000], 21);
-    let mut host = ReplicaStore::open(&folder.path().join("holder"), VM).unwrap();
-    primary.replicate(&mut host).unwrap();
+    let (folder, mut primary, mut host) = copied_replica();
     let to = folder.path().join("copy");
-    copy(&mut host, &to, true);
     primary.disks[0].1.resize(5_000_000, 0);
     for _ in 0..4 {
         primary.disks[0].1[1_000_000] ^= 1;
@@ -252,12 +254,8 @@ fn pending_overlay_merge_on_either_host_does_not_make_replica_copy_transfer_the_
 
 #[test]
 fn copying_a_replica_reuses_a_base_image_that_was_renamed_just_before_a_crash() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut primary = Primary::new(&folder.path().join("scratch"), &[3_000_000], 21);
-    let mut host = ReplicaStore::open(&folder.path().join("holder"), VM).unwrap();
-    primary.replicate(&mut host).unwrap();
+    let (folder, mut primary, mut host) = copied_replica();
     let to = folder.path().join("copy");
-    copy(&mut host, &to, true);
     let base_name = |store: &ReplicaStore| store.manifest().points[0].disks[0].file.clone();
     let old_name = base_name(&host);
     primary.disks[0].1[1_000_000] ^= 1;
