@@ -210,6 +210,11 @@ mod tests {
         assert_eq!(["own", "tpm/tpm2-00.permall"].map(read), ["new"; 2]);
         assert_eq!(["replaced/vm/nvram", "replaced/vm/tpm2-00.permall"].map(read), ["old"; 2]);
 
+        // The VM is started from another recovery point, after its guest has written "new".
+        places.install_variables(XML, Some(b"other"), own(ImageFormat::Raw)).unwrap();
+        let backups = Vec::from_iter(read_folder(&root.join("replaced/vm")).unwrap().into_values());
+        assert_eq!(backups, [b"old", b"new", b"old"]);
+
         fs::remove_dir_all(root.join("tpm")).unwrap();
         places.install_tpm_state(XML, &BTreeMap::new()).unwrap();
         assert_eq!(read("tpm/tpm2-00.permall"), "old");

@@ -116,6 +116,16 @@ fn failback_uses_default_nvram_file_if_definition_names_none() {
 }
 
 #[test]
+fn failover_to_the_original_host_uses_own_nvram_file_even_without_the_original_images() {
+    let mut case = failover(Raw, (11, 3), &[(Raw, LARGE)]);
+    case.terms.retired = Some(case.machine.xml.clone());
+    for left_from_here in [true, false] {
+        case.terms.left_from_here = left_from_here;
+        assert_eq!(derive_os(&case).1.child("nvram").unwrap().text == "/own.raw", left_from_here);
+    }
+}
+
+#[test]
 fn changed_machine_type_warns_of_the_recovery_key_only_if_the_vm_has_a_tpm() {
     for (devices, mentions) in [("", false), ("<tpm model='tpm-crb'><backend type='emulator'/></tpm>", true)] {
         let derived = Case::of(&vm("", devices).replace("machine='pc'", "machine='pc-q35-99.0'")).derive();
