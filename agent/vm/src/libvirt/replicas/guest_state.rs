@@ -55,7 +55,13 @@ impl StateDirs {
         }
         let is_changed = |flash: &&[u8]| !decode(&old_file, format).is_ok_and(|old_flash| old_flash == *flash);
         let Some(changed) = compatible.filter(is_changed) else { return Ok(()) };
-        self.back_up("nvram", &old_file)?;
+        // If the VM has started here before, the first backup lacks what its guest has written since.
+        let first_backup = self.replaced.as_ref().and_then(|folder| fs::read(folder.join("nvram")).ok());
+        let name = match first_backup {
+            Some(backup) if backup != old_file => format!("nvram.{}", &blake3::hash(&old_file).to_hex()[..16]),
+            _ => "nvram".to_owned(),
+        };
+        self.back_up(&name, &old_file)?;
         uefi_variables::overwrite(&file, changed, format)
     }
 

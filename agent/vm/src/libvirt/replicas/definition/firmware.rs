@@ -229,10 +229,11 @@ impl Derivation<'_> {
         }
     }
 
-    /// Points `nvram` at the VM's `own_file` if the VM returns to its own disks, and otherwise at a new file.
+    /// Points `nvram` at the VM's `own_file` if the VM returns to its host or its disks, and otherwise at a new file.
+    /// On any other host, a file of that name may belong to another VM.
     fn place_variables(&self, nvram: &mut Element, format: Option<ImageFormat>, own_file: Option<&String>) {
         self.set_format(nvram, format);
-        match own_file.filter(|_| !self.terms.own_disks.is_empty()) {
+        match own_file.filter(|_| self.terms.left_from_here || !self.terms.own_disks.is_empty()) {
             Some(_) if nvram.of_child("source", "file").is_some() => {}
             own_file => {
                 nvram.unset(&["type"]);
