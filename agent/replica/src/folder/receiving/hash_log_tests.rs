@@ -60,12 +60,6 @@ impl Replica {
     /// Switches to a copy of the folder. A cycle runs between the two passes of the copy.
     fn move_to(&mut self, name: &str) {
         let to = self.folder.path().join(name);
-        let fetch = |import: &mut Import, source: &mut CopySource| {
-            while let Some(step) = import.next_step() {
-                import.feed(&source.read(&step.file, step.offset, step.length).unwrap()).unwrap();
-            }
-            assert!(import.check().unwrap().is_empty());
-        };
         // As after a crash during an append: the next record fits into the log without enlarging it.
         if let Ok(log) = fs::OpenOptions::new().write(true).open(self.log()) {
             log.set_len(log.metadata().unwrap().len() + 50_000).unwrap();
@@ -107,6 +101,13 @@ impl Replica {
     }
 }
 
+fn fetch(import: &mut Import, source: &mut CopySource) {
+    while let Some(step) = import.next_step() {
+        import.feed(&source.read(&step.file, step.offset, step.length).unwrap()).unwrap();
+    }
+    assert!(import.check().unwrap().is_empty());
+}
+
 fn writes_hash_files(steps: &[String]) -> bool {
     steps.iter().any(|step| ["write hashes", "patch index", "set root"].contains(&step.as_str()))
 }
@@ -132,14 +133,32 @@ fn small_change_sets_append_to_hash_log_and_hash_files_are_written_only_for_kept
     }
 }
 
-#[test]
-fn damaged_hash_update_log_loses_no_recovery_point_and_is_replaced_by_next_replication_cycle() {
+fn replica_with_damaged_log() -> Replica {
     let mut replica = Replica::of(&[300_000], 3, 1);
     replica.cycle();
     replica.cycle();
     let mut log = fs::read(replica.log()).unwrap();
     log[100] ^= 1;
     fs::write(replica.log(), log).unwrap();
+    replica
+}
+
+#[test]
+fn copy_of_a_replica_rebuilds_the_hashes_of_a_damaged_hash_log() {
+    let mut replica = replica_with_damaged_log();
+    let (to, mut source) = (replica.folder.path().join("copy"), replica.store.copy_source(true).unwrap());
+    let mut import = Import::begin(&to, VM, source.listing().clone()).unwrap();
+    fetch(&mut import, &mut source);
+    import.finish().unwrap();
+    replica.store = ReplicaStore::open(&to, VM).unwrap();
+    replica.check_hashes();
+    replica.cycle();
+    replica.check_hashes();
+}
+
+#[test]
+fn damaged_hash_update_log_loses_no_recovery_point_and_is_replaced_by_next_replication_cycle() {
+    let mut replica = replica_with_damaged_log();
     check_points(&replica.store, &replica.primary.history);
     assert!(reads_a_whole_disk(&replica.cycle()));
     replica.check_hashes();
