@@ -18,7 +18,7 @@ use crate::folder::damage::proofs::Damage;
 use crate::folder::damage::verify::{find_disk_damage, push_damage};
 use crate::folder::layout::{Layout, spare_leaves_name};
 use crate::folder::manifest::{DiskEntry, Manifest, PointEntry};
-use crate::folder::reading::read_back::{leaf_byte_range, open_valid_leaves};
+use crate::folder::reading::read_back::{leaf_byte_range, matches_own_root, open_valid_leaves, with_rebuilt_leaves};
 use crate::folder::receiving::fill::build_index;
 use crate::image::index::leaves::{LeafWriter, PAGE_LEAVES};
 use crate::image::index::regions::REGION_BYTES;
@@ -138,13 +138,10 @@ fn check_whole_disk(layout: &Layout, disk: &DiskEntry) -> Result<Vec<Damage>, Re
 /// Rebuilds a disk's leaf hash file from its index, which must describe content with the expected root.
 fn rebuild_leaf_hashes(layout: &Layout, disk: &DiskEntry) -> Result<(), Refusal> {
     let Some(index) = HashIndex::open(&layout.index(&disk.target))? else { return Ok(()) };
-    let path = layout.path(&disk.leaves);
-    let old = HashIndex::open(&path)?;
-    let is_of_earlier_point =
-        |old: &HashIndex| old.compute_root().is_ok_and(|root| root == old.root() && root != Some(disk.root));
-    if old.as_ref().is_some_and(is_of_earlier_point) {
+    let mut path = layout.path(&disk.leaves);
+    if HashIndex::open(&path)?.is_some_and(|old| old.root() != Some(disk.root) && matches_own_root(&old)) {
         // Only the hash log is damaged, and other points may need the file as it is.
-        return Ok(());
+        path = layout.path(&with_rebuilt_leaves(disk).leaves);
     }
     // Unlink first: the path may be a hard link to a damaged file outside this copy.
     durable::remove(&path)?;

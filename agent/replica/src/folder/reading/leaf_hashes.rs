@@ -9,8 +9,7 @@ use std::time::Duration;
 use landfall_proto::{Class, Code, Refusal};
 
 use super::export::PinnedPoint;
-use super::read_back::{BadLeaf, compute_root, open_leaves, open_valid_leaves};
-use crate::folder::layout::rebuilt_leaves_name;
+use super::read_back::{BadLeaf, compute_root, open_leaves, open_valid_leaves, with_rebuilt_leaves};
 use crate::folder::manifest::DiskEntry;
 use crate::image::durable;
 use crate::image::index::leaves::{LeafWriter, PAGE_LEAVES};
@@ -21,22 +20,15 @@ use crate::image::tree::{self, Hash};
 /// How long a reader waits for another one's rebuild. That can take hours, and each retry would occupy a thread.
 const REBUILD_WAIT: Duration = Duration::from_secs(10);
 
-/// Returns `disk` with its rebuilt leaf hashes in place of the stored ones.
-fn with_rebuilt_leaves(disk: &DiskEntry) -> DiskEntry {
-    DiskEntry { leaves: rebuilt_leaves_name(&disk.target, disk.root), ..disk.clone() }
-}
-
 impl PinnedPoint {
     /// Opens the leaf hashes of `disk` without verifying them. Reads the whole disk if they are lost.
     pub(in crate::folder) fn leaf_hashes(&self, disk: &DiskEntry) -> Result<HashIndex, Refusal> {
-        let open = |disk: &DiskEntry| open_leaves(self.layout(), disk).ok().flatten();
-        open(&with_rebuilt_leaves(disk)).or_else(|| open(disk)).map_or_else(|| self.rebuild_leaf_hashes(disk), Ok)
+        open_leaves(self.layout(), disk).ok().flatten().map_or_else(|| self.rebuild_leaf_hashes(disk), Ok)
     }
 
     /// Opens leaf hashes that match the root hash of `disk`. Reads the whole disk if there are none.
     pub(in crate::folder) fn valid_leaf_hashes(&self, disk: &DiskEntry) -> Result<HashIndex, Refusal> {
-        let open = |disk: &DiskEntry| open_valid_leaves(self.layout(), disk);
-        open(&with_rebuilt_leaves(disk)).or_else(|| open(disk)).map_or_else(|| self.rebuild_leaf_hashes(disk), Ok)
+        open_valid_leaves(self.layout(), disk).map_or_else(|| self.rebuild_leaf_hashes(disk), Ok)
     }
 
     fn rebuild_leaf_hashes(&self, disk: &DiskEntry) -> Result<HashIndex, Refusal> {

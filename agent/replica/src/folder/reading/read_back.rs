@@ -8,7 +8,7 @@ use std::ops::Range;
 use landfall_proto::Refusal;
 use parking_lot::Mutex;
 
-use crate::folder::layout::{Layout, hash_log_name};
+use crate::folder::layout::{Layout, hash_log_name, rebuilt_leaves_name};
 use crate::folder::manifest::DiskEntry;
 use crate::image::index::hash_log::HashFile;
 use crate::image::index::regions::{self, REGION_BYTES};
@@ -22,8 +22,21 @@ use crate::image::zeroes;
 const WORKERS_MAX: usize = 16;
 const REGION_LEAVES: u64 = REGION_BYTES / LEAF_BYTES;
 
+/// Returns `entry` with its rebuilt leaf hashes in place of the stored ones.
+pub(in crate::folder) fn with_rebuilt_leaves(entry: &DiskEntry) -> DiskEntry {
+    DiskEntry { leaves: rebuilt_leaves_name(&entry.target, entry.root), ..entry.clone() }
+}
+
 /// Opens the leaf hashes of a point's disk without verifying them. Returns `None` if they are missing.
 pub(in crate::folder) fn open_leaves(layout: &Layout, entry: &DiskEntry) -> Result<Option<HashIndex>, Refusal> {
+    match open_stored_leaves(layout, &with_rebuilt_leaves(entry)) {
+        Ok(Some(rebuilt)) => Ok(Some(rebuilt)),
+        _ => open_stored_leaves(layout, entry),
+    }
+}
+
+/// Like [`open_leaves`], but ignores rebuilt hashes. A new point can continue only the file that `entry` names.
+pub(in crate::folder) fn open_stored_leaves(layout: &Layout, entry: &DiskEntry) -> Result<Option<HashIndex>, Refusal> {
     let Some(stored) = HashIndex::open(&layout.path(&entry.leaves))? else { return Ok(None) };
     let leaves = stored.follow_log(&layout.path(&hash_log_name(&entry.leaves)), HashFile::Leaves, entry.root)?;
     let fits = leaves.node_bytes() == LEAF_BYTES && leaves.disk_bytes() == entry.bytes;
@@ -32,8 +45,13 @@ pub(in crate::folder) fn open_leaves(layout: &Layout, entry: &DiskEntry) -> Resu
 
 /// Opens the leaf hashes of a point's disk. Returns `None` unless they match the disk's root hash.
 pub(in crate::folder) fn open_valid_leaves(layout: &Layout, entry: &DiskEntry) -> Option<HashIndex> {
-    let leaves = open_leaves(layout, entry).ok().flatten()?;
-    (leaves.compute_root().ok().flatten() == Some(entry.root)).then_some(leaves)
+    let open = |entry: &DiskEntry| open_stored_leaves(layout, entry).ok().flatten().filter(matches_own_root);
+    open(&with_rebuilt_leaves(entry)).or_else(|| open(entry))
+}
+
+/// Returns true if `leaves` add up to the root hash that they state.
+pub(in crate::folder) fn matches_own_root(leaves: &HashIndex) -> bool {
+    leaves.compute_root().is_ok_and(|root| root.is_some() && root == leaves.root())
 }
 
 /// The byte range of a leaf that failed verification, and the reason.

@@ -33,7 +33,7 @@ use crate::folder::intake::{DiskContent, Filling};
 use crate::folder::journal::recording::is_log_sufficient;
 use crate::folder::layout::{APPLYING, Layout, STAGED, leaves_name, point_name};
 use crate::folder::manifest::{DiskEntry, PointEntry};
-use crate::folder::reading::read_back::open_leaves;
+use crate::folder::reading::read_back::open_stored_leaves;
 use crate::folder::store::ReplicaStore;
 use crate::image::change_set::ChangeSetReader;
 use crate::image::change_set::digest::Digest;
@@ -231,7 +231,7 @@ impl ReplicaStore {
         for leaves in [leaves_name(&spec.target, set.tip.sequence)].into_iter().chain(previous) {
             let entry =
                 DiskEntry { target: spec.target.clone(), bytes: spec.bytes, root: *root, file: String::new(), leaves };
-            if open_leaves(self.layout(), &entry)?.is_some() {
+            if open_stored_leaves(self.layout(), &entry)?.is_some() {
                 return Ok(entry.leaves);
             }
         }

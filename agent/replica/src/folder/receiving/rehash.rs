@@ -17,7 +17,7 @@ use crate::folder::core::Core;
 use crate::folder::intake::Intake;
 use crate::folder::layout::{Pulse, hash_log_name, leaves_name, spare_leaves_name};
 use crate::folder::manifest::DiskEntry;
-use crate::folder::reading::read_back::{open_leaves, open_valid_leaves};
+use crate::folder::reading::read_back::{matches_own_root, open_stored_leaves};
 use crate::folder::store::ReplicaStore;
 use crate::image::change_set::digest::{Digest, ExtentDigest};
 use crate::image::index::hash_log::{HashLog, Patches, RECORD_BLOCKS_MAX, Record};
@@ -124,10 +124,9 @@ fn log_new_hashes(
 }
 
 fn open_old_leaves(core: &Core, entry: &DiskEntry) -> Result<Option<HashIndex>, Refusal> {
-    let leaves = open_leaves(core.layout(), entry)?;
+    let leaves = open_stored_leaves(core.layout(), entry)?;
     // Without page hashes, the file can only be verified as a whole.
-    let has_pages = leaves.as_ref().and_then(SummaryHashes::open).is_some();
-    Ok(if has_pages { leaves } else { open_valid_leaves(core.layout(), entry) })
+    Ok(leaves.filter(|leaves| SummaryHashes::open(leaves).is_some() || matches_own_root(leaves)))
 }
 
 /// A cursor over the changed blocks of one disk, in ascending order.

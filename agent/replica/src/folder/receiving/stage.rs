@@ -19,7 +19,7 @@ use crate::folder::chains::chain;
 use crate::folder::intake::direct::{Tail, images_of};
 use crate::folder::intake::{DiskContent, Staging};
 use crate::folder::layout::{STAGED, filling_name, point_name};
-use crate::folder::reading::read_back::open_leaves;
+use crate::folder::reading::read_back::open_stored_leaves;
 use crate::folder::store::{Epochs, ReplicaStore};
 use crate::image::change_set::digest::{Digest, DigestWriter, ExtentDigest};
 use crate::image::change_set::{ChangeSetReader, ChangeSetWriter};
@@ -147,7 +147,7 @@ impl ReplicaStore {
                         && self.is_base_of_parts(&entry)? =>
                 {
                     let zero_from =
-                        open_leaves(self.layout(), &entry)?.as_ref().map_or(Ok(u64::MAX), leaves::zero_from)?;
+                        open_stored_leaves(self.layout(), &entry)?.as_ref().map_or(Ok(u64::MAX), leaves::zero_from)?;
                     (entry.file, zero_from)
                 }
                 _ => continue,
