@@ -108,7 +108,7 @@ fn scrub_stops_at_flipped_bit_until_affected_recovery_point_is_verified() {
             assert_eq!(replica.sweep(UnixMillis(1)).mismatch, Some(sequence));
         }
         let pinned = replica.store.pin(Some(sequence)).unwrap();
-        let damage = pinned.examine(&mut |_, _| Ok(())).unwrap();
+        let damage = pinned.examine(false, &mut |_, _| Ok(())).unwrap();
         replica.store.take_examined(pinned.entry(), UnixMillis(2), &damage, &[]).unwrap();
         assert_eq!(replica.sweep(UnixMillis(1)).mismatch, None);
     }

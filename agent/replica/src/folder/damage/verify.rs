@@ -16,24 +16,25 @@ use crate::folder::core::Core;
 use crate::folder::layout::Layout;
 use crate::folder::manifest::{DiskEntry, PointEntry};
 use crate::folder::reading::export::PinnedPoint;
-use crate::folder::reading::read_back::{self, BadLeaf, open_leaves, open_valid_leaves};
+use crate::folder::reading::read_back::{self, BadLeaf, ReadProgress, open_leaves, open_valid_leaves};
 use crate::image::source::pieces::Piece;
 use crate::image::tree::LEAF_BYTES;
-
-type ReadProgress<'a> = &'a mut dyn FnMut(u64, u64) -> Result<(), Refusal>;
 
 impl PinnedPoint {
     /// Reads every disk and returns the ranges that do not match the point's hashes. Performs blocking I/O.
     ///
     /// `progress` receives the bytes covered so far and the data bytes of the last step. An error from it aborts the
-    /// read.
-    pub fn examine(&self, progress: ReadProgress<'_>) -> Result<Vec<Damage>, Refusal> {
+    /// read. With `rebuilds_hashes`, it must not pause, because a failback may be waiting for the damaged hashes.
+    pub fn examine(&self, rebuilds_hashes: bool, progress: ReadProgress<'_>) -> Result<Vec<Damage>, Refusal> {
         let (mut damage, mut done) = (Vec::new(), 0);
         for entry in &self.entry().disks {
-            let content = self.open_disk(entry).ok();
-            find_disk_damage(self.layout(), entry, content.as_ref(), &mut damage, &mut |at, data| {
-                progress(done + at, data)
-            })?;
+            let mut on_read = |at: u64, data: u64| progress(done + at, data);
+            let needs_rebuild = rebuilds_hashes && open_valid_leaves(self.layout(), entry).is_none();
+            // A rebuild verifies the data too. It can also fail for lack of space, which is not damage.
+            if !needs_rebuild || self.rebuild_leaf_hashes(entry, &mut on_read).is_err() {
+                let content = self.open_disk(entry).ok();
+                find_disk_damage(self.layout(), entry, content.as_ref(), &mut damage, &mut on_read)?;
+            }
             done += entry.bytes;
         }
         Ok(damage)

@@ -60,7 +60,7 @@ fn flip(folder: &Path, name: &str, content: &[u8]) {
 
 fn examine(store: &mut ReplicaStore, sequence: u64) -> Vec<u64> {
     let pinned = store.pin(Some(sequence)).unwrap();
-    let damage = pinned.examine(&mut |_, _| Ok(())).unwrap();
+    let damage = pinned.examine(false, &mut |_, _| Ok(())).unwrap();
     let entry = pinned.entry().clone();
     drop(pinned);
     let known = store.damage_of(&entry);

@@ -54,6 +54,9 @@ pub(in crate::folder) fn matches_own_root(leaves: &HashIndex) -> bool {
     leaves.compute_root().is_ok_and(|root| root.is_some() && root == leaves.root())
 }
 
+/// Receives the offset that a read has reached, and the data bytes of its last step. An error aborts the read.
+pub(in crate::folder) type ReadProgress<'a> = &'a mut dyn FnMut(u64, u64) -> Result<(), Refusal>;
+
 /// The byte range of a leaf that failed verification, and the reason.
 pub(in crate::folder) type BadLeaf = (Range<u64>, String);
 

@@ -157,6 +157,15 @@ fn copy_of_a_replica_rebuilds_the_hashes_of_a_damaged_hash_log() {
 }
 
 #[test]
+fn verification_rebuilds_the_hashes_of_a_damaged_hash_log() {
+    let mut replica = replica_with_damaged_log();
+    assert_eq!(replica.store.pin(None).unwrap().examine(true, &mut |_, _| Ok(())).unwrap(), []);
+    replica.check_hashes();
+    replica.cycle();
+    replica.check_hashes();
+}
+
+#[test]
 fn damaged_hash_update_log_loses_no_recovery_point_and_is_replaced_by_next_replication_cycle() {
     let mut replica = replica_with_damaged_log();
     check_points(&replica.store, &replica.primary.history);

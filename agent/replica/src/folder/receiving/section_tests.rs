@@ -141,7 +141,7 @@ impl Pair {
         assert_eq!(self.index().compute_root().unwrap(), Some(self.root));
         for point in &self.store.manifest().points {
             assert!(read_back::open_valid_leaves(self.store.layout(), &point.disks[0]).is_some());
-            assert_eq!(self.store.pin(Some(point.sequence)).unwrap().examine(&mut |_, _| Ok(())).unwrap(), []);
+            assert_eq!(self.store.pin(Some(point.sequence)).unwrap().examine(false, &mut |_, _| Ok(())).unwrap(), []);
         }
     }
 }

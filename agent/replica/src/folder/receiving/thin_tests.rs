@@ -31,7 +31,7 @@ fn used_bytes(folder: &Path) -> u64 {
 /// Verifies the newest point, and returns the number of data bytes read and the damage found.
 fn read_back(store: &ReplicaStore) -> (u64, Vec<proofs::Damage>) {
     let mut read = 0;
-    let damage = store.pin(None).unwrap().examine(&mut |_, data| {
+    let damage = store.pin(None).unwrap().examine(false, &mut |_, data| {
         read += data;
         Ok(())
     });

@@ -95,7 +95,7 @@ impl Integrity {
             let scan_result = blocking(move || {
                 let mut throttle = Throttle::new(pace, RealClock(Instant::now()));
                 let mut read_bytes = 0;
-                let scan_result = pinned.examine(&mut |checked_bytes, data_bytes| {
+                let scan_result = pinned.examine(!progress.is_throttled, &mut |checked_bytes, data_bytes| {
                     progress.read_bytes.store(checked_bytes, Ordering::Relaxed);
                     read_bytes += data_bytes;
                     throttle.wait(read_bytes, &|| integrity.when_to_proceed(vm, pace))
