@@ -160,6 +160,18 @@ mod tests {
     }
 
     #[test]
+    fn paths_that_are_known_to_hang_are_not_waited_for_one_after_the_other() {
+        const HUNG: u32 = 500;
+        let folder = tempfile::tempdir().unwrap();
+        let paths = Vec::from_iter((0..HUNG).map(|number| folder.path().join(number.to_string())));
+        PROBES.lock().extend(paths.iter().map(|path| (path.clone(), Instant::now() - PROBE_TIMEOUT)));
+        let started = Instant::now();
+        assert_eq!(hung_paths(paths.iter().map(PathBuf::as_path)).len(), paths.len());
+        assert!(inspect_concurrently(&paths, |path| check_responds(path)).iter().all(Result::is_err));
+        assert!(started.elapsed() < GRACE_PERIOD * HUNG, "{:?}", started.elapsed());
+    }
+
+    #[test]
     fn blocking_file_checks_run_concurrently_and_return_results_in_input_order() {
         const BLOCKED: usize = 100;
         let items = Vec::from_iter(0..10 * BLOCKED);
