@@ -81,7 +81,10 @@ pub fn hung_paths<'a>(paths: impl IntoIterator<Item = &'a Path>) -> BTreeSet<&'a
     let responded: BTreeSet<PathBuf> = responded.try_iter().collect();
     let unknown: Vec<&Path> = paths.into_iter().filter(|path| !responded.contains(stored_in(path))).collect();
     start_probes(unknown.iter().copied());
-    unknown.into_iter().filter(|path| check_responds(path).is_err()).collect()
+    inspect_concurrently(&unknown, |path| check_responds(path).is_err().then_some(*path))
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Starts probing `paths`, so that checking all of them waits for one deadline instead of one each.
@@ -107,7 +110,9 @@ pub fn inspect_concurrently<T: Sync, R: Send>(items: &[T], inspect: impl Fn(&T) 
         let mut queued = queue.lock();
         let mut queued_before = queued.len();
         while queued.len() > 0 {
-            if queued.len() == queued_before {
+            // A path that is known to hang still blocks its thread for the grace period.
+            let blocked_rate = STALL_TIMEOUT.as_millis().div_ceil(GRACE_PERIOD.as_millis()) as usize;
+            if queued_before - queued.len() <= workers.len() * blocked_rate {
                 let added = workers.len().clamp(1, queued.len());
                 workers.extend((0..added).flat_map(|_| thread::Builder::new().spawn_scoped(scope, work)));
             }
