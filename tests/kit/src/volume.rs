@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
@@ -20,7 +21,12 @@ pub struct Volume {
 impl Volume {
     /// Creates a device of `bytes`, or reports `test` as skipped if that is not permitted.
     pub fn new(test: &str, bytes: u64) -> Option<Self> {
-        let file = NamedTempFile::new().expect("a temporary file");
+        Self::new_in(test, &std::env::temp_dir(), bytes)
+    }
+
+    /// Like [`Volume::new`], with the backing file in `folder`.
+    pub fn new_in(test: &str, folder: &Path, bytes: u64) -> Option<Self> {
+        let file = NamedTempFile::new_in(folder).expect("a temporary file");
         file.as_file().set_len(bytes).expect("a temporary file");
         Self::attach(test, Arc::new(file))
     }

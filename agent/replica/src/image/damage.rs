@@ -56,8 +56,36 @@ pub fn check_header(image: &Image) -> Result<(), Refusal> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use landfall_kit::power::PowerDisk;
+    use landfall_kit::volume::Volume;
+
     use super::*;
-    use crate::image::Readable;
+    use crate::image::{Readable, links};
+
+    #[test]
+    fn volume_that_hangs_counts_as_damaged() {
+        let test = "a volume that hangs";
+        let Some(disk) = PowerDisk::mount_or_skip(test) else { return };
+        let Some(volume) = Volume::new_in(test, disk.path(), 1 << 20) else { return };
+        let path = volume.device.clone().into();
+        let image = Image { target: "vda".parse().unwrap(), path, format: ImageFormat::Raw, bytes: 1 << 20 };
+        // This leaves the header in the volume's page cache.
+        check_header(&image).unwrap();
+        rustix::fs::fadvise(volume.storage.as_file(), 0, None, rustix::fs::Advice::DontNeed).unwrap();
+
+        disk.hang(true);
+        let (sender, receiver) = mpsc::channel();
+        std::thread::spawn(move || {
+            let fails = [check_header(&image).is_err_and(|why| is_damage(&why)), links::written(&image.path).is_err()];
+            _ = sender.send((fails, links::is_on_volume(&image.path)));
+        });
+        let found = receiver.recv_timeout(Duration::from_secs(30));
+        disk.hang(false);
+        assert_eq!(found, Ok(([true; 2], true)));
+    }
 
     #[test]
     fn a_read_error_names_the_disk_and_the_offset() {
