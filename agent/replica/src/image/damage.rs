@@ -8,7 +8,7 @@ use landfall_proto::id::DiskTarget;
 use landfall_proto::refusal::Class;
 
 use super::durable::fault;
-use super::file_system::hung_mounts::check_responds;
+use super::file_system::hung_mounts::check_data_responds;
 use super::indirect::is_indirect;
 use super::{Image, ImageFormat, Source, qcow2};
 use crate::codes;
@@ -38,7 +38,7 @@ pub fn name_disk(mut source: Source, disk: &DiskTarget) -> Source {
 /// Fails if the image is missing, unreadable or marked as corrupt. Reads only the header. Performs blocking I/O.
 pub fn check_header(image: &Image) -> Result<(), Refusal> {
     let path = &image.path;
-    check_responds(path)?;
+    check_data_responds(path)?;
     if is_indirect(path) {
         return Ok(());
     }

@@ -14,7 +14,7 @@ use landfall_proto::Refusal;
 use serde_json::Value;
 
 use super::durable::{fault, folder_of};
-use super::file_system::hung_mounts::{check_responds, inspect_concurrently};
+use super::file_system::hung_mounts::{check_data_responds, check_responds, inspect_concurrently};
 use super::indirect::{is_indirect, network_name, stored_in};
 use super::qcow2::{self, CHAIN_MAX, MAGIC, be32, be64};
 use super::qemu::is_device;
@@ -42,7 +42,7 @@ pub(super) fn metadata_identity(metadata: &fs::Metadata) -> (u64, u64) {
 
 /// Reads the header of a qcow2 image. Returns `None` if the file is missing or is not qcow2.
 fn read_header(path: &Path) -> Result<Option<Vec<u8>>, Refusal> {
-    check_responds(path)?;
+    check_data_responds(path)?;
     let read = || -> io::Result<Option<Vec<u8>>> {
         let kind = fs::metadata(path)?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
@@ -111,7 +111,10 @@ pub fn with_data_files(images: &[Image]) -> Result<Vec<Image>, Refusal> {
 
 /// Returns true if the image's data is on a volume, which other hosts may access and no lock protects.
 pub fn is_on_volume(path: &Path) -> bool {
-    network_name(path).is_some() || written(path).is_ok_and(|files| files.iter().any(|file| is_device(file)))
+    let is_hung_volume = || check_responds(path).is_ok() && check_data_responds(path).is_err();
+    network_name(path).is_some()
+        || is_hung_volume()
+        || written(path).is_ok_and(|files| files.iter().any(|file| is_device(file)))
 }
 
 /// Returns the backing files of the image at `path`, including their data files.

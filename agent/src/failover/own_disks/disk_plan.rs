@@ -10,7 +10,7 @@ use landfall_proto::model::{DiskSpec, RunChoices, RunStep, VmSpec};
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{USE_UNKNOWN, Uses};
 use landfall_replica::folder::old_images::{refuse_unfit, with_neighbours};
-use landfall_replica::image::file_system::hung_mounts::{check_responds, start_probes};
+use landfall_replica::image::file_system::hung_mounts::{check_data_responds, check_responds, inspect_concurrently};
 use landfall_replica::image::file_system::shared_bytes;
 use landfall_replica::image::indirect::{is_encrypted, stored_in};
 use landfall_replica::image::unchanged::Volumes;
@@ -63,14 +63,15 @@ fn image_to_write(disk: &Disk) -> Option<&Image> {
 }
 
 impl OwnImages {
-    /// Returns an objection for each of `images` that has had a read error or is on a hung mount.
+    /// Returns an objection for each of `images` that has had a read error or is on a mount or volume that hangs.
     async fn find_unreadable(&self, vm: VmId, images: Vec<Image>) -> Result<Objections, Refusal> {
         let read_error = |image: &Image| Some((image.target.clone(), self.read_error(vm, &image.path)?));
         let mut objections = Objections::from_iter(images.iter().filter_map(read_error));
         blocking(move || {
-            start_probes(images.iter().map(|image| image.path.as_path()));
-            let hung = |image: Image| Some((image.target, disk_damaged_error(&check_responds(&image.path).err()?)));
-            objections.extend(images.into_iter().filter_map(hung));
+            let hung = |image: &Image| {
+                Some((image.target.clone(), disk_damaged_error(&check_data_responds(&image.path).err()?)))
+            };
+            objections.extend(inspect_concurrently(&images, hung).into_iter().flatten());
             Ok(objections)
         })
         .await
