@@ -45,6 +45,7 @@ pub fn restored_point(state: &State, primary: &Primary, content: Tip) -> Option<
         state: PointState::Listed,
         stays: true,
         verified_at: None,
+        is_uncompared: Default::default(),
     })
 }
 
