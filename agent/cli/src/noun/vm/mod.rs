@@ -69,7 +69,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         force: bool,
     },
-    /// Shut down a VM gracefully, waiting up to two minutes.
+    /// Shut down a VM gracefully, waiting up to two minutes. If it is off already, confirm that it should stay off.
     Stop {
         /// VM name, UUID, or first 8 digits of the UUID.
         #[arg(required_unless_present = "all")]
