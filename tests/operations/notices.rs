@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 
 use landfall_api::shapes::doctor::Problem;
@@ -113,11 +114,17 @@ fn alerts_without_a_recipient_go_to_root_and_doctor_says_so() {
     notify.args(["notify", "--hook", "/none", "--socket"]).arg(r1.socket()).stdout(Stdio::null());
     drop(notify.env("PATH", r.folder()).envs([r1.family().variable()]).spawn().unwrap());
     eventually(LONG, "the advice", || advises("only root receives this site's alerts"));
+    let inbox = || fs::read_to_string(r.folder().join("sendmail.box")).unwrap_or_default();
+
+    // As the web interface asks for it.
+    let (body, mut agent) = (r#"{"test":true,"queue":true}"#, UnixStream::connect(r1.socket()).unwrap());
+    let headers = format!("host: localhost\r\ncontent-type: application/json\r\ncontent-length: {}", body.len());
+    write!(agent, "POST /v1/notices HTTP/1.1\r\n{headers}\r\n\r\n{body}").unwrap();
+    eventually(LONG, "the test alert", || inbox().contains("test notification from r1"));
+
     p.first().lose();
-    eventually(LONG, "the mail", || {
-        let inbox = fs::read_to_string(r.folder().join("sendmail.box")).unwrap_or_default();
-        inbox.starts_with("To: root\n") && inbox.contains("unreachable")
-    });
+    eventually(LONG, "the mail", || inbox().starts_with("To: root\n") && inbox().contains("unreachable"));
+    assert_eq!(inbox().matches("test notification").count(), 1);
 }
 
 /// Answers one request like an ntfy server with default settings, and returns its body.

@@ -102,6 +102,8 @@ async function settingsAreJudgedAndSaved(page) {
   await page.getByLabel("Alert after").fill("7m");
   await click(page, "Save settings");
   await sees(page, /^Saved$/);
+  await click(page, "Send from this host");
+  await sees(page, /The alert is due within \d+ s/);
   await follow(page, "Drills");
   // Saving one group must not send the draft of another.
   await sees(page, "Unsaved changes");
