@@ -123,7 +123,7 @@ async fn last_writes_of_a_stopped_guest_are_not_mistaken_for_those_of_another_pr
     let path = tempfile::tempdir().unwrap();
     let (service, _) = service_with_guest(path.path(), options("p1", path.path())).await;
     let (vm, _no_scan) = (service.find_vm(vm_id(1)).unwrap(), service.inner.scans.pause().await);
-    let image = fs::File::open(&vm.report().images[0].path).unwrap();
+    let image = File::open(&vm.report().images[0].path).unwrap();
     image.set_modified(std::time::UNIX_EPOCH).unwrap();
     service.stop(vm_id(1)).await.unwrap();
     let run = vm.report().run;
