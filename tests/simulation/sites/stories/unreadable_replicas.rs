@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use landfall_replica::image::space::STATE_BYTES;
+
 use super::{A_WHILE, DB, ONE_HOST, UNSHARED, run_scenario};
 use crate::sites::world::cap;
 use crate::sites::{History, run_history};
@@ -75,21 +77,28 @@ fn cluster_recover_keeps_replica_whose_storage_is_unmounted() {
 #[test]
 fn replica_that_reappears_during_its_rebuild_has_no_disk_reported_as_replaced() {
     run_scenario(1, |seed| async move {
-        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]), async |history| {
+        run_history(History::new(seed, &[ONE_HOST; 2], vec![[0, 1]]).with_busy_guests(1), async |history| {
+            if !history.world.filesystems.is_mounted() {
+                return;
+            }
             history.expect(0, "vm pause web", 0).await;
+            history.pass(A_WHILE).await;
             history.world.kill_agent(1).await;
             history.unmount_replica(1);
             history.world.start_agent(1).await;
             history.pass(A_WHILE).await;
             history.world.limit_bandwidth(3000);
+            history.world.filesystems.limit(&history.data_dirs()[0], Some(STATE_BYTES + (50 << 10)));
             history.expect(1, "storage rebuild db --yes", 0).await;
-            history.pass(A_WHILE / 3).await;
+            let parts = history.replica_and_hiding_place(1)[0].join("parts");
+            assert!(history.wait_until(4 * A_WHILE, |_| parts.exists()).await);
             let state = history.world.state(1).unwrap();
             assert!(!state.vm(history.id(DB)).replica().unwrap().acknowledged, "the rebuild has already ended");
 
             history.world.kill_agent(1).await;
             history.mount_replica(1);
             history.world.net.widen_all();
+            history.world.filesystems.limit(&history.data_dirs()[0], None);
             history.world.start_agent(1).await;
             let since = history.now();
             assert!(history.wait_until(4 * A_WHILE, |history| history.is_protected(DB, since)).await);
