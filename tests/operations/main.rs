@@ -85,7 +85,7 @@ fn guest_keeps_running_through_all_operations_on_the_packages() {
     let work = tempfile::Builder::new().prefix("landfall-boxes-").tempdir_in(FETCHED).unwrap();
     let mut script = Command::new("unshare");
     script.args(["--mount", "--net", "tests/operations/packages.sh", &system, &guest]).arg(work.path());
-    succeeds(script.env("PROGRAM", std::env::var("LANDFALL_PACKAGED").as_deref().unwrap_or(LANDFALL)));
+    succeeds(script.env("PROGRAM", packaged_program()));
 }
 
 #[test]
@@ -98,6 +98,10 @@ fn commands_of_the_tutorial_print_the_documented_output() {
     let mut script = Command::new("unshare");
     script.args(["--mount", "--net", "tests/operations/tutorial.sh", &image, &guest]).arg(work.path());
     succeeds(script.env("PROGRAM", LANDFALL));
+}
+
+fn packaged_program() -> String {
+    std::env::var("LANDFALL_PACKAGED").unwrap_or_else(|_| LANDFALL.to_owned())
 }
 
 fn can_boot_boxes() -> bool {
@@ -145,7 +149,8 @@ fn run_on_emulated_hosts(script: &str, argument: &str) {
         return say_skipped("hosts with their own kernels", "they need root, and the image that ./test --slow makes");
     }
     let work = tempfile::Builder::new().prefix("landfall-hosts-").tempdir_in(FETCHED).unwrap();
-    let built = Command::new("packaging/build").env("PROGRAM", LANDFALL).env("OUT", work.path()).output().unwrap();
+    let built =
+        Command::new("packaging/build").env("PROGRAM", packaged_program()).env("OUT", work.path()).output().unwrap();
     assert!(built.status.success(), "{built:?}");
     let packages = String::from_utf8(built.stdout).unwrap();
     let mut story = Command::new("unshare");
