@@ -46,5 +46,7 @@ impl VmEditor<'_> {
         let point = record.first_own_point().unwrap_or(known.fold(confirmed, u64::max).saturating_add(1));
         let point = point.max(confirmed.saturating_add(1));
         self.apply_comparison_step(vm, ComparisonStep::End { point, holds_previous: true });
+        // That point may not exist yet, and the next comparison can begin with it.
+        self.vms.comparisons.edit(&vm).into_iter().for_each(|known| known.confirmed = point - 1);
     }
 }

@@ -200,6 +200,8 @@ fn point_that_lacks_writes_stays_damaged_after_a_reversal() {
     let record = site.state.vm(vm_id());
     assert!(record.primary().is_some() && record.lacks_writes(4));
     assert_eq!(record.confirmed_point(), None, "the volumes of the other site send no more points");
+    let next = record.comparisons().unwrap().clone().after(ComparisonStep::Begin(NEWEST));
+    assert_eq!(next.confirmed_point(), Some(NEWEST));
 }
 
 #[test]
