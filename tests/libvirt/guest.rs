@@ -19,8 +19,8 @@ pub const PACKAGES: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/libvirt/packag
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/libvirt/guest");
 /// The files shared with the guest of `landfall demo --libvirt`.
 const DEMO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/agent/cli/src/demo/libvirt");
-/// How long a guest may take to start without KVM on a busy machine.
-pub const BOOT_MAX: Duration = Duration::from_secs(120);
+/// How long a guest may take to start without KVM. Beside three other tests on two slow cores, it has taken two minutes.
+pub const BOOT_MAX: Duration = Duration::from_secs(300);
 
 /// The files that a guest starts from.
 pub struct System {

@@ -14,7 +14,7 @@ use crate::site::{Host, Site};
 
 pub const LANDFALL: &str = env!("CARGO_BIN_EXE_landfall");
 /// The timeout for steps that include initial replication or a guest boot on a busy machine.
-pub const LONG: Duration = BOOT_MAX.saturating_mul(2);
+pub const LONG: Duration = BOOT_MAX;
 /// The name of the test VM.
 pub const MAIL: &str = "mail";
 /// The MAC address of the VM's adapter, by which cloud-init would match it.

@@ -3,11 +3,10 @@
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Duration;
 
 use landfall_kit::process::eventually;
 
-use crate::guest::{System, instant_of, records};
+use crate::guest::{BOOT_MAX, System, instant_of, records};
 use crate::job::{Job, server};
 use crate::machine::{Disk, Machine, image, path};
 use crate::site;
@@ -28,9 +27,9 @@ fn changes_since_a_checkpoint_bring_a_copy_of_a_writing_guest_up_to_date() {
     let disks: Vec<Disk<'_>> = DISKS.iter().zip(&images).map(|(target, file)| Disk::of(target, file)).collect();
     machine.boot(&system, &disks, &format!("{ADAPTER}{AGENT}"), "landfall.address=10.77.0.50/24");
     machine.writes_past(0);
-    eventually(Duration::from_secs(20), "the guest to answer a ping", || system.ping(host, "10.77.0.50"));
+    eventually(BOOT_MAX, "the guest to answer a ping", || system.ping(host, "10.77.0.50"));
     if system.has_agent() {
-        eventually(Duration::from_secs(20), "the guest's agent to answer", || host.try_virsh(&["domtime", "writing"]));
+        eventually(BOOT_MAX, "the guest's agent to answer", || host.try_virsh(&["domtime", "writing"]));
     }
 
     let copies = DISKS.map(|disk| machine.folder.join(format!("{disk}.copy")));
@@ -112,7 +111,7 @@ fn full_backup_scratch_file_pauses_the_guest_without_losing_writes() {
     host.run("mount", &["-t", "tmpfs", "-o", "size=512k", "tmpfs", path(&small)]);
     machine.begin(&Job::of(&["vda"]).scratch(small));
     let stopped = || host.virsh(&["domstate", "stopped", "--reason"]) == "paused (I/O error)";
-    eventually(Duration::from_secs(60), "the guest to stop", stopped);
+    eventually(BOOT_MAX, "the guest to stop", stopped);
     machine.end();
     let last = machine.writes_past(0);
     host.virsh(&["resume", "stopped"]);
