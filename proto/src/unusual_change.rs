@@ -170,4 +170,12 @@ impl Comparisons {
         }
         self
     }
+
+    /// Ends the pending comparison without a result. `next` is the number of the first point that it does not cover.
+    /// That point may not exist yet, so the next comparison can begin with it.
+    #[must_use]
+    pub fn abandoned(self, next: u64) -> Self {
+        let point = next.max(self.confirmed.saturating_add(1));
+        Self { confirmed: point - 1, ..self.after(ComparisonStep::End { point, holds_previous: true }) }
+    }
 }

@@ -40,13 +40,11 @@ impl VmEditor<'_> {
     /// Call it while the VM's own points are still known.
     pub(crate) fn abandon_comparison(&mut self, vm: VmId) {
         let record = self.vm(vm);
-        let Some(confirmed) = record.confirmed_point() else { return };
+        let Some(pending) = record.comparisons().filter(|known| known.is_pending).cloned() else { return };
         let dated = record.dates().unwrap_or_default().iter().map(|(point, _)| point.sequence);
         let known = dated.chain(record.failover().map(|failover| failover.point.sequence));
-        let point = record.first_own_point().unwrap_or(known.fold(confirmed, u64::max).saturating_add(1));
-        let point = point.max(confirmed.saturating_add(1));
-        self.apply_comparison_step(vm, ComparisonStep::End { point, holds_previous: true });
-        // That point may not exist yet, and the next comparison can begin with it.
-        self.vms.comparisons.edit(&vm).into_iter().for_each(|known| known.confirmed = point - 1);
+        let next = record.first_own_point().unwrap_or(known.max().unwrap_or(0).saturating_add(1));
+        self.hold_replaced_point(vm, pending.confirmed);
+        self.vms.comparisons.put(vm, pending.abandoned(next));
     }
 }
