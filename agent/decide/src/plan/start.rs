@@ -20,7 +20,7 @@ use crate::failover::estimate_loss;
 use crate::failover::last_images::last_images_note;
 use crate::operations::unreachable_peer::loss_if_died;
 use crate::replica_host::arrival_times::{capture_time, newest_before, point_name};
-use crate::replica_host::comparisons::{damage_error, uncompared_note};
+use crate::replica_host::comparisons::{missing_writes_error, uncompared_note};
 use crate::replica_host::folder_import::describe_resumption;
 use crate::replica_host::points::{damaged_error, nodes_with_intact};
 use crate::replica_host::reported_restores::start_note;
@@ -145,7 +145,7 @@ pub(super) fn plan(
         plan_rollback(request, state, replica, known, &point, plan).map_err(|why| (Fails, why))?;
     }
     // Neither verification nor another copy helps a point that lacks writes.
-    if let Some(why) = damage_error(state, vm, point.sequence).filter(|_| plan.course != Course::Continues) {
+    if let Some(why) = missing_writes_error(state, vm, point.sequence).filter(|_| plan.course != Course::Continues) {
         if request.run().is_some() || !request.options().force || plan.course == Course::GoesBack {
             return Err((Fails, why));
         }

@@ -59,7 +59,7 @@ pub fn mark_points(state: &State, vm: VmId, points: &mut [Point]) {
 }
 
 /// Returns the error for the use of `point`, if it lacks writes.
-pub fn damage_error(state: &State, vm: VmId, point: u64) -> Option<Refusal> {
+pub fn missing_writes_error(state: &State, vm: VmId, point: u64) -> Option<Refusal> {
     let why = state.vm(vm).lacks_writes(point).then(|| damaged_error(vm, point))?;
     Some(Refusal { message: format!("{}: {CAUSE}", why.message), ..why })
 }

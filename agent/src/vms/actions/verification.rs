@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::points::with_point;
 use crate::codes;
 use crate::decide::plan::start::START_FIRST_SECONDS;
-use crate::decide::replica_host::comparisons::damage_error;
+use crate::decide::replica_host::comparisons::missing_writes_error;
 use crate::vms::census::member_name;
 use crate::vms::context::AgentContext;
 use crate::vms::status::verification::{is_finished, request_progress};
@@ -47,7 +47,7 @@ async fn verify_copies(
     }
     let state = context.node.state();
     // Its files match their hashes, so reading them back would report it as intact.
-    if let Some(refusal) = damage_error(&state, id, point.sequence) {
+    if let Some(refusal) = missing_writes_error(&state, id, point.sequence) {
         return Err(refusal);
     }
     let members = state.vm(id).replica().map(|replica| replica.in_sync.clone()).unwrap_or_default();
