@@ -229,7 +229,7 @@ pub(super) async fn poll_notice(context: &AgentContext, request: NoticePoll) -> 
     if !should_notify || (due.mail.is_none() && !request.hook) {
         return Ok(due);
     }
-    let report = doctor::run_checks(context, None).await?;
+    let report = doctor::run_alert_checks(context).await?;
     let (now, after) = (node.outside.clock.wall(), settings.notify_after);
     let is_leaderless = |finding: &Problem| matches!(finding.code.as_str(), codes::NO_QUORUM | codes::NO_OWNER);
     let (leaderless_causes, causes): (Vec<_>, Vec<_>) = {

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::{BoxFuture, ready};
 use landfall_api::shapes::doctor::{DoctorReport, Level, Problem, RouteInUse};
 use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::values::WaitSeconds;
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
+use landfall_proto::message::space::Leftover;
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 use landfall_vm::config::VmServiceKind;
@@ -54,6 +56,19 @@ pub async fn site_status(context: &AgentContext) -> Result<SiteStatus, Refusal> 
 
 /// Runs all checks. Checks that take longer than `wait` are abandoned.
 pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
+    Box::pin(check(context, wait, Box::pin(leftovers::list(context)))).await
+}
+
+/// Runs the checks that can raise an alert. Leftover files cannot, and finding them makes every host scan its storage.
+pub(super) async fn run_alert_checks(context: &AgentContext) -> Result<DoctorReport, Refusal> {
+    Box::pin(check(context, None, Box::pin(ready(Ok(Vec::new()))))).await
+}
+
+async fn check(
+    context: &AgentContext,
+    wait: Option<WaitSeconds>,
+    leftovers: BoxFuture<'_, Result<Vec<Leftover>, Refusal>>,
+) -> Result<DoctorReport, Refusal> {
     let default_wait = Duration::from_secs(DEFAULT_TIMEOUT_SECONDS);
     let wait = wait.map_or(default_wait, WaitSeconds::duration);
     let deadline = Instant::now() + wait;
@@ -71,7 +86,7 @@ pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Re
         notes::replica_site_findings(context, &state, wait / 2),
         probe_all_hosts(node, &state, &skipped, deadline),
         cap_address::probe_addresses(node, &state, deadline),
-        timeout_at(deadline, Box::pin(leftovers::list(context))),
+        timeout_at(deadline, leftovers),
     );
     hosts.problems.extend(
         [hooks, run_space, claimed].into_iter().flat_map(|found| known(found, &mut facts.unknown)).chain(unstartable),
