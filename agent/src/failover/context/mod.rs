@@ -2,6 +2,7 @@
 
 mod vm_tasks;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use landfall_proto::id::VmId;
 use landfall_proto::{Class, Refusal};
 use landfall_replica::evidence::{User, Uses};
 use landfall_replica::folder::closing::Host;
+use landfall_replica::image::file_system::hung_mounts::start_probes;
 use landfall_vm::launching::{BOOT_DISK, MACHINE_DISK};
 pub(super) use vm_tasks::VmTasks;
 
@@ -25,6 +27,9 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Timeout for one call to the VM service, which may have to wait for processes to exit.
 pub(super) const SERVICE_DEADLINE: Duration = Duration::from_secs(30);
+
+/// A list of the files in use that takes longer than this may be held up by a mount that hangs.
+const SLOW_LISTING: Duration = Duration::from_secs(1);
 
 /// The handles from which each part takes those that it needs.
 #[derive(Clone)]
@@ -50,8 +55,18 @@ pub(super) async fn call_within<T>(
 
 /// Returns the files that VMs on this host use. Ignores the archived definition of `vm`, except for its backing files.
 pub(super) async fn file_uses(node: &Node, vm: VmId) -> Uses {
-    let mut uses =
-        call_within(SERVICE_DEADLINE, "list the files that its VMs use", node.vms.service()?.file_uses()).await?;
+    let service = node.vms.service()?;
+    let mut listing = pin!(call_within(SERVICE_DEADLINE, "list the files that its VMs use", service.file_uses()));
+    let mut uses = match tokio::time::timeout(SLOW_LISTING, &mut listing).await {
+        Ok(listed) => listed?,
+        Err(_) => {
+            // The service may be waiting for a mount that hangs. This process needs its own probe of that mount
+            // before it compares the paths, so let both waits run at the same time.
+            let reports = node.vms.vms().unwrap_or_default();
+            start_probes(reports.iter().flat_map(|report| &report.images).map(|image| image.path.as_path()));
+            listing.await?
+        }
+    };
     uses.retain(|file_use| file_use.is_base || !matches!(file_use.by, User::SetAside(id, _) if id == vm));
     Ok(uses)
 }
