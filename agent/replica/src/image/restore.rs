@@ -311,7 +311,7 @@ impl RestoredDisk {
     /// Applies `log` to the image and verifies it by reading back. Safe to repeat after a crash.
     ///
     /// The image must have passed [`RestoredDisk::check`], and its VM must have been blocked from starting since.
-    /// `progress` receives the current disk offset.
+    /// `progress` receives the disk offset before each write, and the size of the disk before each read.
     pub fn write(&self, log: &Path, uses: &Uses, volumes: &Volumes, progress: &dyn Fn(u64)) -> Result<(), Refusal> {
         let saved = Data::Copied { is_unchanged: true, is_held: true };
         let files = links::written(&self.image.path)?.into_iter().map(|file| (file, saved));
@@ -328,6 +328,7 @@ impl RestoredDisk {
         uncache(&self.image.path)?;
         let disk = WritableImage::open(&self.image, volumes)?;
         self.for_each_extent(log, |extent| {
+            progress(self.bytes);
             let read_back = read_range(&disk, extent.offset..extent.offset + extent::length(extent))?;
             match &extent.content {
                 Content::Data(data, _) if *data == read_back => Ok(()),

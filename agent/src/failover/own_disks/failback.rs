@@ -92,6 +92,10 @@ impl Failbacks {
         let is_idle =
             |vm: &VmId| state.vms.inbound.contains(vm) && state.vm(*vm).inbound_step() < Some(RunStep::Writing);
         self.disks.write_states.lock().retain(|vm, write_state| {
+            // A write that hangs outlasts its run, and blocks the next one.
+            if write_state.io_began_at.is_some() {
+                return true;
+            }
             if !state.vms.inbound.contains(vm) {
                 // Release the volumes held for rounds. A failback through a replica opens them itself.
                 write_state.rounds = None;
@@ -124,6 +128,7 @@ impl Failbacks {
             .get(&vm)
             .map(|write_state| (write_state.status.clone(), write_state.rounds.clone()));
         let (mut status, rounds) = snapshot.unwrap_or_default();
+        status.fault = self.disks.stalled_write_error(vm).or(status.fault);
         let definition_error =
             rounds.zip(self.node.vms.vm(vm)).and_then(|(rounds, report)| rounds.check_report(&report).err());
         match self.node.state().vm(vm).inbound_step().filter(|_| definition_error.is_some()) {

@@ -357,8 +357,12 @@ impl Failbacks {
             });
             Ok(())
         };
-        let updated =
-            old.update(&mut Writing { to: &to, earlier: &earlier, uses, volumes: &mut volumes }, &mut progress);
+        let updated = self.disks.watch_writes(vm, |begin_io| {
+            old.update(&mut Writing { to: &to, earlier: &earlier, uses, volumes: &mut volumes }, &mut |percent| {
+                begin_io();
+                progress(percent)
+            })
+        });
         let outcome = match updated {
             Ok(()) => {
                 self.disks.update_state(vm, |write_state| {

@@ -340,7 +340,7 @@ impl Restores {
             let is_complete = job.with_disks(move |disks, job| {
                 durable::replace(&restore_dir(&this.node, job.vm).join(WRITING_MARKER), b"")?;
                 let bytes = job.record.written_disks().map(|disk| disk.bytes).max().unwrap_or_default();
-                disks.write(&first_uses, &|offset| {
+                this.disks.write_log(job.vm, disks, &first_uses, |offset| {
                     growth.lock().release_written();
                     _ = this.report_progress(job, offset, bytes);
                 })?;
@@ -373,7 +373,7 @@ impl Restores {
                 let growth = disks.expected_growth(&target.point, &mut target.session).unwrap_or_default();
                 ReservedGrowth::while_writing(growth).err().unwrap_or(why)
             })?;
-            disks.write(uses, &|_| ())?;
+            self.disks.write_log(job.vm, disks, uses, |_| ())?;
             self.tasks.set_error(job.vm, Task::Restore, None);
             self.report_progress(job, done, total)?;
         }

@@ -385,10 +385,10 @@ impl Failbacks {
         let marker = restore_dir(&self.node, failback.vm).join(WRITING_MARKER);
         let logged_round =
             Some(self.inbound(failback.vm)?.content).filter(|content| !content.is_whole()).and_then(HomeContent::round);
-        let growth = Mutex::new(growth);
+        let (growth, images, vm) = (Mutex::new(growth), Arc::clone(&self.disks), failback.vm);
         let written = failback.with_disks(move |disks| {
             durable::replace(&marker, b"")?;
-            disks.write(&uses, &|_| growth.lock().release_written())?;
+            images.write_log(vm, disks, &uses, |_| growth.lock().release_written())?;
             let complete =
                 disks.holds().map(|complete| complete.point.round).filter(|round| Some(*round) == logged_round);
             if complete.is_some() {
