@@ -140,6 +140,7 @@ landfall_proto::declare_codes! {
     REPLICAS_UNPAIRED = "replicas_unpaired", Stays, "This site still stores the replicas of a site that is no longer paired.";
     REPLICATION_ENDED = "replication_ended", Stays, "The primary site disabled replication. The replica remains because it has retained recovery points.", Alerts;
     RESERVE_USED = "reserve_used", Stays, "The disk space reserved for failovers is in use.";
+    RESTORING = "restoring", Stays, "A restore is writing the VM's disks. Replication continues afterwards.";
     REVERSAL_FAILING = "reversal_failing", Stays, "Reversing the replication keeps failing.";
     RIGHT_GIVEN_UP = "right_given_up", Stays, "The other site was chosen to run the VM, but does not confirm it.";
     ROLLED_BACK = "rolled_back", Stays, "The host's data directory was rolled back to an older state. The host must rejoin the site.";

@@ -270,7 +270,9 @@ impl ReadinessInputs<'_> {
             let reason = Problem::critical(codes::VM_UNPROTECTED, cap, message, remedy);
             reasons.push(reason.caused_by(cause).fixed_by(protect));
         }
-        let without_point = vms.iter().filter(|vm| !vm.has_usable_point() || vm.phase == Some(Phase::Returning));
+        // During a restore, no sender reports the VM's points, but the restore itself is reading one.
+        let has_point = |vm: &VmStatus| vm.has_usable_point() || vm.has_problem(codes::RESTORING);
+        let without_point = vms.iter().filter(|vm| !has_point(vm) || vm.phase == Some(Phase::Returning));
         let (explained, stuck): (Vec<&VmStatus>, Vec<_>) =
             without_point.partition(|vm| cause_of_missing_point(vm).is_some());
         for (vms, remedy) in [(stuck, "run `landfall vm show VM` for the cause"), (explained, ASK_DOCTOR)] {

@@ -40,6 +40,8 @@ pub struct Reports {
     pub seen: Observed,
     /// The report of the node that carries out the VM's failover, or `None` if that node is idle or unreachable.
     pub run: Option<InstanceFigures>,
+    /// At the primary site: whether the VM's host has answered, even if it runs no sender.
+    pub host_answers: bool,
     /// When the other site became unreachable, if it is.
     pub silent_since: Option<UnixMillis>,
     /// At the replica site: the age in seconds of the newest usable point, and the loss if the primary site has died.
@@ -72,7 +74,7 @@ pub fn build_view(state: &State, vm: &VmRecord<'_>, reports: &Reports, replicati
         codes::POINT_LATE => has_usable_replica && !is_waiting,
         _ => false,
     };
-    let replication = explain_missing_vm(state, vm, replication);
+    let replication = explain_stopped_sender(state, vm, reports, explain_missing_vm(state, vm, replication));
     let sender_is_down = replication.details.iter().any(indicates_down);
     let of_phase = verdict_for_phase(state, vm, reports, replication);
     let mut verdict = Verdict::new(of_phase.state, leading_problems(state, vm, reports)).with(of_phase.details);
@@ -153,6 +155,21 @@ fn explain_missing_vm(state: &State, vm: &VmRecord<'_>, mut replication: Verdict
     }
     if let Some(since) = state.vm(vm.id).gone_since() {
         detail.message = format!("all hosts are reachable, but none has had the VM since {}", Utc(since));
+    }
+    replication
+}
+
+/// Refines `replication` for a VM whose host answers, but has stopped its sender for a restore.
+fn explain_stopped_sender(state: &State, vm: &VmRecord<'_>, reports: &Reports, mut replication: Verdict) -> Verdict {
+    let is_explained = |detail: &&mut Problem| detail.code == codes::SENDER_SILENT && reports.host_answers;
+    let Some(detail) = replication.details.iter_mut().find(is_explained) else { return replication };
+    if state.runs.restore_of(vm.id).is_some() {
+        let message = "a restore is writing the VM's disks, and replication continues afterwards";
+        let problem = Problem::warning(codes::RESTORING, vm.id, message, "run `landfall site status` to follow it");
+        return Verdict::new(ReplicationState::Resynchronizing, [problem.try_first("landfall site status")]);
+    }
+    if vm.is_half_restored() {
+        detail.message = "the VM is off and is not being replicated, because a restore was interrupted".to_owned();
     }
     replication
 }

@@ -149,8 +149,10 @@ pub(crate) async fn primary_status(
     is_down: bool,
 ) -> (VmStatus, Option<SenderFigures>) {
     let vm = state.vm(primary.vm.id);
-    let sender = async { fetch_vm_stats(context, primary.sender?, vm.id).await?.sender };
-    let (sender, mut reports) = tokio::join!(sender, reports::collect(context, state, &vm));
+    let figures = async { fetch_vm_stats(context, primary.sender?, vm.id).await };
+    let (figures, mut reports) = tokio::join!(figures, reports::collect(context, state, &vm));
+    reports.host_answers = figures.is_some();
+    let sender = figures.and_then(|figures| figures.sender);
     let now = context.node.outside.clock.wall();
     let receiver = sender.as_ref().and_then(|sender| describe_receiver(state, &primary.to, sender));
     let names = |member| member_name(state, member);
