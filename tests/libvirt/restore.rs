@@ -1,7 +1,9 @@
 //! `vm restore` on real hosts. The histories restore into each kind of disk.
 
+use std::time::{Duration, Instant};
+
 use landfall_kit::process::{Node, eventually, pair_and_enable};
-use landfall_kit::volume::Volume;
+use landfall_kit::volume::{FreezableVolume, Volume};
 use landfall_replica::image::durable::free_bytes;
 use landfall_replica::image::space::STATE_BYTES;
 
@@ -160,12 +162,20 @@ fn hung_mount_blocks_restore_of_neither_the_affected_vm_nor_another_vm() {
     define(MAIL);
     enable_replication(&r, &p);
     let line = format!("vm restore {MAIL} --point {}", p1.cli(["point", "create", MAIL])["point"]);
-    while_paused(p1, || shell("qemu-io -c 'write -P 8 0 512k' mail/vda"));
 
     define("other");
+    let timed_restore = || {
+        while_paused(p1, || shell("qemu-io -c 'write -P 8 0 512k' mail/vda"));
+        let begun = Instant::now();
+        restore(p1, &line);
+        shell("qemu-io -r -U -c 'read -P 7 0 1M' mail/vda");
+        begun.elapsed()
+    };
+    let usual = timed_restore();
     hang("other");
-    restore(p1, &line);
-    shell("qemu-io -r -U -c 'read -P 7 0 1M' mail/vda");
+    let delay = timed_restore().saturating_sub(usual);
+    println!("the mount delayed the restore by {delay:?}");
+    assert!(delay < Duration::from_secs(16), "the agent and the VM service waited one after the other: {delay:?}");
 
     hang(MAIL);
     shell("mkdir spare");
@@ -175,6 +185,34 @@ fn hung_mount_blocks_restore_of_neither_the_affected_vm_nor_another_vm() {
     shell("qemu-io -r -U -c 'read -P 7 0 1M' spare/mail-vda.qcow2");
     // A process cannot exit while the kernel holds one of its threads.
     shell("kill $(cat holders)");
+}
+
+#[test]
+fn hung_write_to_a_volume_is_reported_and_the_restore_continues_when_it_ends() {
+    let test = "a restore into a volume that hangs in a write";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(storage) = FreezableVolume::new(test, 8 << 20) else { return };
+    let (host, (r, p)) = (&site.hosts()[0], clusters(&site));
+    let (p1, machine) = (p.first(), Machine::at(&site, host, MAIL));
+    let io = |command: &str| host.run("qemu-io", &["-f", "raw", "-c", command, &storage.volume.device]);
+    io("write -P 7 0 1M");
+    machine.define(&[], &block(&storage.volume, "raw"));
+    enable_replication(&r, &p);
+    let line = format!("vm restore {MAIL} --point {}", p1.cli(["point", "create", MAIL])["point"]);
+    while_paused(p1, || io("write -P 8 0 512k"));
+
+    std::thread::scope(|scope| {
+        let _frozen = storage.freeze();
+        scope.spawn(|| restore(p1, &line));
+        eventually(LONG, "the status to name the storage", || {
+            let status = p1.call(["site", "status"]).stdout;
+            if status.contains("for the storage of the VM's disks") { Ok(()) } else { Err(status) }
+        });
+        let status = p1.call(["status"]).stdout;
+        assert!(status.contains("a restore is writing the VM's disks"), "{status}");
+        assert!(!status.contains("does not answer") && !status.contains("could not take over"), "{status}");
+    });
+    io("read -P 7 0 1M");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! A block device that stands in for a logical volume.
 
 use std::fs::{self, File};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::process::Command;
@@ -54,6 +55,53 @@ impl Drop for Volume {
     fn drop(&mut self) {
         reset_owner(&self.device);
     }
+}
+
+/// A volume whose writes can be made to hang, like those to a thin pool that has run out of space.
+#[derive(Debug)]
+pub struct FreezableVolume {
+    /// The volume.
+    pub volume: Volume,
+    /// The root of the file system with its backing file. It is not mounted anywhere, so it ends with the volume.
+    root: File,
+}
+
+/// Writes hang until this is dropped.
+#[derive(Debug)]
+pub struct Frozen<'a>(&'a FreezableVolume);
+
+impl FreezableVolume {
+    /// Like [`Volume::new`].
+    pub fn new(test: &str, bytes: u64) -> Option<Self> {
+        let (disk, folder) = (Volume::new(test, bytes + (32 << 20))?, tempfile::tempdir().expect("a temporary folder"));
+        run(Command::new("mkfs.ext4").args(["-q", &disk.device]));
+        run(Command::new("mount").arg(&disk.device).arg(folder.path()));
+        let (volume, root) = (Volume::new_in(test, folder.path(), bytes), File::open(folder.path()));
+        run(Command::new("umount").arg("--lazy").arg(folder.path()));
+        Some(Self { volume: volume?, root: root.expect("the new file system") })
+    }
+
+    /// Makes writes hang. Reads succeed until the first write.
+    #[must_use]
+    pub fn freeze(&self) -> Frozen<'_> {
+        self.fsfreeze("--freeze");
+        Frozen(self)
+    }
+
+    fn fsfreeze(&self, option: &str) {
+        run(Command::new("fsfreeze")
+            .args([option, &format!("/proc/{}/fd/{}", std::process::id(), self.root.as_raw_fd())]));
+    }
+}
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        self.0.fsfreeze("--unfreeze");
+    }
+}
+
+fn run(command: &mut Command) {
+    assert!(command.status().is_ok_and(|status| status.success()), "{command:?} failed");
 }
 
 /// Undoes libvirt's change of owner. The device node outlives a test, whose libvirtd is killed before it can restore
