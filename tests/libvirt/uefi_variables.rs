@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::machine::{Disk, Machine, image, path, xml};
 use crate::site::{Host, Site};
-use crate::stage::{LONG, MAIL, allow_return, clusters, enable_replication};
+use crate::stage::{LONG, MAIL, allow_return, clusters, enable_replication, wait_for_new_points};
 use crate::whole_site::{run_cli, wait_for_output};
 
 const CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
@@ -216,6 +216,40 @@ fn boot_entries_and_snapshots_in_qcow2_uefi_nvram_survive_a_failover_to_raw_firm
 #[test]
 fn boot_entries_in_raw_uefi_nvram_survive_a_failover_to_qcow2_firmware() {
     fail_over_and_back("raw", "qcow2");
+}
+
+#[test]
+fn failover_to_the_original_host_leaves_the_uefi_nvram_of_another_vm_alone() {
+    let test = "another VM has taken the file of the UEFI variables";
+    let Some(site) = crate::site(test, &["p1", "r1"]) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let Ok(template) = fs::read(TEMPLATE) else { return landfall_kit::say_skipped(test, "it needs Debian's ovmf") };
+    let machine = Machine::at(&site, home, MAIL);
+    let scratch = machine.folder.join("scratch");
+    let original = Store { file: machine.folder.join("variables"), format: "raw", scratch: scratch.clone() };
+    let mut flash = Flash(template.clone());
+    flash.add("Boot0042", &boot_entry("of the VM that moves"));
+    start_with_variables(&machine, &original, &flash);
+    let (r, p) = clusters(&site);
+    enable_replication(&r, &p);
+    allow_return(&p);
+    run_cli(p.first(), "failover planned mail --yes");
+    wait_for_output(p.first(), "failover status mail", |status| status["step"] == "stopping");
+    home.virsh(&["destroy", MAIL, "--graceful"]);
+    Store::in_use(away, &scratch);
+    run_cli(r.first(), "failover reverse mail --wait");
+    wait_for_new_points(p.first());
+    away.virsh(&["destroy", MAIL]);
+
+    let os =
+        format!("<loader readonly='yes' type='pflash'>{CODE}</loader><nvram>{}</nvram></os>", path(&original.file));
+    home.virsh(&["define", path(&machine.file("other.xml", &xml("other", &[], "").replace("</os>", &os)))]);
+    fs::write(&original.file, &template).unwrap();
+    eventually(LONG, "the failover", || {
+        p.first().try_cli("failover unplanned mail --yes --force --wait".split(' ')).map_err(|why| why.to_string())
+    });
+    assert_eq!(Store::in_use(home, &scratch).read(&[]).get("Boot0042"), flash.get("Boot0042"));
+    assert!(fs::read(&original.file).unwrap() == template, "the other VM's variables were overwritten");
 }
 
 #[test]

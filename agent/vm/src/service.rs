@@ -535,6 +535,9 @@ pub struct Terms {
     /// Whether Pacemaker managed the VM here. Set by the service, not by the agent.
     #[serde(skip)]
     pub(crate) was_pacemakers: bool,
+    /// Whether another VM may use the file of UEFI variables in `retired`. Set by the service.
+    #[serde(skip)]
+    pub(crate) are_variables_taken: bool,
     /// This host's USB devices as `vendor:product`, once the service has enumerated them.
     #[serde(skip)]
     pub(crate) usb_products: Option<Vec<String>>,

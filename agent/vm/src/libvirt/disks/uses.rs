@@ -14,6 +14,7 @@ use crate::libvirt::daemon::virsh::{ASK, Trouble, Virsh};
 use crate::libvirt::domain::Domain;
 use crate::libvirt::replicas::definition::tree::Element;
 use crate::libvirt::replicas::hook::is_helper;
+use crate::libvirt::replicas::machine_disk::variables_file;
 use crate::retired;
 use crate::service::VmRole;
 use crate::xml::child;
@@ -63,7 +64,9 @@ pub(in crate::libvirt) async fn scan_file_uses(virsh: &Virsh, replicas: &Path) -
 
 /// Returns every path in a domain definition, each with whether it is a qcow2 image.
 async fn referenced_files(virsh: &Virsh, domain: &Element) -> Result<Vec<(PathBuf, bool)>, Refusal> {
-    let (mut paths, mut stack) = (Vec::new(), vec![(domain, false)]);
+    // The definition does not always name the file of its UEFI variables.
+    let mut paths = Vec::from_iter(variables_file(domain).map(|path| (path, false)));
+    let mut stack = vec![(domain, false)];
     while let Some((element, is_qcow2)) = stack.pop() {
         let values = element.attributes.iter().map(|(_, value)| value.as_str()).chain([element.text.trim()]);
         paths.extend(values.filter(|value| value.starts_with('/')).map(|path| (PathBuf::from(path), is_qcow2)));

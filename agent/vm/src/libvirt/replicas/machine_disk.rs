@@ -217,7 +217,7 @@ fn read_small_files(root: &Path, mut domain: Element, mut budget: u64) -> BTreeM
 }
 
 /// Returns the path of a domain's UEFI variable store.
-pub(super) fn variables_file(domain: &Element) -> Option<PathBuf> {
+pub(in crate::libvirt) fn variables_file(domain: &Element) -> Option<PathBuf> {
     // A `<varstore>` is replicated as a boot file.
     let os = domain.child("os").filter(|os| os.child("varstore").is_none())?;
     let explicit_path =

@@ -8,6 +8,7 @@ use std::time::Duration;
 use landfall_proto::id::VmId;
 use landfall_proto::refusal::quoted;
 use landfall_proto::{Class, Refusal};
+use landfall_replica::evidence::{User, refuse_used};
 use landfall_replica::image::durable::folder_of;
 
 use super::cpu_features;
@@ -24,6 +25,7 @@ use super::role::Role;
 use super::{Replicas, run_files, uefi_variables};
 use crate::aside::blocking;
 use crate::instant::Note;
+use crate::libvirt::disks::uses::scan_file_uses;
 use crate::libvirt::pacemaker;
 use crate::service::{NewVm, Registration, Startup, StartupImage, Terms, VmRole};
 use crate::vm_path::privacy;
@@ -64,7 +66,9 @@ impl Replicas {
                 .await?
             };
             let (disks, user) = (wanted.disks.clone(), self.qemu_user().await?);
-            let (derived, machine) = self.derive(machine, terms, wanted).await?;
+            let are_variables_taken = !run.test && self.are_variables_taken(id, terms).await?;
+            let (derived, machine) =
+                self.derive(machine, &Terms { are_variables_taken, ..terms.clone() }, wanted).await?;
             let Derived { xml, lasting, original, keeps_variables, own_variables, notes, missing, obstacles, .. } =
                 derived;
             if let Some(obstacle) = obstacles.into_iter().next() {
@@ -94,6 +98,16 @@ impl Replicas {
         }
         let baseline = self.domains.require(id).await?.xml;
         blocking(move || origin.save_baseline(baseline)).await
+    }
+
+    /// Returns true if another VM may use the file in which `vm` had its UEFI variables on this host. For example, a
+    /// replacement with the same name gets the same file from libvirt.
+    async fn are_variables_taken(&self, vm: VmId, terms: &Terms) -> Result<bool, Refusal> {
+        let retired = terms.retired.as_deref().map(Element::domain).transpose()?;
+        let Some(file) = retired.as_ref().and_then(machine_disk::variables_file) else { return Ok(false) };
+        let uses = scan_file_uses(&self.domains.virsh, &self.folder).await;
+        let is_other = move |user: &User| matches!(user, User::Vm(other, _) if *other != vm);
+        blocking(move || Ok(refuse_used(&file, &uses, is_other).is_err())).await
     }
 
     /// Implements [`VmService::define_new_vm`](crate::VmService::define_new_vm).

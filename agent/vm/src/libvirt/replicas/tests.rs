@@ -39,6 +39,7 @@ static TERMS: Terms = Terms {
     cable_ports: BTreeMap::new(),
     for_other_node: false,
     was_pacemakers: false,
+    are_variables_taken: false,
     usb_products: None,
 };
 

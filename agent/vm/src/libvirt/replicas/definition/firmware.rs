@@ -24,7 +24,7 @@ struct Variables {
     point_bytes: Option<u64>,
     /// The reason why the recovery point's variables cannot be read.
     damage: Option<Refusal>,
-    /// The path and size of the file that the VM had at its home site, if it still exists.
+    /// The path and size of the file that the VM had at its home site, if it still exists and no other VM uses it.
     own: Option<(String, u64)>,
     /// The format of that file, or at another site, of the recovery point's variables.
     format: ImageFormat,
@@ -159,7 +159,7 @@ impl Derivation<'_> {
         let retired = self.terms.retired.as_ref().filter(|_| self.is_local);
         let definition = Element::domain(retired.unwrap_or(&self.machine.xml))?;
         let format = declared_format(&definition);
-        let own = retired.and_then(|_| {
+        let own = retired.filter(|_| !self.terms.are_variables_taken).and_then(|_| {
             let path = variables_file(&definition)?.to_string_lossy().into_owned();
             let bytes = match format {
                 ImageFormat::Qcow2 => self.extras.qcow2_flash.get(&path).copied(),
