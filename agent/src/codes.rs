@@ -86,6 +86,5 @@ landfall_proto::declare_codes! {
     VOTERS_UNCHANGED = "voters_unchanged", Stays, "The set of voters could not be changed.";
     WITNESS_MISMATCH = "witness_mismatch", Stays, "The configuration file and the join token disagree on whether the host is a witness.";
     WORKER_FAILING = "worker_failing", Stays, "A background task of the agent has been failing for five minutes.";
-    WRITE_STALLED = "write_stalled", Stays, "A failback or restore has been waiting for the VM's storage for a minute.";
     WRONG_TICKET = "wrong_ticket", Stays, "A join token was used as a pairing code, or a pairing code as a join token.";
 }

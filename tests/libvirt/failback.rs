@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use landfall_kit::process::{Cluster, Node, eventually};
+use landfall_kit::volume::{FreezableVolume, Frozen};
 use serde_json::json;
 
 use crate::image_pool::{POOL, hang_script, in_pool};
@@ -11,7 +12,8 @@ use crate::machine::{Disk, Machine, image, path, uuid};
 use crate::site;
 use crate::site::{Host, Site};
 use crate::site_histories::files::blank;
-use crate::stage::LONG;
+use crate::stage::{LONG, MAIL, enable_replication};
+use crate::volumes::block;
 use crate::whole_site::{run_cli, sites, wait_for_output};
 
 fn source(host: &Host, vm: &str, disk: &str) -> String {
@@ -304,4 +306,71 @@ fn failback_detects_a_vm_clone_created_while_waiting_for_a_hung_mount() {
     assert_eq!(answer.code, Some(0), "{answer}");
     assert_eq!(in_pool(home, "sha256sum local/db"), checksum, "the backing file of the clone has changed");
     in_pool(home, &format!("qemu-io -r -U -c 'read -P 0x33 8k 4k' {}", source(home, "db", "vda")));
+}
+
+/// Fails the VM over from `storage`, and starts a failback whose last write hangs. `leave` gets it to the other site.
+fn hang_last_write<'a>(
+    site: &Site,
+    storage: &'a FreezableVolume,
+    leave: impl FnOnce(&Node, &Node),
+) -> (Cluster, Cluster, Frozen<'a>) {
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, p) = sites(site, "interval_ms = 1000\nminute_ms = 15000");
+    Machine::at(site, home, MAIL).define(&[], &block(&storage.volume, "raw"));
+    home.virsh(&["start", MAIL]);
+    enable_replication(&r, &p);
+    leave(r.first(), p.first());
+    wait_for_output(r.first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+    run_cli(r.first(), "site failback --yes --no-wait");
+    // The VM has no guest, so it keeps running until the test stops it.
+    wait_for_output(r.first(), "failover status mail", |status| status["step"] == "stopping");
+    let frozen = storage.freeze();
+    Machine::at(site, away, MAIL).write("vda", 0x33, "-f 4k 4k");
+    away.virsh(&["destroy", MAIL, "--graceful"]);
+    (r, p, frozen)
+}
+
+#[test]
+fn hung_last_write_after_a_move_shows_at_both_sites_and_does_not_abort_the_failback() {
+    let test = "the last write of a failback through a replica hangs";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(storage) = FreezableVolume::new(test, 8 << 20) else { return };
+    let home = &site.hosts()[0];
+    let (r, _p, frozen) = hang_last_write(&site, &storage, |_, p1| {
+        run_cli(p1, "site failover Home --yes --no-wait");
+        wait_for_output(p1, "failover status mail", |status| status["step"] == "stopping");
+        home.virsh(&["destroy", MAIL, "--graceful"]);
+        wait_for_output(p1, "site status last", |run| run["state"] == "succeeded");
+    });
+    let run = wait_for_output(r.first(), "site status last", |run| run.to_string().contains("write_stalled"));
+    eventually(LONG, "an alert", || r.first().call(["doctor"]).stdout.contains("holding up a site operation"));
+    assert_eq!(r.first().cli(["site", "status", "last"])["state"], "running", "{run}");
+
+    drop(frozen);
+    assert_eq!(wait_for_output(r.first(), "site status last", |run| run["state"] != "running")["state"], "succeeded");
+    home.run("qemu-io", &["-r", "-U", "-f", "raw", "-c", "read -P 0x33 4k 4k", &storage.volume.device]);
+}
+
+#[test]
+fn hung_write_of_a_cancelled_failback_keeps_the_next_one_from_stopping_the_vm() {
+    let test = "a failback is repeated while a write hangs";
+    let Some(site) = site(test, &["p1", "r1"]) else { return };
+    let Some(storage) = FreezableVolume::new(test, 8 << 20) else { return };
+    let [home, away] = site.hosts() else { panic!("two hosts") };
+    let (r, _p, _frozen) = hang_last_write(&site, &storage, |r1, p1| {
+        p1.lose();
+        home.kill_qemu(MAIL);
+        run_cli(r1, "site failover Home --yes --force --no-wait");
+        wait_for_output(r1, "site status last", |run| run["state"] != "running");
+        p1.start_and_wait();
+    });
+    eventually(LONG, "the write to hang", || storage.has_pending_write());
+    run_cli(r.first(), "site cancel --yes");
+    eventually(LONG, "the VM to run again", || away.virsh(&["domstate", MAIL]) == "running");
+    wait_for_output(r.first(), "site failback --dry-run", |plan| plan["blockers"] == json!([]));
+    run_cli(r.first(), "site failback --yes --no-wait");
+    wait_for_output(r.first(), "site status last", |run| {
+        assert_ne!(r.first().cli(["failover", "status", MAIL])["step"], "stopping");
+        run.to_string().contains("write_stalled")
+    });
 }

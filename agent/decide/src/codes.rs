@@ -200,4 +200,5 @@ landfall_proto::declare_codes! {
     VM_UNPROTECTED = "vm_unprotected", Stays, "The VM has no replica.", AlertsLate;
     VM_UNPROVEN = "vm_unproven", Stays, "No drill in the last 90 days has shown that the VM boots.";
     WORKER_PANICKED = "worker_panicked", Stays, "A background task of the agent hit an internal error and was restarted.";
+    WRITE_STALLED = "write_stalled", Stays, "A failback or restore has been waiting for the VM's storage for a minute.";
 }

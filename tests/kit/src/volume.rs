@@ -88,6 +88,12 @@ impl FreezableVolume {
         Frozen(self)
     }
 
+    /// Returns true if the device has a write that it has not completed.
+    pub fn has_pending_write(&self) -> bool {
+        let counts = fs::read_to_string(self.volume.device.replace("/dev/", "/sys/block/") + "/inflight");
+        counts.expect("the device's statistics").split_whitespace().nth(1) != Some("0")
+    }
+
     fn fsfreeze(&self, option: &str) {
         run(Command::new("fsfreeze")
             .args([option, &format!("/proc/{}/fd/{}", std::process::id(), self.root.as_raw_fd())]));

@@ -93,17 +93,16 @@ impl Failbacks {
             |vm: &VmId| state.vms.inbound.contains(vm) && state.vm(*vm).inbound_step() < Some(RunStep::Writing);
         self.disks.write_states.lock().retain(|vm, write_state| {
             // A write that hangs outlasts its run, and blocks the next one.
-            if write_state.io_began_at.is_some() {
-                return true;
-            }
+            let io_began_at = write_state.io_began_at;
             if !state.vms.inbound.contains(vm) {
                 // Release the volumes held for rounds. A failback through a replica opens them itself.
                 write_state.rounds = None;
-            } else if is_idle(vm) {
-                // Discard the findings of an earlier failback, which do not apply to the next.
-                *write_state = WriteState { rounds: write_state.rounds.take(), ..WriteState::default() };
             }
-            is_active(vm)
+            if is_idle(vm) || !is_active(vm) {
+                // Discard the findings of an earlier failback, which do not apply to the next.
+                *write_state = WriteState { rounds: write_state.rounds.take(), io_began_at, ..WriteState::default() };
+            }
+            is_active(vm) || io_began_at.is_some()
         });
         self.admissions.retain_arrivals(|vm| is_active(vm) && !is_idle(vm));
     }

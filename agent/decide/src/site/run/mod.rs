@@ -361,7 +361,10 @@ impl RunContext<'_> {
         // Once this site is the VM's primary site, the VM's node no longer reports a failover step.
         let is_off = vm.primary().is_some() && signs.running == Some(false);
         if Step::of(&signs.step) != Some(Step::Stopped) && !is_off {
-            return self.update_obstacle(row, signs.fault.as_ref(), ERROR_TIMEOUT_MINUTES);
+            // Nothing can end a write that hangs, and the VM starts as soon as it completes.
+            let is_writing = signs.fault.as_ref().is_some_and(|fault| fault.code == codes::WRITE_STALLED);
+            let minutes = if is_writing { NO_TIMEOUT } else { ERROR_TIMEOUT_MINUTES };
+            return self.update_obstacle(row, signs.fault.as_ref(), minutes);
         }
         let has_command = vm.spec().is_some_and(|spec| !spec.launch.command.is_empty());
         if has_command && !row.progress.stays_off && !self.state.vm(row.vm).stays_off() {

@@ -10,7 +10,7 @@ use landfall_proto::message::site::Signs;
 use landfall_proto::model::{FailoverState, FailoverStep, Goal, Progress, RunStep, RunVm, SiteRun};
 use landfall_store::state::{Phase, departure_in};
 
-use super::obstacles::{is_same, peer_obstacle};
+use super::obstacles::{is_same, peer_obstacle, plain_obstacle};
 use super::{
     ERROR_TIMEOUT_MINUTES, NO_TIMEOUT, PeerRun, RunAction, RunContext, STEP_TIMEOUT_MINUTES, UNREACHABLE_MINUTES,
     advance, failover_ended_error, host_unreachable_error, run_error, status_remedy, terminal_step,
@@ -35,7 +35,7 @@ fn first_error(run: &SiteRun) -> Option<Refusal> {
 /// Returns the home site's error if it would not start a VM from the images that the failback wrote.
 fn redefined_images_error(half: &SiteRun) -> Option<Refusal> {
     half.taking_part().find_map(|row| {
-        let why = super::obstacles::plain_obstacle(&row.progress).filter(|why| why.code == codes::IMAGES_REDEFINED)?;
+        let why = plain_obstacle(&row.progress).filter(|why| why.code == codes::IMAGES_REDEFINED)?;
         Some(Refusal { message: format!("{}: {}", row.name, why.message), ..why })
     })
 }
@@ -199,12 +199,18 @@ impl RunContext<'_> {
             RunStep::Stopping if outbound.is_none() && Step::of(&signs.step) == Some(Step::Held) => {
                 advance(row, self.progress_at(row, RunStep::Stopped), None)
             }
-            _ => self.update_obstacle(
-                row,
-                signs.fault.clone().or(self.peer_silent_error(ERROR_TIMEOUT_MINUTES)).as_ref(),
-                minutes,
-            ),
+            _ => match signs.fault.clone().or(self.peer_silent_error(ERROR_TIMEOUT_MINUTES)) {
+                Some(fault) => self.block_on(row, &fault, minutes),
+                None => self.update_obstacle(row, self.stalled_write_at_peer(row).as_ref(), NO_TIMEOUT),
+            },
         }
+    }
+
+    /// Returns the other site's obstacle if the VM, which is off by now, waits for a write there. That site decides
+    /// whether to give up.
+    fn stalled_write_at_peer(&self, row: &RunVm) -> Option<Refusal> {
+        let remote = self.peer_progress(row)?;
+        peer_obstacle(remote).filter(|_| plain_obstacle(remote).is_some_and(|why| why.code == codes::WRITE_STALLED))
     }
 
     /// Returns true if a VM in a failback has a home or replication target other than the run's peer.
@@ -257,7 +263,10 @@ impl RunContext<'_> {
         // Time out quickly, so that this run does not block a failover from the site that just received the VMs.
         let minutes = if vm.replica().is_some() { ERROR_TIMEOUT_MINUTES } else { UNREACHABLE_MINUTES };
         let missing_error = (*self.peer_run == PeerRun::Missing).then(|| failover_ended_error(row));
-        self.fail(row, self.peer_silent_error(minutes).or(missing_error)?.remedy(status_remedy(row)))
+        match self.peer_silent_error(minutes).or(missing_error) {
+            Some(fault) => self.fail(row, fault.remedy(status_remedy(row))),
+            None => self.block_on(row, &self.stalled_write_at_peer(row)?, NO_TIMEOUT),
+        }
     }
 
     /// Returns the next action for a VM at its destination site, up to the point where it may start.
