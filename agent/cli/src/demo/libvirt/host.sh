@@ -13,7 +13,8 @@ mkdir -p "$capabilities"
 # libvirt migrates no VM to a host with the same UUID.
 printf 'host_uuid="00000000-0000-4000-8000-%012d"\nauth_unix_rw="none"\n' "$number" >"$folder/etc/libvirtd.conf"
 # Neither control groups nor a namespace for each guest: both may be missing here. The filtered capability has libvirt ask
-# each new QEMU some 1,400 questions about its processor: 1.3 s of every start.
+# each new QEMU some 1,400 questions about its processor: 1.3 s of every start. Unless libvirt knows that the hosts share
+# the site's folder, the source of a migration takes the VM's files away from QEMU's user.
 cat >"$folder/etc/qemu.conf" <<END
 user="$user"
 group="$user"
@@ -22,6 +23,7 @@ namespaces=[]
 cgroup_controllers=[]
 stdio_handler="file"
 capability_filters=["cpu-unavailable-features"]
+shared_filesystems=["$site"]
 migration_address="10.77.0.$number"
 migration_host="10.77.0.$number"
 END
