@@ -63,7 +63,7 @@ fn planned_failover_requires_storage_that_qemu_can_access_and_enough_memory() {
     for line in moves {
         says(p.first(), line, "no_memory");
     }
-    says(r.first(), "failover unplanned mail --dry-run", "MiB of memory");
+    says(r.first(), "failover unplanned mail --dry-run", "of memory, but only");
     assert_eq!(home.virsh(&["domstate", MAIL]), "paused");
 
     home.kill_qemu(MAIL);
