@@ -289,7 +289,7 @@ pub async fn cancel(context: &AgentContext, selector: RunSelector, request: RunC
         let warning = (discards_writes && !names.is_empty()).then(|| {
             format!(
                 "These VMs will be stopped at this site: {names}. Their changes since the failover will be saved \
-                 as a branch for one week."
+                 as a branch."
             )
         });
         let (warnings, confirm_with) = (warning.into_iter().collect(), discards_writes.then(|| run.peer.clone()));
