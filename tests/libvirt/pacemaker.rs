@@ -138,6 +138,7 @@ impl Scenario<'_> {
         eventually(LONG, "the lock", || second.try_virsh(&create).is_err_and(|said| said.contains("has the right")));
         first.kill_qemu("files");
         self.pacemaker.runs("files", None);
+        run_cli(p1, "site resolve --keep Away --yes");
         wait_for_output(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
         run_cli(p1, "site failback --yes");
         self.are_home(3);

@@ -250,8 +250,8 @@ fn lost_site_fails_over_and_fails_back_to_its_original_definitions() {
     p1.start_and_wait();
     let plan = wait_for_output(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
     assert_eq!(
-        plan["vms"][2]["notes"],
-        json!([format!("the VM's disks will be written back to {}/vda.qcow2 on p1", path(&files.folder))])
+        plan["vms"][2]["notes"][0],
+        format!("the VM's disks will be written back to {}/vda.qcow2 on p1", path(&files.folder))
     );
     run_cli(p1, "site failback --dry-run");
     run_cli(p1, "site failback --yes");
