@@ -249,10 +249,10 @@ fn lost_site_fails_over_and_fails_back_to_its_original_definitions() {
 
     p1.start_and_wait();
     let plan = wait_for_output(p1, "site failback --dry-run", |plan| plan["blockers"] == json!([]));
-    assert_eq!(
-        plan["vms"][2]["notes"][0],
-        format!("the VM's disks will be written back to {}/vda.qcow2 on p1", path(&files.folder))
-    );
+    let notes: Vec<String> = serde_json::from_value(plan["vms"][2]["notes"].clone()).unwrap();
+    let [target, versions @ ..] = &notes[..] else { panic!("no notes: {plan}") };
+    assert_eq!(*target, format!("the VM's disks will be written back to {}/vda.qcow2 on p1", path(&files.folder)));
+    assert!(versions.len() == 2 && versions.iter().all(|note| note.starts_with("the version at ")), "{notes:?}");
     run_cli(p1, "site failback --dry-run");
     run_cli(p1, "site failback --yes");
     each_branch_is_named_once(p1, &["dns", "db", "files", "web"]);
