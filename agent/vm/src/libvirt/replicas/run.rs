@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landfall_proto::id::VmId;
@@ -103,8 +103,9 @@ impl Replicas {
     /// Returns true if another VM may use the file in which `vm` had its UEFI variables on this host. For example, a
     /// replacement with the same name gets the same file from libvirt.
     async fn are_variables_taken(&self, vm: VmId, terms: &Terms) -> Result<bool, Refusal> {
-        let retired = terms.retired.as_deref().map(Element::domain).transpose()?;
-        let Some(file) = retired.as_ref().and_then(machine_disk::variables_file) else { return Ok(false) };
+        let Some(retired) = terms.retired.as_deref().map(Element::domain).transpose()? else { return Ok(false) };
+        let varstore = retired.child("os").and_then(|os| os.of_child("varstore", "path")).map(PathBuf::from);
+        let Some(file) = varstore.or_else(|| machine_disk::variables_file(&retired)) else { return Ok(false) };
         let uses = scan_file_uses(&self.domains.virsh, &self.folder).await;
         let is_other = move |user: &User| matches!(user, User::Vm(other, _) if *other != vm);
         blocking(move || Ok(refuse_used(&file, &uses, is_other).is_err())).await

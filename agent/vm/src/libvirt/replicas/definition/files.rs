@@ -105,10 +105,12 @@ impl Derivation<'_> {
     /// Keeps each boot file's path if it exists on this host, and otherwise uses the copy from the recovery point.
     pub(super) fn resolve_boot_files(&mut self, domain: &mut Element) {
         visit_boot_files(domain, |file, path| {
-            if file.kind != BootFileKind::State && !path.is_empty() && (self.file_size)(path).is_some() {
+            let copy = self.wanted.files.get(&file.name);
+            let is_taken = file.name == VARSTORE && self.terms.are_variables_taken && copy.is_some();
+            if file.kind != BootFileKind::State && !is_taken && !path.is_empty() && (self.file_size)(path).is_some() {
                 return true;
             }
-            let Some(copy) = self.wanted.files.get(&file.name) else {
+            let Some(copy) = copy else {
                 self.note_missing_file(file);
                 return false;
             };

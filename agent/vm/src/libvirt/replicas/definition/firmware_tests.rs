@@ -150,4 +150,6 @@ fn varstore_is_kept_where_the_host_supports_it_and_reported_as_lost_elsewhere() 
 
     fail_back(&mut case, &xml);
     assert_eq!(derive_os(&case).1.of_child("varstore", "path"), Some("/own.json"));
+    case.terms.are_variables_taken = true;
+    assert_eq!(derive_os(&case).1.of_child("varstore", "path"), Some("/r/copy"), "another VM's file stays untouched");
 }
