@@ -165,8 +165,9 @@ fn explain_stopped_sender(state: &State, vm: &VmRecord<'_>, reports: &Reports, m
     let Some(detail) = replication.details.iter_mut().find(is_explained) else { return replication };
     if state.runs.restore_of(vm.id).is_some() {
         let message = "a restore is writing the VM's disks, and replication continues afterwards";
-        let problem = Problem::warning(codes::RESTORING, vm.id, message, "run `landfall site status` to follow it");
-        return Verdict::new(ReplicationState::Resynchronizing, [problem.try_first("landfall site status")]);
+        let remedy = "run `landfall site status` to follow it";
+        *detail = Problem::warning(codes::RESTORING, vm.id, message, remedy).try_first("landfall site status");
+        return Verdict::new(ReplicationState::Resynchronizing, replication.details);
     }
     if vm.is_half_restored() {
         detail.message = "the VM is off and is not being replicated, because a restore was interrupted".to_owned();
