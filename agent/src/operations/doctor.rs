@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, ready};
 use landfall_api::shapes::doctor::{DoctorReport, Level, Problem, RouteInUse};
 use landfall_api::shapes::site::SiteStatus;
 use landfall_api::shapes::values::WaitSeconds;
 use landfall_proto::Refusal;
 use landfall_proto::alpn::Alpn;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, UnixMillis, VmId};
-use landfall_proto::message::space::Leftover;
 use landfall_proto::selftest::is_selftest;
 use landfall_store::State;
 use landfall_vm::config::VmServiceKind;
@@ -56,18 +54,18 @@ pub async fn site_status(context: &AgentContext) -> Result<SiteStatus, Refusal> 
 
 /// Runs all checks. Checks that take longer than `wait` are abandoned.
 pub async fn run_checks(context: &AgentContext, wait: Option<WaitSeconds>) -> Result<DoctorReport, Refusal> {
-    Box::pin(check(context, wait, Box::pin(leftovers::list(context)))).await
+    Box::pin(check(context, wait, true)).await
 }
 
 /// Runs the checks that can raise an alert. Leftover files cannot, and finding them makes every host scan its storage.
 pub(super) async fn run_alert_checks(context: &AgentContext) -> Result<DoctorReport, Refusal> {
-    Box::pin(check(context, None, Box::pin(ready(Ok(Vec::new()))))).await
+    Box::pin(check(context, None, false)).await
 }
 
 async fn check(
     context: &AgentContext,
     wait: Option<WaitSeconds>,
-    leftovers: BoxFuture<'_, Result<Vec<Leftover>, Refusal>>,
+    lists_leftovers: bool,
 ) -> Result<DoctorReport, Refusal> {
     let default_wait = Duration::from_secs(DEFAULT_TIMEOUT_SECONDS);
     let wait = wait.map_or(default_wait, WaitSeconds::duration);
@@ -77,6 +75,7 @@ async fn check(
     // Each probe of an unreachable site waits for a handshake, which is only worth it if the caller allows extra time.
     let skipped = if wait > default_wait { BTreeMap::new() } else { context.monitor.all_unreachable() };
     let mut hosts = local_facts(context, &state)?;
+    let leftovers = async { if lists_leftovers { Box::pin(leftovers::list(context)).await } else { Ok(Vec::new()) } };
     let (mut facts, estimates, hooks, run_space, claimed, unstartable, probes, cap, leftovers) = tokio::join!(
         overview::gather(context, limit),
         timeout_at(deadline, Box::pin(estimate::advice(context))),
