@@ -73,18 +73,20 @@ fn check_freeze_and_thaw(test: &str, with_late_freeze: bool) {
     Victim::Service.kill(trap, p1, host);
 
     // A freeze that happens only after the service has stopped waiting for it.
-    let in_guest = |program: &str| {
-        let run = serde_json::json!({"execute": "guest-exec", "arguments": {"path": program, "arg": ["/slow-freeze"]}});
+    let delay_freezes = |seconds: u32| {
+        let script = format!("printf '#!/bin/sh\\n[ $1 = thaw ] || sleep {seconds}\\n' >/bin/freeze-hook");
+        let run = serde_json::json!({"execute": "guest-exec", "arguments": {"path": "/bin/sh", "arg": ["-c", script]}});
         eventually(LONG, "the guest to be thawed", || host.try_virsh(&["qemu-agent-command", MAIL, &run.to_string()]));
     };
     if with_late_freeze {
         // The message differs between libvirt versions.
         let is_unanswered = |said: &str| said.contains("not respond") || said.contains("didn't respond");
-        in_guest("/bin/touch");
+        // The service waits 65 s.
+        delay_freezes(75);
         p1.cli(["settings", "set", "application_points=1"]);
         wait_for_vm_show(p1, "the freeze to fail", |shown| is_unanswered(&shown["reading"].to_string()));
         p1.cli(["settings", "set", "application_points=0"]);
-        in_guest("/bin/rm");
+        delay_freezes(0);
         // Otherwise the guest is asked again only after five minutes.
         p1.kill_agent();
         p1.start_and_wait();
