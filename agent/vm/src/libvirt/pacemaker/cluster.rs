@@ -37,6 +37,8 @@ pub(super) struct Resource {
     /// Whether the resource is active on this host, and on another host.
     pub is_here: bool,
     pub is_elsewhere: bool,
+    /// Whether the resource is running without failure. It is also active while it starts, and after a failed start.
+    pub is_started: bool,
 }
 
 /// Returns each VM resource with its parsed XML file. Empty if Pacemaker is not installed or not running.
@@ -100,6 +102,7 @@ fn parse_resources(configured: &str, status: &str, local_node: &str) -> Option<V
             is_disabled: state.attribute("target_role").is_some_and(|role| role.eq_ignore_ascii_case("stopped")),
             is_here: hosts().any(|host| host == local_node),
             is_elsewhere: hosts().any(|host| host != local_node),
+            is_started: state.attribute("role") == Some("Started") && state.attribute("failed") != Some("true"),
         })
     };
     let is_vm = |node: &Node<'_, '_>| {
@@ -117,6 +120,11 @@ impl Resource {
 
     pub(super) fn is_active(&self) -> bool {
         self.is_here || self.is_elsewhere
+    }
+
+    /// Returns true if the VM runs on another host only. An attempt to start it there is not enough, as it may fail.
+    pub(super) fn has_moved_away(&self) -> bool {
+        self.is_started && self.is_elsewhere && !self.is_here
     }
 
     /// Sets the target role, so that Pacemaker starts or stops the VM.
@@ -198,5 +206,21 @@ mod tests {
         assert!(db.is_usable() && db.is_elsewhere && !db.is_here && !db.is_disabled && db.file == "/db");
         assert_eq!((db.later_members, web.later_members.len()), (vec!["app".to_owned()], 0));
         assert!(!web.is_usable() && !web.is_active() && web.is_disabled);
+    }
+
+    #[test]
+    fn vm_has_not_moved_away_while_another_host_only_tries_to_start_it() {
+        let configured = "<resources><primitive id='db' type='VirtualDomain'><instance_attributes>\
+                          <nvpair name='config' value='/db'/></instance_attributes></primitive></resources>";
+        for (state, has_moved) in [
+            ("role='Starting' failed='false'", false),
+            ("role='Started' failed='true'", false),
+            ("role='Stopping' failed='true'", false),
+            ("role='Started' failed='false'", true),
+        ] {
+            let status =
+                format!("<r><resources><resource id='db' {state}><node name='p2'/></resource></resources></r>");
+            assert_eq!(parse_resources(configured, &status, "p1").unwrap()[0].has_moved_away(), has_moved, "{state}");
+        }
     }
 }

@@ -315,12 +315,12 @@ impl Pacemaker {
         };
         let domain_id = self.host.virsh.run(ASK, &["domid", &id]).await;
         match domain_id.as_ref().map(|text| text.trim()).map_err(|failure| failure.trouble) {
-            Ok("-") if resource.is_elsewhere && !resource.is_here => {
+            Ok("-") if resource.has_moved_away() => {
                 // Keep the TPM state, which the other host may share.
                 domains::undefine_keeping_files(&self.host.virsh, vm).await?;
                 self.delete_definition(vm).await?;
             }
-            Err(Trouble::NoDomain) if resource.is_elsewhere && !resource.is_here => self.delete_definition(vm).await?,
+            Err(Trouble::NoDomain) if resource.has_moved_away() => self.delete_definition(vm).await?,
             Err(Trouble::NoDomain) if !resource.is_active() && (resource.is_disabled || is_locked) => {
                 self.host.define(saved_xml).await?;
             }
