@@ -312,7 +312,7 @@ impl Choice {
             ExtensionStep::Overrule(ref winner) => {
                 let is_barred = state.vm(vm).other_bars().iter().any(|bar| ending.contains(&bar.from));
                 let is_pending = |rival: &landfall_proto::model::Rival| match winner {
-                    Some(_) => !rival.yielded,
+                    Some(_) => !record.has_given_way(),
                     None => ending.contains(&rival.from),
                 };
                 have_ended && !is_barred && !record.rival().is_some_and(is_pending)

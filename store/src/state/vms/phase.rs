@@ -15,7 +15,7 @@ pub enum Phase {
     Branched {
         /// The version that an operator chose to keep.
         keep: Option<Side>,
-        /// Whether this cluster has stopped the VM and given up the right to run it.
+        /// Whether this cluster has given way to that version; see [`VmRecord::has_given_way`].
         yielded: bool,
     },
     /// A planned failover is moving the VM away.
@@ -45,7 +45,7 @@ impl<'a> VmRecord<'a> {
         if self.is_right_unknown() {
             Phase::RightUnknown
         } else if let Some(rival) = self.rival() {
-            Phase::Branched { keep: rival.keep, yielded: rival.yielded }
+            Phase::Branched { keep: rival.keep, yielded: self.has_given_way() }
         } else if let Some(departure) = self.departure() {
             Phase::Leaving(departure.state)
         } else if let Some(failover) = self.failover() {
@@ -106,6 +106,13 @@ impl<'a> VmRecord<'a> {
             self.primary().is_some() && !self.is_released() && self.rival().is_none_or(|rival| !rival.yielded);
         let was_handed_here = self.failover().is_some_and(|failover| failover.order.is_some());
         (is_active_primary || was_handed_here) && !self.is_right_unknown()
+    }
+
+    /// Returns true if a split brain was resolved for the other site, and no copy here remains to be stopped. Only the
+    /// VM's host records that it has yielded, which never happens if the old copy is on no host.
+    pub fn has_given_way(self) -> bool {
+        let is_on_no_host = self.primary().is_some_and(|primary| primary.sender.is_none());
+        self.rival().is_some_and(|rival| rival.yielded || (rival.keep == Some(Side::There) && is_on_no_host))
     }
 
     /// Returns true if this cluster does not know whether it may run the VM.

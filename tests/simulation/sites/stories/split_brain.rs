@@ -92,6 +92,26 @@ fn either_site_can_resolve_split_brain_in_favor_of_the_original_site_while_the_l
 }
 
 #[test]
+fn choice_of_the_other_site_does_not_wait_for_an_old_copy_that_was_deleted() {
+    run_scenario(1, |seed| async move {
+        run_history(two_sites(seed, ONE_HOST), async |history| {
+            history.fail_over_without_link().await;
+            history.repair_all().await;
+            let db = history.id(DB);
+            history.hypervisors().destroy(0, db);
+            history.hypervisors().undefine(0, db).unwrap();
+            history.pass(A_WHILE).await;
+            history.expect(0, &format!("site resolve --keep {} --yes", cap(1)), 0).await;
+            let shown = history.world.read(0, "vm show db").await.to_string();
+            assert!(!shown.contains("shutting down"), "{shown}");
+            history.expect(1, "site failback --yes", 0).await;
+            assert_eq!([DB, WEB].map(|vm| history.sites_running(vm)), [[0], [0]]);
+        })
+        .await
+    });
+}
+
+#[test]
 fn old_copy_cannot_be_started_before_its_host_has_barred_it() {
     run_scenario(1, |seed| async move {
         run_history(two_sites(seed, ONE_HOST), async |history| {

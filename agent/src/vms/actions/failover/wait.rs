@@ -78,7 +78,7 @@ pub(super) async fn wait_for_step(
             FailoverStep::Reverse { .. } => record.primary().is_some_and(|primary| primary.sender.is_some()),
             FailoverStep::Decide { .. } => !record.is_right_unknown() || record.primary().is_some(),
             FailoverStep::Resolve { keep: Side::Here, .. } => record.rival().is_none(),
-            FailoverStep::Resolve { .. } => record.rival().is_none_or(|rival| rival.yielded),
+            FailoverStep::Resolve { .. } => record.rival().is_none() || record.has_given_way(),
             // This site's version was kept. Replication cannot be reversed until the other site's VM is off.
             FailoverStep::Start { .. } => {
                 waiting_for = Some("the VM is still running at the other site".to_owned());
