@@ -99,6 +99,11 @@ impl Guest {
     }
 }
 
+/// Returns the IP address that the guest `vm` has at Home.
+pub fn home_address(vm: &str) -> &'static str {
+    SMALL_GUESTS.iter().find(|(name, ..)| *name == vm).map_or(HOME_ADDRESS, |(.., address)| address)
+}
+
 /// Reads the guest's counter from a raw disk image. Returns the current value and the value at the last boot.
 pub fn read_counters(image: &Path) -> Result<(u64, u64), Refusal> {
     let mut record = String::new();

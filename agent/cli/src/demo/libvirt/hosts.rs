@@ -134,7 +134,9 @@ impl Hosts {
             let pid = fs::read_to_string(&file).map_err(|error| io_error(&file, &error))?;
             processes::kill(pid.trim().parse().unwrap_or_default())?;
         }
-        Ok(())
+        // A power cut empties /run. Otherwise the next libvirtd would report that the guests stopped only at its start.
+        let guest_states = run.join("libvirt/qemu");
+        fs::remove_dir_all(&guest_states).map_err(|error| io_error(&guest_states, &error))
     }
 }
 

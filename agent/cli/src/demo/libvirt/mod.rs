@@ -106,7 +106,11 @@ impl Lab {
         clusters::create_site(scenario, "Away", AWAY_CAP, "r1", &[]).await?;
         clusters::pair(scenario).await?;
         clusters::authorize_both(scenario, &[]).await?;
-        self.ping(scenario, "p1", HOME_ADDRESS).await
+        // These guests have no agent, so Landfall learns their addresses from the host's ARP table.
+        for &vm in self.vms {
+            self.ping(scenario, "p1", guest::home_address(vm)).await?;
+        }
+        Ok(())
     }
 
     async fn replicate(&self, scenario: &Scenario) -> Result<(), Refusal> {
