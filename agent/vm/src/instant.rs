@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use landfall_proto::id::{DiskTarget, Root};
 pub use landfall_proto::message::reading::Note;
@@ -11,6 +12,11 @@ use landfall_replica::image::DirectFile;
 use serde::{Deserialize, Serialize};
 
 use crate::service::{FreezeId, Frozen};
+
+/// How long the VM service may take to freeze or thaw a VM. A freeze first syncs the VM's writes to disk.
+pub(crate) const FREEZE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The additional time for quiescing a guest. VSS may take a minute, and a hung guest agent delays the thaw too.
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The optional capabilities of a VM service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +68,11 @@ impl Asked {
     /// Returns the options for a view that reports the changes since `mark`.
     pub fn since(mark: Option<Mark>) -> Self {
         Self { since: mark, ..Self::default() }
+    }
+
+    /// Returns how long the VM service may take to open this view.
+    pub(crate) fn timeout(&self) -> Duration {
+        if self.application { FREEZE_TIMEOUT + QUIESCE_TIMEOUT } else { FREEZE_TIMEOUT }
     }
 }
 

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::codes;
-use crate::instant::{Asked, Instant, Mark};
+use crate::instant::{Asked, FREEZE_TIMEOUT, Instant, Mark};
 use crate::service::{FreezeId, Thawed, VmService};
 
 /// The minimum freeze timeout for a scan of a VM's disks.
@@ -24,9 +24,6 @@ const FREEZE_BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 
 /// The freeze timeout for reading only part of a VM's disks. A migration waits at most 30 s for a freeze to end.
 const PARTIAL_READ_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long the VM service may take to freeze or thaw. A hung guest agent causes two waits of 20 s each.
-const FREEZE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// This process's open views, from the request until the thaw completes, keyed by service pointer and VM.
 static OPEN_VIEWS: Mutex<Vec<(usize, VmId)>> = Mutex::new(Vec::new());
@@ -94,7 +91,7 @@ impl Standstill {
             let instant = service.instant(vm, hold, &options).await?;
             Ok((Self { service, freeze: Some((instant.id(), view_guard)) }, instant))
         };
-        run_to_completion("freeze", begin).await
+        run_to_completion("freeze", options.timeout(), begin).await
     }
 
     /// Ends the view. Fails if the view became invalid earlier, in which case the data read is inconsistent.
@@ -131,7 +128,7 @@ impl Standstill {
                 None => service.thaw(freeze).await,
             }
         };
-        run_to_completion("thaw", thaw).await
+        run_to_completion("thaw", FREEZE_TIMEOUT, thaw).await
     }
 }
 
@@ -158,9 +155,10 @@ pub fn hold_for(disks: &[DiskSpec]) -> Duration {
 /// freezes the VM regardless, and the thaw needs the ID from the response.
 async fn run_to_completion<T: Send + 'static>(
     verb: &str,
+    limit: Duration,
     call: impl Future<Output = Result<T, Refusal>> + Send + 'static,
 ) -> Result<T, Refusal> {
-    match timeout(FREEZE_DEADLINE, tokio::spawn(call)).await {
+    match timeout(limit, tokio::spawn(call)).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(_)) | Err(_) => Err(timeout_error(verb)),
     }

@@ -18,7 +18,7 @@ use crate::admission::{Candidate, Verdict};
 use crate::bars::locks_folder;
 use crate::codes;
 use crate::config::{VmServiceConfig, VmServiceKind};
-use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, Instant, Mark, Note};
+use crate::instant::{Abilities, Asked, DiskWaits, DiskWrites, FREEZE_TIMEOUT, Instant, Mark, Note};
 use crate::run_events::{self, EVENTS_DIR, RunEvent};
 use crate::service::{
     FreezeId, Frozen, Image, KnownImage, NewVm, Registration, STOP_DEADLINE, SettingsView, StorageReport, Terms,
@@ -34,9 +34,6 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for requests that change a VM. A request that times out starts over, so on a busy host a shorter timeout
 /// could prevent a failover from ever finishing.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for a freeze, which first syncs the VM's writes to disk.
-const FREEZE_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// The timeout for running a program in a guest, including the queries before and after.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for defining a new VM. It is long because the request is not repeated, and follows hours of copying.
@@ -189,9 +186,7 @@ impl VmService for Remote {
 
     async fn instant(&self, vm: VmId, hold: Duration, asked: &Asked) -> Result<Instant, Refusal> {
         let body = wire::InstantBody { hold_ms: millis(hold), asked: *asked };
-        // VSS may take another minute to freeze a Windows guest.
-        let limit = if asked.application { FREEZE_TIMEOUT + GUEST_TIMEOUT } else { FREEZE_TIMEOUT };
-        self.call(Method::POST, &vm_route(wire::INSTANT, vm), Some(&body), limit).await
+        self.call(Method::POST, &vm_route(wire::INSTANT, vm), Some(&body), asked.timeout()).await
     }
 
     async fn thaw_as(&self, freeze: FreezeId, mark: Mark, keep: Option<Mark>) -> Result<Thawed, Refusal> {
