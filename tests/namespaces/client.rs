@@ -19,6 +19,7 @@ use landfall_proto::endpoint::tls::Identity;
 use landfall_proto::endpoint::{Endpoint, Role, Target};
 use landfall_proto::id::{Fqdn, MemberId, Position};
 use landfall_proto::invitation::{Purpose, from_text};
+use landfall_proto::level::{Level, Since};
 use landfall_proto::message::join::{Ask, JoinAnswer};
 use landfall_proto::model::{CaLine, Member, MemberList, Peer};
 use landfall_proto::seam::Outside;
@@ -244,7 +245,7 @@ async fn pair(code: &str, at: SocketAddr) -> (Endpoint, Calls, BrokerClient) {
         position: id.0,
         members: vec![member],
         cap_addresses: Vec::new(),
-        level: Default::default(),
+        level: Since(Level::OWN),
     };
     let own = ClusterTrust { cap, cas: vec![authority.certificate().to_vec()], list: list.clone() };
     trust.set(TrustView { own: Some(own.clone()), peers: Vec::new() });

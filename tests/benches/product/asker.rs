@@ -18,6 +18,7 @@ use landfall_proto::endpoint::{Endpoint, Role};
 use landfall_proto::frame;
 use landfall_proto::id::{Fqdn, MemberId, NodeName, Position};
 use landfall_proto::invitation::{Purpose, from_text};
+use landfall_proto::level::{Level, Since};
 use landfall_proto::limits::CONNECTIONS_PER_IDENTITY;
 use landfall_proto::message::control::{ControlAnswer, ControlRequest, News};
 use landfall_proto::message::join::{Ask, JoinAnswer};
@@ -55,7 +56,7 @@ impl Asker {
             position: Position::new(0, members.len() as u64),
             members,
             cap_addresses: Vec::new(),
-            level: Default::default(),
+            level: Since(Level::OWN),
         };
         let own = ClusterTrust { cap, cas: vec![authority.certificate().to_vec()], list: list.clone() };
         trust.set(TrustView { own: Some(own.clone()), peers: Vec::new() });
