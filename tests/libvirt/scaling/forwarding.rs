@@ -37,7 +37,8 @@ fn newest_root(host: Metered<'_>) -> Option<Root> {
 
 fn forward_small_changes(gib: u64) -> Option<ForwardingCost> {
     let site = crate::site(TEST, &["p1", "r1", "f1"])?;
-    let clusters = three_sites(&site, "interval_ms = 1000");
+    // As by default, few points are kept. Each of those gets its own hash file, whose cost follows the disk's size.
+    let clusters = three_sites(&site, "interval_ms = 1000\npoint_interval_ms = 900000");
     let [home, near, far] = [0, 1, 2].map(|at| Metered { host: &site.hosts()[at], node: clusters[at].first() });
     // The background verification reads all data, by design.
     near.node.cli(["settings", "set", "scrub_rate=0"]);
