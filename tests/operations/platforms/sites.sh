@@ -14,7 +14,7 @@ fail() { echo "$*" >&2 && return 1; }
 finish() {
   local status=$? host
   for host in "${!first[@]}"; do
-    ((status == 0)) || at "$host" sh -c 'landfall doctor; journalctl -n 25 -u "landfall*"; journalctl -n 8 -u "*virt*"' | cat || true
+    ((status == 0)) || at "$host" sh -c 'landfall doctor; journalctl -n 25 -u "landfall*"; journalctl -n 20 -u "*virt*"; tail -n 4 /var/log/libvirt/qemu/*.log' | cat || true
   done
   remove_boxes 2>/dev/null
 }
